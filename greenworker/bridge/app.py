@@ -24,6 +24,7 @@ from greenworker.bridge.results import CeleryResults, share_backend
 from greenworker.bridge.schedules import as_section, periodic_tasks
 from greenworker.bridge.sending import send_through
 from greenworker.bridge.settings import tell_project, with_project
+from greenworker.bridge.shortcuts import take_shortcuts
 from greenworker.bridge.signals import WorkerSignals
 from greenworker.bridge.tasks import task_of
 from greenworker.settings.model import Settings
@@ -75,6 +76,7 @@ class CeleryApp(CeleryClient):
         TaskContexts().connect()
         sent.connect(settings)
         send_through(self)
+        take_shortcuts(self.celery)
         return settings
 
     def note_revoked(self, ids: Iterable[str]) -> None:

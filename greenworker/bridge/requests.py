@@ -10,7 +10,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import ref
 
 from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded
@@ -96,7 +98,7 @@ class CeleryRequest(Request):
 
     def use(self, celery: Any) -> None:
         """Take the Request that Celery's strategy has made."""
-        celery._on_ack, celery.on_reject = _acked, self._rejected
+        celery._on_ack, celery.on_reject = _acked, partial(_rejected, ref(self))
         self._celery = celery
         self.announced = True
 
@@ -105,9 +107,9 @@ class CeleryRequest(Request):
         message, envelope = self.message, self.delivery.envelope
         body = (list(message.args), message.kwargs, embed(message))
         return self.task.request_class(
-            ReceivedMessage(message, self.delivery),
+            ReceivedMessage(message, self.delivery, envelope),
             on_ack=_acked,
-            on_reject=self._rejected,
+            on_reject=partial(_rejected, ref(self)),
             hostname=self.task.app.hostname,
             app=task.app,
             task=task,
@@ -115,9 +117,6 @@ class CeleryRequest(Request):
             headers=headers_of(message, envelope),
             decoded=True,
         )
-
-    def _rejected(self, logger: Any, errors: Any, requeue: bool) -> None:
-        self.requeue = requeue
 
     def arguments(self) -> dict[str, Any]:
         """What Celery's tracer makes ``self.request`` of."""
@@ -171,6 +170,12 @@ class CeleryRequest(Request):
 
 def _acked(logger: Any, errors: Any) -> None:
     """Celery's Request wants the message acked, as nearly always: the settler does it."""
+
+
+def _rejected(request: ref[CeleryRequest], logger: Any, errors: Any, requeue: bool) -> None:
+    """It wants it rejected. The reference is weak: two that know each other are left to the garbage collector."""
+    if (found := request()) is not None:
+        found.requeue = requeue
 
 
 def headers_of(message: TaskMessage, envelope: Envelope) -> Mapping[str, Any]:

@@ -30,7 +30,11 @@ def plain_run() -> CeleryRequest | None:
 
 
 class FoundStack(LocalStack):  # type: ignore[misc]
-    """Base class. ``lowest`` is the item that nobody has pushed."""
+    """Base class. ``lowest`` is the item that nobody has pushed.
+
+    Celery learns that nothing was pushed from two exceptions, and a task that sends another has it ask eight times. So
+    these look first whether any thread has pushed anything.
+    """
 
     @property
     def lowest(self) -> Any:
@@ -40,13 +44,13 @@ class FoundStack(LocalStack):  # type: ignore[misc]
     @property
     def stack(self) -> list[Any]:
         """See LocalStack."""
-        pushed, lowest = super().stack, self.lowest
+        pushed, lowest = super().stack if self._local.__storage__ else [], self.lowest
         return pushed if lowest is None else [lowest, *pushed]
 
     @property
     def top(self) -> Any:
         """See LocalStack."""
-        pushed = super().top
+        pushed = super().top if self._local.__storage__ else None
         return self.lowest if pushed is None else pushed
 
     def __len__(self) -> int:

@@ -28,7 +28,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import DefaultStrategy, Strategy, TaskServices, resolve
 from greenworker.errors import Reject
 from greenworker.protocol.dead_letters import REJECTED
-from greenworker.protocol.message import TaskMessage, embed
+from greenworker.protocol.message import Envelope, TaskMessage, embed
 
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer
@@ -39,9 +39,11 @@ Handler = Callable[..., None]
 class ReceivedMessage:
     """A task's message with the parts of a ``kombu.Message`` that are read."""
 
-    def __init__(self, task_message: TaskMessage, delivery: Delivery) -> None:
+    def __init__(self, task_message: TaskMessage, delivery: Delivery, envelope: Envelope | None = None) -> None:
+        """``envelope``: that of the delivery, if the caller has decoded it anyway. Its body is not kept."""
         self.task_message = task_message
         self.delivery = delivery
+        self._properties = None if envelope is None else _properties_of(envelope)
 
     @property
     def headers(self) -> dict[str, Any]:
@@ -50,13 +52,9 @@ class ReceivedMessage:
     @property
     def properties(self) -> dict[str, Any]:
         """As kombu has them for AMQP, where the headers are one of them."""
-        envelope = self.delivery.envelope
-        return {
-            "content_type": envelope.content_type,
-            "content_encoding": envelope.content_encoding,
-            "application_headers": envelope.headers,
-            **envelope.properties,
-        }
+        if self._properties is None:
+            self._properties = _properties_of(self.delivery.envelope)
+        return self._properties
 
     @property
     def delivery_info(self) -> Mapping[str, Any]:
@@ -90,6 +88,15 @@ class ReceivedMessage:
     def acknowledged(self) -> bool:
         """Whether it is settled, in whatever way."""
         return self.delivery.settled is not None
+
+
+def _properties_of(envelope: Envelope) -> dict[str, Any]:
+    return {
+        "content_type": envelope.content_type,
+        "content_encoding": envelope.content_encoding,
+        "application_headers": envelope.headers,
+        **envelope.properties,
+    }
 
 
 def prepare(task: Task, services: TaskServices, consumer: Consumer | None = None) -> Strategy:

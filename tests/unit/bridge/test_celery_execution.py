@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Callable
 from contextvars import Context
 from typing import Any, cast
@@ -228,6 +230,17 @@ def test_celerys_tracer_runs_a_task_only_if_it_has_to(options: dict[str, Any], r
 class OwnExecution(CelerysRequest):  # type: ignore[misc]
     def execute_using_pool(self, pool: Any, **options: Any) -> Any:
         return super().execute_using_pool(pool, **options)
+
+
+def test_a_task_that_has_looked_at_its_request_leaves_it_not_to_the_garbage_collector(bench: Bench) -> None:
+    assert bench.execute(lambda: bench.celery.tasks["shop.buy"].request.id) == Succeeded(bench.task_id)
+    request = weakref.ref(bench.request)
+    gc.disable()
+    try:
+        del bench.request
+        assert request() is None
+    finally:
+        gc.enable()
 
 
 def test_a_request_whose_code_would_never_run_is_refused(bench: Bench) -> None:
