@@ -1,3 +1,3 @@
-"""Celery's wire formats: bytes and dicts in, dataclasses out, and back. Pure: no I/O, no clock, no green thread."""
+"""Celery's wire formats: bytes and dicts in, dataclasses out, and back. No I/O, no clock."""
 
 from __future__ import annotations

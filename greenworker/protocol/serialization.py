@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import json.encoder
 from collections.abc import Callable, Collection, Mapping
+from itertools import chain, islice
 from typing import Any
 
 from kombu.exceptions import SerializerNotInstalled
@@ -23,6 +24,7 @@ from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol.display import bounded_text, shown
+from greenworker.threads import let_others_run
 
 try:
     import msgspec
@@ -31,6 +33,8 @@ except ImportError:  # the extra is not installed
 
 JSON = "application/json"
 MAX_DEPTH = 200
+LARGE_BYTES = 4 * 2**20  # of a body
+MOST_AT_ONCE = 50_000  # values that are looked at between two turns of the other green threads
 _CONTAINERS = (dict, list, tuple)
 
 _dumps: Callable[..., Any] = dumps
@@ -112,7 +116,10 @@ def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
     """
     try:
         if serializer == "json":
-            return _encode_json(value).encode(), JSON, "utf-8"
+            text = _encode_json(value)
+            if len(text) > LARGE_BYTES:
+                let_others_run()
+            return text.encode(), JSON, "utf-8"
         content_type, content_encoding, body = _dumps(value, serializer=serializer)
     except SerializerNotInstalled:
         names = ", ".join(serializer_names())
@@ -176,12 +183,22 @@ def serializer_names() -> list[str]:
 
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
+    """Other green threads run between the steps for a large body, each of which reads all of it."""
+    is_large = len(body) > LARGE_BYTES
     text = body if isinstance(body, str) else bytes(body).decode(encoding)
+    if is_large:
+        let_others_run()
     # "\\u00": the letters of __type__ may be escaped, too
     decode_text = _decode_typed_json if "__type__" in text or "\\u00" in text else _decode_plain_json
+    if is_large:
+        let_others_run()
     value = decode_text(text)
+    if is_large:
+        let_others_run()
     if text.count("[") + text.count("{") > max_depth:
         check_depth(value, max_depth)
+    if is_large:
+        let_others_run()
     return value
 
 
@@ -204,12 +221,12 @@ def check_depth(value: Any, max_depth: int) -> None:
     seen: dict[int, Any] = {}
     for _ in range(max_depth):
         seen |= level
-        level = {
-            id(child): child
-            for container in level.values()
-            for child in (container.values() if isinstance(container, dict) else container)
-            if isinstance(child, _CONTAINERS) and id(child) not in seen
-        }
+        children = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level.values())
+        level = {}
+        while some := list(islice(children, MOST_AT_ONCE)):
+            level |= {id(child): child for child in some if isinstance(child, _CONTAINERS) and id(child) not in seen}
+            if len(some) == MOST_AT_ONCE:
+                let_others_run()
         if not level:
             return
     raise MalformedMessage(f"body: expected at most {max_depth} levels of nesting ([worker] max_depth), got more")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.scene import BROKERS, OpenScene, Scene
+from tests.support.worker import wait_until
 
 SIZE = 200_000
 FIT = 5  # of them are a megabyte
@@ -116,3 +119,103 @@ print(same, min(turns.count("pack"), turns.count("unpack")) >= 8)
 """,
     )
     assert said == "True True\n"
+
+
+# ``took`` prints which share of the processor time of a step was in the longest stretch without a turn for others.
+STRETCHES = """
+import contextlib, threading, time
+turns = []
+def others():
+    while True:
+        time.sleep(1e-4)
+        turns.append(time.thread_time())
+threading.Thread(target=others, daemon=True).start()
+
+@contextlib.contextmanager
+def took(step):
+    began, turns[:] = time.process_time(), [time.thread_time()]
+    yield
+    turns.append(time.thread_time())
+    print(step, max(later - sooner for sooner, later in zip(turns, turns[1:])) / (time.process_time() - began))
+"""
+
+
+def shares(said: str) -> dict[str, float]:
+    return {step: float(share) for step, share in map(str.split, said.splitlines())}
+
+
+@pytest.mark.parametrize("pool", GREEN_POOLS)
+def test_others_run_while_a_large_message_comes_from_redis_and_goes_back(pool: str, redis_url: str) -> None:
+    program = """
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.redis.link import open_link
+from greenworker.broker.redis.message import entry_end, pack, read_entry
+from greenworker.protocol.message import Envelope
+
+entry = b"[" + pack(Envelope(b"x" * 40_000_000, "text/plain", "utf-8", {}, {}), "", "q") + entry_end("q").encode()
+link = open_link(sys.argv[1], ConnectionOptions())
+link.ask(("SET", "large", entry), 30)
+with took("read"):
+    replies = link.call([("GET", "large"), ("DEL", "large")], 30)
+assert replies == [entry, 1]
+with took("restore"):
+    assert len(read_entry(entry).message) > 50_000_000
+"""
+    # Else glibc may copy what grows once, at 32 MB: no long stop, but a large share of so small a message.
+    found = shares(run_patched(pool, STRETCHES + program, redis_url, env={"MALLOC_MMAP_THRESHOLD_": "131072"}))
+    assert found["read"] < 0.4
+    assert found["restore"] < 0.4
+
+
+def test_others_run_while_the_embedded_broker_writes_reads_and_deletes_a_large_one(tmp_path: Path) -> None:
+    program = """
+from pathlib import Path
+from greenworker.broker.publisher import Replacement
+from greenworker.broker.sqlite.publisher import SqlitePublisher
+from tests.support.queue_file import Consumer, count, outgoing
+
+path, body = Path(sys.argv[1]), b"x" * 20_000_000
+consumer, publisher = Consumer(path), SqlitePublisher(path)
+with took("write"):
+    publisher.publish([outgoing(b"before"), outgoing(body), outgoing(b"after")])
+with took("read"):
+    before, large, after = consumer.take(3)
+assert [each.envelope.body for each in (before, large, after)] == [b"before", body, b"after"]
+with took("replace"):
+    publisher.replace([Replacement(large, outgoing(body))])
+(again,) = consumer.take(1)
+with took("delete"):
+    again.ack()
+    before.ack()
+    consumer.source.flush()
+assert (count(path), consumer.source.unsettled) == (1, 1)
+"""
+    found = shares(run_patched("gevent", STRETCHES + program, str(tmp_path / "broker.db")))
+    assert found.keys() == {"write", "read", "replace", "delete"}
+    assert max(found.values()) < 0.4, found
+
+
+def test_others_run_while_the_depth_of_many_values_is_checked() -> None:
+    program = """
+import gc
+from greenworker.protocol.serialization import check_depth
+gc.disable()
+value = [{"list": [number]} for number in range(200_000)]
+with took("check"):
+    check_depth(value, 3)
+"""
+    assert shares(run_patched("gevent", STRETCHES + program))["check"] < 0.4
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "sqlite"])
+def test_a_message_of_140_megabytes_is_refused_and_never_stops_the_loop_for_half_a_second(
+    open_scene: OpenScene, broker: str
+) -> None:
+    scene = open_scene(broker, results=True, worker={"max_body_bytes": "200MiB"})  # for the client
+    with scene.worker(worker={"max_body_bytes": "128MiB"}, guardian={"block_after": "500ms"}) as worker:
+        sent = scene.call("carries", "x" * 140_000_000, 0)
+        wait_until(lambda: scene.waiting("celery.dead") == 1, 60.0)
+        assert "max_body_bytes" in str(scene.outcome(sent.id))
+        assert scene.run("add", 1, 2) == 3
+        assert "Nothing else ran" not in worker.output

@@ -22,6 +22,7 @@ Rules this file keeps (each was paid for with a dead connection):
 from __future__ import annotations
 
 import contextlib
+import io
 import socket
 import ssl
 import struct
@@ -71,7 +72,7 @@ class _PartialDelivery:
         self.route = route
         self.properties = b""
         self.body = b""
-        self.chunks: list[bytes] | None = None  # of a body in more than one frame
+        self.chunks: io.BytesIO | None = None  # of a body in several frames; to join them at the end would take long
         self.missing = 0
 
     def add(self, kind: int, payload: bytes) -> bool:
@@ -86,12 +87,12 @@ class _PartialDelivery:
             if self.missing == 0 and self.chunks is None:
                 self.body = payload
                 return True
-            self.chunks = self.chunks or []
-            self.chunks.append(payload)
+            self.chunks = self.chunks or io.BytesIO()
+            self.chunks.write(payload)
         if self.missing > 0:
             return False
         if self.chunks is not None:
-            self.body = b"".join(self.chunks)
+            self.body = self.chunks.getvalue()
         return True
 
 

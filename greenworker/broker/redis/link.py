@@ -1,7 +1,7 @@
 """One connection to Redis, which sends several commands in one write; and explanations of Redis' errors.
 
-redis-py connects, logs in and speaks the protocol. Its clients are not used, because they reconnect and repeat commands
-by themselves: a script that takes messages would then take twice.
+redis-py connects, logs in and writes the commands; ``replies`` reads. Its clients are not used, because they reconnect
+and repeat commands by themselves: a script that takes messages would then take twice.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, 
 from greenworker.broker.lifeline import Lifeline
 from greenworker.broker.redis.address import Address, Login, parse_address
 from greenworker.broker.redis.keys import KOMBUS, Layout
+from greenworker.broker.redis.replies import Replies
 from greenworker.broker.redis.scripts import Argument, ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
@@ -101,6 +102,7 @@ class Link:
     def __init__(self, connection: Any, layout: Layout = KOMBUS) -> None:
         self.layout = layout
         self._connection = connection
+        self._replies = Replies(connection._sock)
         self._lifeline = Lifeline()
         self._lifeline.attach(connection._sock)
 
@@ -159,7 +161,7 @@ class Link:
     def receive(self, timeout: float) -> Any:
         """The next reply or message; None if none came for ``timeout`` seconds. Raises one of LINK_ERRORS."""
         _ = self.socket
-        return self._reply() if self._connection.can_read(timeout) else None
+        return self._replies.read() if self._replies.begin_within(timeout) else None
 
     def do_unanswered(self, command: ScriptCall) -> None:
         """Have Redis run a script and send no reply. A native thread may call it at any time; it never waits.
@@ -196,16 +198,10 @@ class Link:
             connection.send_packed_command(connection.pack_commands(commands), check_health=False)
         try:
             meanwhile()
-            return [self._reply() for _ in commands]
+            return [self._replies.read() for _ in commands]
         except BaseException:
             self.drop()  # or the next caller would take our replies for its own
             raise
-
-    def _reply(self) -> Any:
-        try:
-            return self._connection.read_response()
-        except ResponseError as error:
-            return error
 
 
 def open_link(url: str, options: ConnectionOptions) -> Link:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import binascii
-import contextlib
 import json
 import logging
+import re
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import Any
 from uuid import uuid4
 
 from greenworker.broker.delivery import Envelope, ReadBefore
 from greenworker.broker.redis.keys import KOMBUS, Layout, queue_key
+from greenworker.broker.slices import SLICE_BYTES, Piece, joined, slices
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of, own_properties
 from greenworker.records import record
 from greenworker.threads import let_others_run
@@ -21,9 +23,8 @@ logger = logging.getLogger(__name__)
 
 MAX_PRIORITY = 9
 _BASE64 = "base64"
-_BODY_FIRST = b'{"body":'  # as kombu and greenworker begin
+_BODY_FIRST = re.compile(rb'\[?{"body": ?"')  # as kombu and greenworker begin a message, and an entry of ``unacked``
 LARGE_BYTES = 65_536
-_SLICE_BYTES = 3 * 2**20  # of a body at once, some 20 ms; a multiple of 3 and 4, so that slices fit together in base64
 _REDELIVERED = "redelivered"  # the mark of a redelivery. kombu sets it in the headers and in delivery_info
 
 
@@ -78,15 +79,15 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
             "properties": properties,
         }
     )
-    # Put in afterwards, as base64 needs no JSON encoder: with 100 MB that would stop everything else for a second.
-    start, end = frame.encode().split(b'""', 1)
-    return b"".join((start, b'"', *_sliced(_to_base64, body), b'"', end))
+    if len(body) < SLICE_BYTES:
+        return frame.encode().replace(b'""', b'"%b"' % _to_base64(body), 1)
+    return _with_body(frame, map(_to_base64, slices(body)))
 
 
 def sent_at_of(raw: bytes) -> Any:
     """When a message from a list says that it was sent (Unix time); None if it does not."""
     try:
-        return json.loads(raw)["properties"].get("timestamp")
+        return json.loads(_apart(raw)[0])["properties"].get("timestamp")
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
 
@@ -113,30 +114,46 @@ def unpack(raw: bytes, queue: str) -> Received:
 
 def _decode(raw: bytes) -> tuple[dict[str, Any], str | bytes]:
     """The message in ``raw`` and its body. Raises what decoders raise."""
-    if len(raw) > LARGE_BYTES and raw.startswith(_BODY_FIRST):
-        # Without its body, which is base64 and needs no JSON decoder: that would take as long again.
-        start = raw.find(b'"', len(_BODY_FIRST)) + 1
-        end = raw.find(b'"', start)
-        with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):  # then it is plain text
-            message = decode_message((raw[:start] + raw[end:]).decode())
-            if message["properties"].get("body_encoding") == _BASE64:
-                return message, b"".join(_sliced(binascii.a2b_base64, memoryview(raw)[start:end]))
-    message = decode_message(raw.decode())
-    return message, _body(message)
-
-
-def _to_base64(data: bytes | memoryview) -> bytes:
-    return binascii.b2a_base64(data, newline=False)
-
-
-def _sliced(convert: Callable[[memoryview], bytes], data: bytes | memoryview) -> list[bytes]:
-    """``data`` converted in slices, with a turn for all other green threads after each but the last."""
-    view = memoryview(data)
-    slices = [convert(view[:_SLICE_BYTES])]
-    for start in range(_SLICE_BYTES, len(view), _SLICE_BYTES):
+    frame, body = _apart(raw)
+    text = frame.decode()
+    if len(text) > SLICE_BYTES:  # its headers are large
         let_others_run()
-        slices.append(convert(view[start : start + _SLICE_BYTES]))
-    return slices
+    message = decode_message(text)
+    if len(text) > SLICE_BYTES:
+        let_others_run()
+    if body is None:
+        return message, _body(message)
+    if message["properties"].get("body_encoding") != _BASE64:
+        return message, str(body, "utf-8")
+    try:
+        return message, joined(map(binascii.a2b_base64, slices(body)))
+    except binascii.Error:  # perhaps there is something between its letters, which has shifted the slices
+        return message, _body({**message, "body": str(body, "utf-8")})
+
+
+def _apart(raw: bytes) -> tuple[bytes, memoryview | None]:
+    """A large message or entry without its body, and the body; for all others, ``raw`` and None.
+
+    A body without escapes, as base64 is, needs no JSON decoder or encoder, which would take a second for 100 MB.
+    """
+    begun = _BODY_FIRST.match(raw) if len(raw) > LARGE_BYTES else None
+    if begun is None:
+        return raw, None
+    start = begun.end()
+    end = raw.find(b'"', start)
+    if end < 0 or raw.find(b"\\", start, end) >= 0:
+        return raw, None
+    return joined(chain((raw[:start],), slices(memoryview(raw)[end:]))), memoryview(raw)[start:end]
+
+
+def _with_body(frame: str, body: Iterable[Piece]) -> bytes:
+    """The reverse, for a ``frame`` that begins with its empty body."""
+    start, end = frame.encode().split(b'""', 1)
+    return joined(chain((start, b'"'), body, (b'"', end)))
+
+
+def _to_base64(data: Piece) -> bytes:
+    return binascii.b2a_base64(data, newline=False)
 
 
 def _body(message: Mapping[str, Any]) -> str | bytes:
@@ -184,11 +201,14 @@ class Entry:
 def read_entry(raw: bytes) -> Entry:
     """Decode an entry of ``unacked``. Raises ValueError for text that neither kombu nor greenworker has written."""
     try:
-        parts: Any = decode_message(raw.decode())
+        frame, body = _apart(raw)
+        parts: Any = decode_message(frame.decode())
         message, exchange, routing_key = parts
         _mark_redelivered(message)
         priority = priority_of(message["properties"])
-        return Entry(encode_message(message), exchange or "", routing_key or "", priority)
+        text = encode_message(message if body is None else {**message, "body": ""})
+        whole = text if body is None else _with_body(text, slices(body))
+        return Entry(whole, exchange or "", routing_key or "", priority)
     except Exception:  # whatever the message has in it, it must be possible to put it back
         return _read_foreign(raw)
 
@@ -205,7 +225,8 @@ def _read_foreign(raw: bytes) -> Entry:
 
     The end of the entry is as ``entry_end`` wrote it, whatever the message is.
     """
-    start, cut, queue = raw.rpartition(b', "", "')
-    if not (start.startswith(b"[") and cut and queue.endswith(b'"]')):
+    end = raw.rfind(b', "", "')
+    if not (raw.startswith(b"[") and end > 0 and raw.endswith(b'"]')):
         raise ValueError("expected [message, exchange, routing key]")
-    return Entry(start[1:], "", json.loads(b'"' + queue[:-1]), 0)
+    _, queue = json.loads(b"[" + raw[end + 1 :])
+    return Entry(joined(slices(memoryview(raw)[1:end])), "", queue, 0)

@@ -3,6 +3,8 @@
 Waiting for a lock must not stop the other green threads. SQLite's own busy handler would, since it sleeps in C, so its
 timeout is 0, and this file waits with ``time.sleep``, which lets them run in a patched process. Statements do block all
 green threads, but only for microseconds as long as transactions are small: callers keep them to about a hundred rows.
+One with a large message takes seconds. A native thread does all of it, up to its end, so that a task that blocks the
+green threads meanwhile does not keep the file locked.
 
 Before 3.51.3, SQLite could damage a file if one connection moved the write-ahead log into it while another one began
 the log anew (https://sqlite.org/wal.html#walresetbug). SQLite does the former by itself after a commit, when others may
@@ -18,11 +20,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
 
 from greenworker.errors import GreenworkerError, StateFolderError
+from greenworker.green.greens import in_native_thread
 from greenworker.records import record
 from greenworker.settings.state_files import Purpose, cannot_open, check_access, create_files
 
@@ -34,6 +38,7 @@ LOCK_TIMEOUT = 10.0  # seconds: far longer than any transaction of ours, so a pr
 FIRST_NAP, LONGEST_NAP = 0.000_2, 0.01  # seconds between tries for the lock
 # A commit writes whole pages. With half of SQLite's default of 4,096 it is a sixth cheaper; 1,024 gains nothing more.
 PAGE_BYTES = 2048
+LARGE_BYTES = 8 * 1024 * 1024  # of messages: to write or delete so many takes a tenth of a second
 SYNCHRONOUS = ("normal", "full")
 # The log is moved into the file when it has so many pages, as SQLite does; the first time, after so many commits.
 LOG_PAGES, FIRST_LOOK = 1_000, 100
@@ -81,8 +86,9 @@ class Database:
             raise ValueError(f"synchronous must be one of {', '.join(SYNCHRONOUS)}, not {opening.synchronous!r}")
         self.path = path
         self._opening = opening
-        self._lock = threading.Lock()  # also guards the next two
+        self._lock = threading.Lock()  # also guards the next three
         self._look_after = self._commits_left = FIRST_LOOK
+        self._committed = False  # whether a native thread has ended the present transaction
         if opening.create:
             create_files(path, opening.purpose, opening.file_group)
         check_access(path, opening.purpose)
@@ -104,12 +110,16 @@ class Database:
         except sqlite3.DatabaseError as exc:
             raise self._explained(exc) from exc
 
-    def read(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
-        """Run a query outside of transactions and return all its rows."""
+    def read(self, sql: str, parameters: Sequence[Any] = (), size: int = 0) -> list[Any]:
+        """Run a query outside of transactions and return all its rows. ``size``: their bytes, if they may be many."""
+
+        def query() -> list[Any]:
+            return self._connection.execute(sql, parameters).fetchall()
+
         deadline = time.monotonic() + self._opening.lock_timeout
         self._reserve(deadline)
         try:
-            return self._patiently(lambda: self._connection.execute(sql, parameters).fetchall(), deadline)
+            return self._patiently(partial(in_native_thread, query) if size > LARGE_BYTES else query, deadline)
         except sqlite3.DatabaseError as exc:
             raise self._explained(exc) from exc
         finally:
@@ -123,10 +133,26 @@ class Database:
         """
         return TransactionBlock(self, self._opening.lock_timeout if timeout is None else timeout)
 
+    def write(self, work: Callable[[sqlite3.Connection], Result], size: int, timeout: float | None = None) -> Result:
+        """Call ``work`` in a ``transaction``, in which it writes or deletes ``size`` bytes of messages.
+
+        It may run in a native thread, so it must neither log nor take locks.
+        """
+        with self.transaction(timeout) as tx:
+            return work(tx) if size <= LARGE_BYTES else in_native_thread(partial(self._write_to_end, work))
+
+    def _write_to_end(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
+        with self._connection:  # commits, or rolls back
+            result = work(self._connection)
+        self._committed = True
+        self._shorten_log()  # now, for it would take as long in a later transaction
+        return result
+
     def begin(self, timeout: float) -> sqlite3.Connection:
         """For TransactionBlock: wait for the lock, and begin a transaction."""
         deadline = time.monotonic() + timeout
         self._reserve(deadline)
+        self._committed = False
         try:
             self._patiently(lambda: self._connection.execute("BEGIN IMMEDIATE"), deadline)
         except BaseException as exc:
@@ -143,10 +169,11 @@ class Database:
         try:
             if exc is None:
                 try:
-                    self._connection.execute("COMMIT")
-                    self._commits_left -= 1
-                    if self._commits_left <= 0:
-                        self._shorten_log()
+                    if not self._committed:
+                        self._connection.execute("COMMIT")
+                        self._commits_left -= 1
+                    if self._commits_left <= 0 and (failure := self._shorten_log()) is not None:
+                        logger.debug("The write-ahead log of %s is not moved into the file: %s", self.path, failure)
                     return
                 except sqlite3.DatabaseError as failed:
                     exc = failed
@@ -157,21 +184,24 @@ class Database:
         if isinstance(exc, sqlite3.DatabaseError):
             raise self._explained(exc) from exc
 
-    def _shorten_log(self) -> None:
-        """Move the write-ahead log into the file. What fails, such as the lock being taken, is tried again later."""
+    def _shorten_log(self) -> Exception | None:
+        """Move the write-ahead log into the file. That is tried again later if the lock is taken, or if it fails; then
+        the error is returned.
+        """
         self._commits_left = 1
         try:
             self._connection.execute("BEGIN IMMEDIATE")
         except sqlite3.DatabaseError:
-            return
+            return None
         try:
             with closing(sqlite3.connect(self._uri, uri=True, timeout=0, isolation_level=None)) as other:
                 _, pages, _ = other.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.DatabaseError as exc:
-            logger.debug("The write-ahead log of %s is not moved into the file: %s", self.path, exc)
+            return exc
         else:
             wanted = self._look_after * LOG_PAGES // max(1, pages)
             self._look_after = self._commits_left = min(max(wanted, FIRST_LOOK // 10), 2 * self._look_after)
+            return None
         finally:
             self._connection.execute("ROLLBACK")
 

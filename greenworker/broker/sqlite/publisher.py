@@ -6,8 +6,10 @@ import contextlib
 import json
 import logging
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import (
@@ -27,6 +29,8 @@ from greenworker.errors import BrokerError, PublishError, StateFolderError
 from greenworker.settings.state_files import wake_folder
 
 logger = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
 
 
 class SqlitePublisher:
@@ -48,9 +52,8 @@ class SqlitePublisher:
         for start in range(0, len(packed), CHUNK):
             chunk = packed[start : start + CHUNK]
             unpublished = [message for message, _ in packed[start:]]
-            with _naming_unpublished(unpublished), self._transaction(timeout) as (store, tx):
-                routes = _Routes(store, tx)
-                store.put(tx, [row for message, head in chunk for row in routes.rows(message, head)])
+            with _naming_unpublished(unpublished):
+                self._write(partial(_put, chunk), sum(len(message.envelope.body) for message, _ in chunk), timeout)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         """As Publisher.replace. One transaction deletes the delivery's row and adds the new message.
@@ -63,22 +66,14 @@ class SqlitePublisher:
         packed = [(each, _head(each.outgoing)) for each in ours]
         for start in range(0, len(packed), CHUNK):
             chunk, unpublished = packed[start : start + CHUNK], [each.outgoing for each in (*ours[start:], *others)]
-            with _naming_unpublished(unpublished), self._transaction(timeout) as (store, tx):
-                routes = _Routes(store, tx)
-                replaced: list[Delivery] = []
-                lost: list[Delivery] = []
-                for each, head in chunk:
-                    early = each.delivery.settled is Settlement.ACK  # acked when its task started
-                    if early or (each.delivery.settled is None and store.remove(tx, [each.delivery.tag])):
-                        store.put(tx, routes.rows(each.outgoing, head))
-                        replaced.append(each.delivery)
-                    elif each.delivery.settled is None:
-                        lost.append(each.delivery)
-                        logger.warning("A message of %s is not replaced: it is no longer ours", each.delivery.queue)
+            size = sum(max(each.delivery.size, len(each.outgoing.envelope.body)) for each, _ in chunk)
+            with _naming_unpublished(unpublished):
+                replaced, lost = self._write(partial(_replace, chunk), size, timeout)
             for delivery in replaced:
                 assert isinstance(delivery.channel, SqliteSource)
                 delivery.channel.forget(delivery)
             for delivery in lost:
+                logger.warning("A message of %s is not replaced: it is no longer ours", delivery.queue)
                 assert isinstance(delivery.channel, SqliteSource)
                 delivery.channel.disown(delivery)
         if others:
@@ -132,21 +127,43 @@ class SqlitePublisher:
                     ) from exc
             return self._opened
 
-    @contextlib.contextmanager
-    def _transaction(self, timeout: float | None) -> Iterator[tuple[QueueStore, Transaction]]:
-        """A ``with`` block for one transaction, after which all bells are rung.
+    def _write(self, work: Callable[[QueueStore, Transaction], Result], size: int, timeout: float | None) -> Result:
+        """Call ``work`` as ``Database.write`` does, and ring all bells.
 
         Raises StateFolderError if the file cannot be opened, and PublishError for what goes wrong after that.
         """
         store, ringer = self._open()
         try:
-            with store.transaction(self._options.timeout if timeout is None else timeout) as tx:
-                yield store, tx
+            result = store.write(partial(work, store), size, self._options.timeout if timeout is None else timeout)
         except PublishError:
             raise
         except (BrokerError, StateFolderError) as exc:
             raise PublishError(f"not published: {exc}") from exc
         ringer.ring()
+        return result
+
+
+def _put(packed: Sequence[tuple[Outgoing, str]], store: QueueStore, tx: Transaction) -> None:
+    """Put messages, each given with its head, on their queues."""
+    routes = _Routes(store, tx)
+    store.put(tx, [row for message, head in packed for row in routes.rows(message, head)])
+
+
+def _replace(
+    packed: Sequence[tuple[Replacement, str]], store: QueueStore, tx: Transaction
+) -> tuple[list[Delivery], list[Delivery]]:
+    """The same in place of deliveries. Returns those that are replaced, and those that are no longer ours."""
+    routes = _Routes(store, tx)
+    replaced: list[Delivery] = []
+    lost: list[Delivery] = []
+    for each, head in packed:
+        early = each.delivery.settled is Settlement.ACK  # acked when its task started
+        if early or (each.delivery.settled is None and store.remove(tx, [each.delivery.tag])):
+            store.put(tx, routes.rows(each.outgoing, head))
+            replaced.append(each.delivery)
+        elif each.delivery.settled is None:
+            lost.append(each.delivery)
+    return replaced, lost
 
 
 def _never_close(opened: tuple[QueueStore, Ringer]) -> None:
@@ -195,8 +212,7 @@ def put_messages(store: QueueStore, tx: Transaction, messages: Sequence[Outgoing
 
     Raises PublishError or EncodeError.
     """
-    routes = _Routes(store, tx)
-    store.put(tx, [row for message in messages for row in routes.rows(message, _head(message))])
+    _put([(message, _head(message)) for message in messages], store, tx)
 
 
 def _head(message: Outgoing) -> str:

@@ -14,11 +14,13 @@ import sqlite3
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, ReadBefore, Settlement
 from greenworker.broker.source import SourceOptions, room_by_queue
+from greenworker.broker.sqlite.database import LARGE_BYTES
 from greenworker.broker.sqlite.projects import Foreign, Projects, take_all_back
 from greenworker.broker.sqlite.store import (
     CHUNK,
@@ -43,7 +45,7 @@ logger = logging.getLogger(__name__)
 OUTBOX_TIMEOUT = 2.0
 SIDES_INTERVAL = 0.05  # seconds between two looks for what other projects have put aside, while there is much to do
 
-# Tag, settlement, queue. A settlement of None has nothing to write: the publisher has deleted the row.
+# Tag, settlement, queue. A settlement of None has nothing to write: the row is deleted already.
 _Settled = tuple[int | str, Settlement | None, str]
 
 
@@ -196,7 +198,7 @@ class SqliteSource:
             return None
         with _raising_loss(), self._store.transaction() as tx:
             self._upkeep.keep_lease(tx)
-            claimed = self._store.claim(tx, queue.name, self._upkeep.session.id, count)
+            claimed = self._store.claim(tx, queue.name, self._upkeep.session.id, count, largest=LARGE_BYTES)
         for row in claimed:
             self._deliver(dataclasses.replace(row, queue=origin))
         self._put_aside()
@@ -375,10 +377,18 @@ class SqliteSource:
 
     def _claim(self, tx: Transaction, queue: str, count: int, claimed: Sequence[Claimed]) -> list[Claimed]:
         """Claim up to ``count`` messages, as far as their bytes have room beside those ``claimed`` in this turn."""
-        room = self._prefetch_bytes - self._bytes - sum(len(row.body) for row in claimed)
-        return self._store.claim(tx, queue, self._upkeep.session.id, count, room) if room > 0 else []
+        room = self._prefetch_bytes - self._bytes - sum(row.unread_bytes or len(row.body) for row in claimed)
+        if room <= 0:
+            return []
+        return self._store.claim(tx, queue, self._upkeep.session.id, count, room, largest=LARGE_BYTES)
 
     def _deliver(self, row: Claimed) -> None:
+        if row.unread_bytes:
+            with _raising_loss():
+                whole = self._store.with_body(row)
+            if whole is None:
+                return
+            row = whole
         tag = row.tag
         try:
             head = decode_message(row.head)
@@ -424,17 +434,29 @@ class SqliteSource:
 
     # --- the outbox ---------------------------------------------------------------------------------------------
 
-    def _take_outbox(self) -> list[_Settled]:
+    def _take_outbox(self, timeout: float | None = None) -> list[_Settled]:
         most = min(len(self._outbox), CHUNK)
         if self._bytes > CLAIM_BYTES:  # to delete large messages takes as long as to read them
             most = min(most, max(1, CLAIM_BYTES * len(self._tags) // self._bytes))
+        if self._bytes > LARGE_BYTES:
+            self._delete_large(most, timeout)
         return [self._outbox.popleft() for _ in range(most)]
+
+    def _delete_large(self, among: int, timeout: float | None) -> None:
+        """Write the acks of large messages ``among`` the first of the outbox, each in a transaction of its own."""
+        for place in range(among):
+            tag, settlement, queue = self._outbox[place]
+            size = self._sizes.get(parse_tag(tag)[0], 0)
+            if settlement is not Settlement.ACK or size <= LARGE_BYTES:
+                continue
+            if self._store.write(partial(self._store.remove, tags=[tag]), size, timeout):
+                self._outbox[place] = tag, None, queue
 
     def _put_back_in_outbox(self, settlements: Sequence[_Settled]) -> None:
         self._outbox.extendleft(reversed(settlements))
 
     def _write_outbox(self, timeout: float | None = None) -> None:
-        while settlements := self._take_outbox():
+        while settlements := self._take_outbox(timeout):
             try:
                 with self._store.transaction(timeout) as tx:
                     self._settle(tx, settlements)

@@ -16,6 +16,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -81,13 +82,17 @@ class Row:
 
 @record
 class Claimed:
-    """A message that was taken off its queue, for the ``attempt``-th time."""
+    """A message that was taken off its queue, for the ``attempt``-th time.
+
+    ``unread_bytes``: the size of a large body that is not here yet (``QueueStore.with_body``); else 0.
+    """
 
     id: int
     attempt: int
     queue: str
     head: str
     body: str | bytes
+    unread_bytes: int = 0
 
     @property
     def tag(self) -> str:
@@ -136,7 +141,7 @@ class QueueStore:
                 lock_timeout=options.lock_timeout,
             ),
         )
-        self.read = self._database.read
+        self.read, self.write = self._database.read, self._database.write
 
     def transaction(self, timeout: float | None = None) -> TransactionBlock:
         """See Database.transaction."""
@@ -425,10 +430,20 @@ class QueueStore:
         ).rowcount
 
     def claim(
-        self, tx: Transaction, queue: str, session: int, limit: int, most_bytes: int = sys.maxsize
+        self,
+        tx: Transaction,
+        queue: str,
+        session: int,
+        limit: int,
+        most_bytes: int = sys.maxsize,
+        *,
+        largest: int = sys.maxsize,
     ) -> list[Claimed]:
-        """Lease up to ``limit`` ready messages to ``session``, by priority, then by age; none after ``most_bytes``."""
-        claimed = list(self._next(tx, queue, limit, min(most_bytes, CLAIM_BYTES)))
+        """Lease up to ``limit`` ready messages to ``session``, by priority, then by age; none after ``most_bytes``.
+
+        A body of more than ``largest`` bytes is not read while the file is locked: call ``with_body`` after that.
+        """
+        claimed = list(self._next(tx, queue, limit, min(most_bytes, CLAIM_BYTES), largest))
         self._change(
             tx, "UPDATE messages SET owner = ?, attempt = attempt + 1", (session,), [row.id for row in claimed]
         )
@@ -436,22 +451,33 @@ class QueueStore:
 
     def take(self, tx: Transaction, queue: str, limit: int) -> list[Claimed]:
         """As ``claim``, but delete the messages, for consumers that do not ack."""
-        claimed = list(self._next(tx, queue, limit))
+        claimed = list(self._next(tx, queue, limit, CLAIM_BYTES, sys.maxsize))
         self._change(tx, "DELETE FROM messages", (), [row.id for row in claimed])
         return claimed
 
-    def _next(self, tx: Transaction, queue: str, limit: int, most_bytes: int = CLAIM_BYTES) -> Iterator[Claimed]:
-        """The next ready messages. Expired ones are deleted and not returned."""
+    def with_body(self, claimed: Claimed) -> Claimed | None:
+        """The whole message; None if somebody has deleted it since it was claimed."""
+        if not claimed.unread_bytes:
+            return claimed
+        rows = self.read("SELECT body FROM contents WHERE id = ?", (claimed.id,), claimed.unread_bytes)
+        return replace(claimed, body=rows[0][0], unread_bytes=0) if rows else None
+
+    def _next(self, tx: Transaction, queue: str, limit: int, most_bytes: int, largest: int) -> Iterator[Claimed]:
+        """The next ready messages, without bodies beyond the ``largest``. Expired ones are deleted and not returned."""
         now, size, expired = time.time(), 0, []
         rows = tx.execute(
-            "SELECT m.id, m.attempt, m.expires_at, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
+            "SELECT m.id, m.attempt, m.expires_at, c.head, length(c.body), iif(length(c.body) > ?, NULL, c.body)"
+            " FROM messages m JOIN contents c ON c.id = m.id"
             " WHERE m.queue = ? AND m.owner IS NULL AND m.visible_at IS NULL ORDER BY m.priority DESC, m.id LIMIT ?",
-            (queue, limit),
+            (largest, queue, limit),
         )
-        for id, attempt, expires_at, head, body in rows:
+        for id, attempt, expires_at, head, length, body in rows:
             if expires_at is not None and expires_at <= now:
                 expired.append(id)
                 continue
+            if body is None:
+                yield Claimed(id, attempt + 1, queue, head, b"", length)
+                break
             yield Claimed(id, attempt + 1, queue, head, body)
             size += len(body)
             if size >= most_bytes:

@@ -33,7 +33,9 @@ from greenworker.broker.amqp.beat import stock_message
 from greenworker.broker.amqp.channel import Settlements, _QueueSink
 from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.redis.link import LINK_ERRORS
 from greenworker.broker.redis.message import entry_end, pack, read_entry, unpack
+from greenworker.broker.redis.replies import Replies
 from greenworker.control.command_table import COMMANDS, CURRENT
 from greenworker.control.mailbox import is_for
 from greenworker.errors import MalformedMessage, ResultsError, SettingsError, UnsignedMessage
@@ -105,6 +107,15 @@ def redis_message(data: bytes) -> None:
     except ValueError as exc:
         assert str(exc)
     assert read_entry(b"[" + data + entry_end("q").encode()).routing_key == "q"
+
+
+def redis_replies(data: bytes) -> None:
+    """What comes from Redis, or from whatever answers at its port."""
+    pieces = [data[: len(data) // 2], data[len(data) // 2 :]]
+    replies = Replies(SimpleNamespace(recv=lambda most: pieces.pop(0) if pieces else b""))
+    with contextlib.suppress(*LINK_ERRORS):
+        while True:
+            replies.read()
 
 
 # --- AMQP ------------------------------------------------------------------------------------------------------------
@@ -338,6 +349,17 @@ TARGETS: Mapping[str, Target] = {
             b"[" * 5_000,
         ],
         _TEXTS,
+    ),
+    "redis_replies": Target(
+        redis_replies,
+        [
+            b"+OK\r\n:7\r\n$-1\r\n*-1\r\n*2\r\n$2\r\nab\r\n*1\r\n-ERR no\r\n",
+            b"-LOADING soon\r\n",
+            b"HTTP/1.1 400 Bad Request\r\n\r\n",
+            b"*1\r\n" * 5_000,
+            b"$" + b"9" * 30 + b"\r\n",
+        ],
+        (b"\r\n", b"$", b"*", b"-", b":", b"99999999999999999999"),
     ),
     "amqp_frames": Target(
         amqp_frames,

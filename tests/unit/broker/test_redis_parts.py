@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import math
 import sys
@@ -149,6 +150,24 @@ def test_a_message_comes_out_as_it_went_in(body: str | bytes) -> None:
     message = json.loads(text)
     assert message["properties"]["delivery_info"] == {"exchange": "exchange", "routing_key": "key"}
     assert json.loads(pack(sent, "", "q"))["properties"]["delivery_tag"] != message["properties"]["delivery_tag"]
+
+
+@pytest.mark.parametrize("way", ["base64", "base64 in lines", "base64 with a blank", "text", "text with escapes"])
+def test_a_large_message_is_read_and_restored_whole_however_its_body_is_written(way: str) -> None:
+    data = b"abc?>" * 1_000_000
+    body, expected = {
+        "base64": (base64.b64encode(data).decode(), data),
+        "base64 in lines": (base64.encodebytes(data).decode(), data),  # as Ruby writes it
+        "base64 with a blank": (" " + base64.b64encode(data).decode(), data),
+        "text": ("é" * 100_000, "é" * 100_000),
+        "text with escapes": ('"é"\n' * 100_000, '"é"\n' * 100_000),
+    }[way]
+    properties = {"body_encoding": "base64"} if way.startswith("base64") else {}
+    raw = json.dumps({"body": body, "headers": {"a": ""}, "properties": properties}, ensure_ascii=False).encode()
+    assert unpack(raw, "q").envelope.body == expected
+    message = read_entry(b"[" + raw + entry_end("q").encode()).message
+    restored = unpack(message.encode() if isinstance(message, str) else message, "q")
+    assert (restored.envelope.body, restored.envelope.headers, restored.redelivered) == (expected, {"a": ""}, True)
 
 
 def test_a_restored_message_says_so_once() -> None:

@@ -1,0 +1,74 @@
+"""Redis' replies are read whole, in whatever pieces they come."""
+
+from __future__ import annotations
+
+import socket
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from redis.exceptions import BusyLoadingError, InvalidResponse, NoScriptError
+from redis.exceptions import ConnectionError as RedisConnectionError
+
+from greenworker.broker.redis.replies import Replies
+
+REPLIES = st.recursive(
+    st.none() | st.integers() | st.binary(max_size=8) | st.sampled_from([b"\r\n", b"\r", b"$1\r\n"]),
+    lambda inner: st.lists(inner, max_size=3),
+    max_leaves=6,
+)
+
+
+def written(reply: Any) -> bytes:
+    if isinstance(reply, list):
+        return b"*%d\r\n" % len(reply) + b"".join(map(written, reply))
+    if isinstance(reply, bytes):
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    return b"$-1\r\n" if reply is None else b":%d\r\n" % reply
+
+
+def coming(data: bytes, at_once: int = 1_000) -> Replies:
+    pieces = (data[start : start + at_once] for start in range(0, len(data), at_once))
+    return Replies(SimpleNamespace(recv=lambda most: next(pieces, b"")))
+
+
+@given(st.lists(REPLIES, max_size=3), st.integers(1, 30))
+def test_they_are_what_was_written(sent: list[Any], at_once: int) -> None:
+    replies = coming(b"".join(map(written, sent)), at_once)
+    assert [replies.read() for _ in sent] == sent
+    with pytest.raises(RedisConnectionError, match="closed"):
+        replies.read()
+
+
+def test_a_refusal_is_a_reply_unless_the_connection_is_of_no_use() -> None:
+    replies = coming(b"-NOSCRIPT No matching script\r\n+OK\r\n-LOADING Redis is loading\r\n")
+    assert isinstance(replies.read(), NoScriptError)
+    assert replies.read() == b"OK"
+    with pytest.raises(BusyLoadingError):
+        replies.read()
+
+
+@pytest.mark.parametrize(
+    "data", [b"HTTP/1.1 400\r\n", b"\r\n", b"$1\r\nab\r\n", b"*1\r\n" * 20, b"x" * 2_000_000], ids=len
+)
+def test_what_is_no_reply_is_told(data: bytes) -> None:
+    with pytest.raises(InvalidResponse, match="expected"):
+        coming(data, 100_000).read()
+
+
+def test_silence_is_no_fault_between_two_replies_but_within_one() -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.settimeout(0.02)
+        replies = Replies(ours)
+        assert not replies.begin_within(0.0)
+        assert not replies.begin_within(0.001)
+        theirs.sendall(b":1\r\n$5\r\nab")
+        assert replies.begin_within(5.0)
+        assert replies.read() == 1
+        assert replies.begin_within(0.0)
+        with pytest.raises(TimeoutError, match="Redis has not answered in time"):
+            replies.read()
+        assert ours.gettimeout() == 0.02
