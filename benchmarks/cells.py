@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks import memory, rates, waiting
+from benchmarks import memory, rates, scraping, waiting
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.trial import Figures, Trial
 
@@ -19,6 +19,7 @@ PROJECT = "greenworker (Celery project)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 TRACED = "greenworker (traced)"
+MANY_TASKS = "greenworker (200 names)"
 CELERYS = ("celery", "celery (shared backend)")
 RABBITMQ_PEERS = (*CELERYS, "celery (default flags)", "dramatiq", "dramatiq (default middleware)", "taskiq")
 REDIS_PEERS = (*CELERYS, "dramatiq", "dramatiq (default middleware)", "taskiq", "huey", "arq", "saq", "rq")
@@ -208,6 +209,13 @@ CELLS = {
         "Empty tasks on RabbitMQ, with OpenTelemetry's spans",
         rates.empty_tasks,
         (OURS, TRACED),
+    ),
+    "metrics": Cell(
+        "`/metrics` scraped each second, while tasks of 200 names end",
+        scraping.scraped,
+        (MANY_TASKS,),
+        (Goal(scraping.COST, read(MANY_TASKS, scraping.COST), most=1),),
+        note="The supervisor's share of the CPU time with scrapes and without; the first column is the difference.",
     ),
     "send": Cell(
         "apply_async from 50 greenlets; greenworker's calls return confirmed, Celery's do not",

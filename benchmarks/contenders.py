@@ -67,6 +67,9 @@ CONTENDERS = {
     "greenworker (traced)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:", "apps.greenworker_traced:")
     ),
+    "greenworker (200 names)": replace(
+        _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:", "apps.greenworker_many:")
+    ),
     "greenworker (without -E)": replace(_GREENWORKER, events=""),
     "greenworker (1 process)": replace(_GREENWORKER, command=f"{GREENWORKER} --processes 1", processes=1),
     "greenworker (2 processes)": replace(_GREENWORKER, command=f"{GREENWORKER} --processes 2", processes=2),

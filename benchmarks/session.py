@@ -59,6 +59,11 @@ class Session:
                 os.kill(pid, signal.SIGKILL)
         self._leader.wait(END_TIMEOUT)
 
+    @property
+    def pid(self) -> int:
+        """Of the command itself."""
+        return self._leader.pid
+
     def pids(self) -> list[int]:
         """Its living processes. By session, for some contenders give their children process groups of their own; and
         those that greenworker's supervisor has started, each of which has its own session.

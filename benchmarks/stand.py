@@ -74,9 +74,9 @@ class Stand:
         if done.returncode:
             raise RuntimeError(f"the client of {self.contender.app} failed: {done.stderr.strip()}")
 
-    def worker(self) -> Session:
+    def worker(self, *flags: str) -> Session:
         """Start the contender's worker, for the length of a ``with`` block."""
-        return self.run(*self._command)
+        return self.run(*self._command, *flags)
 
     def run(self, program: str, *arguments: str) -> Session:
         """Start a program of the contender's environment, in the same way."""

@@ -6,7 +6,9 @@ worker sends what was added since the last time, so the sums never go back, what
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
 
 from greenworker.records import record
 
@@ -17,8 +19,9 @@ BOUNDS = (
     *(1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1_000.0),
 )
 SIZE = len(BOUNDS) + 1
-OUTCOMES = ("failed", "retried", "rejected", "ignored", "revoked", "put_back")  # all others have succeeded
+_EDGES = (0.0, *BOUNDS, BOUNDS[-1])  # of the entries; of the last one it is not known where it ends
 UNFINISHED = ("revoked", "put_back")  # these are in no histogram
+OUTCOMES = ("failed", "retried", "rejected", "ignored", *UNFINISHED)  # all others have succeeded
 
 RUN, WAIT = 0, SIZE  # where the histograms begin
 RUN_SUM, WAIT_SUM = 2 * SIZE, 2 * SIZE + 1
@@ -58,9 +61,9 @@ class TaskNumbers:
     @property
     def outcomes(self) -> Mapping[str, int]:
         """How many runs ended in each way, ``succeeded`` first."""
-        others = {name: int(self.numbers[OUTCOME + place]) for place, name in enumerate(OUTCOMES)}
-        finished = int(sum(self.run))
-        return {"succeeded": finished - sum(others[name] for name in OUTCOMES if name not in UNFINISHED), **others}
+        counts = self.numbers[OUTCOME:]
+        succeeded = sum(self.run) - sum(counts[: -len(UNFINISHED)])
+        return dict(zip(("succeeded", *OUTCOMES), map(int, (succeeded, *counts)), strict=True))
 
 
 def added_up(many: Iterable[Sequence[float]]) -> Sequence[float]:
@@ -68,17 +71,23 @@ def added_up(many: Iterable[Sequence[float]]) -> Sequence[float]:
     return [sum(each) for each in zip([0] * LENGTH, *many, strict=True)]
 
 
-def quantile(histogram: Sequence[float], share: float) -> float | None:
-    """The time that ``share`` (0 to 1) of all took at most, read off a straight line between bounds; None if none is
-    there.
+def quantiles(histogram: Sequence[float], shares: Iterable[float]) -> list[float] | None:
+    """For each of ``shares`` (above 0, up to 1) the time that such a share of all took at most, read off a straight
+    line between bounds; None if none is there.
     """
-    total = sum(histogram)
-    if total <= 0:
+    below = [0.0, *accumulate(histogram)]
+    if below[-1] <= 0:
         return None
-    wanted, below = share * total, 0.0
-    for place, count in enumerate(histogram[:-1]):
-        if count > 0 and below + count >= wanted:
-            least = BOUNDS[place - 1] if place else 0.0
-            return least + (BOUNDS[place] - least) * (wanted - below) / count
-        below += count
-    return BOUNDS[-1]
+    times = []
+    for share in shares:
+        wanted = share * below[-1]
+        place = bisect_left(below, wanted) - 1
+        least, most = _EDGES[place], _EDGES[place + 1]
+        times.append(least + (most - least) * (wanted - below[place]) / histogram[place])
+    return times
+
+
+def quantile(histogram: Sequence[float], share: float) -> float | None:
+    """The same for one share."""
+    times = quantiles(histogram, (share,))
+    return None if times is None else times[0]

@@ -1,4 +1,4 @@
-"""The table of all metrics, and how Prometheus reads them: the official client writes both of its formats.
+"""The table of all metrics: what each means, and where its numbers come from. ``exposition`` writes them.
 
 The number of time series is bounded, whatever names there are: see MOST_SERIES in protocol/measures.
 """
@@ -6,36 +6,44 @@ The number of time series is bounded, whatever names there are: see MOST_SERIES 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-
-from prometheus_client import CollectorRegistry, Metric
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from collections.abc import Callable, Iterable
+from itertools import accumulate
+from operator import itemgetter
+from typing import Any
 
 import greenworker
-from greenworker.protocol.measures import BOUNDS, TaskNumbers
+from greenworker.protocol.measures import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_SUM, TaskNumbers
 from greenworker.records import record
 from greenworker.supervisor.overview import Overview, blocked_for, name_of
 
 # Not all bounds, since each is a time series for every task.
 TOLD_BOUNDS = (0.01, 0.05, 0.2, 1.0, 5.0, 20.0, 100.0, 1_000.0)
-
+_told = itemgetter(*map(BOUNDS.index, TOLD_BOUNDS), -1)
 OF_TASKS = "greenworker_task_"  # the names of metrics begin so whose numbers are in Totals.tasks and Totals.failures
-END = b"# EOF\n"  # of a text in the format of OpenMetrics
 
 Labels = tuple[str, ...]
-Values = Iterable[tuple[Labels, float]]  # the values of the labels, and the number
+# For each time series, the values of its labels, and its number. For a histogram the numbers are how many took at most
+# so long, for each of TOLD_BOUNDS and for all, and their sum.
+Values = Iterable[tuple[Any, ...]]
 
 
 @record
 class Row:
-    """One metric. ``read`` returns its numbers; None for a histogram, whose numbers are those of the tasks."""
+    """One metric."""
 
     name: str
     kind: str  # counter, gauge or histogram
     help: str
-    labels: Labels = ()
-    read: Callable[[Overview], Values] | None = None
+    labels: Labels
+    read: Callable[[Overview], Values]
+
+
+def _histogram(start: int, sum_at: int) -> Callable[[Overview], Values]:
+    """The one that begins at ``start`` in the numbers of each task."""
+    return lambda overview: [
+        ((task,), *_told(list(accumulate(numbers[start : start + SIZE]))), numbers[sum_at])
+        for task, numbers in list(overview.totals.tasks.items())
+    ]
 
 
 def _of_processes(key: str) -> Callable[[Overview], Values]:
@@ -95,12 +103,13 @@ METRICS = (
         (),
         lambda overview: [((), not overview.why_not_ready())],
     ),
-    Row("greenworker_task_run_seconds", "histogram", "How long tasks ran.", ("task",)),
+    Row("greenworker_task_run_seconds", "histogram", "How long tasks ran.", ("task",), _histogram(RUN, RUN_SUM)),
     Row(
         "greenworker_task_wait_seconds",
         "histogram",
         "How long tasks waited in the worker for their start; those with an ETA, from then on.",
         ("task",),
+        _histogram(WAIT, WAIT_SUM),
     ),
     Row(
         "greenworker_task_outcomes_total",
@@ -207,58 +216,3 @@ METRICS = (
         lambda overview: [((), overview.ends)],
     ),
 )
-
-
-class Exposition:
-    """Writes the metrics. Those of tasks are most of them, so their text is kept until another task has ended."""
-
-    def __init__(self, overview: Overview) -> None:
-        self._totals = overview.totals
-        self._of_tasks = _registry(overview, lambda row: row.name.startswith(OF_TASKS))
-        self._others = _registry(overview, lambda row: not row.name.startswith(OF_TASKS))
-        self._kept: tuple[str, int, bytes] = ("", -1, b"")  # content type, version of the totals, text
-
-    def text(self, accept: str) -> tuple[bytes, str]:
-        """The metrics in the best of the formats that ``accept`` names, and its content type."""
-        encode, content_type = choose_encoder(accept)
-        version = self._totals.version
-        if self._kept[:2] != (content_type, version):
-            self._kept = content_type, version, encode(self._of_tasks).removesuffix(END)
-        return self._kept[2] + encode(self._others), content_type
-
-
-@record
-class _Collector:
-    """See prometheus_client.registry.Collector."""
-
-    overview: Overview
-    rows: Sequence[Row]
-
-    def collect(self) -> Iterator[Metric]:
-        tasks = {name: TaskNumbers(numbers) for name, numbers in list(self.overview.totals.tasks.items())}
-        for row in self.rows:
-            if row.read is None:
-                histogram = HistogramMetricFamily(row.name, row.help, labels=row.labels)
-                for task, numbers in tasks.items():
-                    is_run = row.name == "greenworker_task_run_seconds"
-                    counts, total = (numbers.run, numbers.run_sum) if is_run else (numbers.wait, numbers.wait_sum)
-                    histogram.add_metric([task], _buckets(counts), total)
-                yield histogram
-                continue
-            kind = CounterMetricFamily if row.kind == "counter" else GaugeMetricFamily
-            family = kind(row.name, row.help, labels=row.labels)
-            for labels, value in row.read(self.overview):
-                family.add_metric(labels, value)
-            yield family
-
-
-def _registry(overview: Overview, has: Callable[[Row], bool]) -> CollectorRegistry:
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collector(overview, tuple(filter(has, METRICS))))
-    return registry
-
-
-def _buckets(counts: Sequence[float]) -> list[tuple[str, float]]:
-    """How many took at most so long, for each of TOLD_BOUNDS, and for all."""
-    told = [(str(bound), sum(counts[: BOUNDS.index(bound) + 1])) for bound in TOLD_BOUNDS]
-    return [*told, ("+Inf", sum(counts))]

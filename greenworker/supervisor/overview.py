@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import greenworker
-from greenworker.protocol.measures import TaskNumbers, added_up, quantile
+from greenworker.protocol.measures import TaskNumbers, added_up, quantiles
 from greenworker.supervisor.totals import POINT_INTERVAL
 from greenworker.worker.place import REPORT_INTERVAL
 
@@ -41,6 +41,8 @@ class Overview:
         self.backlog_fault = ""
         self._supervisor = supervisor
         self._started_at = time.time()
+        self._kept: tuple[list[dict[str, Any]], dict[str, Any]] = ([], {})  # see ``_of_tasks``
+        self._kept_for: object = None
 
     @property
     def workers(self) -> Sequence[Child]:
@@ -85,9 +87,7 @@ class Overview:
         running: Counter[str] = Counter()
         for each in measured:
             running.update(each.get("running", {}))
-        lately = self.totals.lately()
-        tasks = list(self.tasks(running, lately))
-        all_lately = TaskNumbers(added_up(each.numbers for each in lately.values()))
+        tasks, together = self._of_tasks(dict(running))
         queues = self.queues()
         return {
             "name": name_of(workers[0]) if workers else "",
@@ -103,9 +103,7 @@ class Overview:
                 "slots": sum(each.get("slots", 0) for each in measured),
                 "prefetched": sum(each.get("prefetched", 0) for each in measured),
                 "results_waiting": sum(each.get("results_waiting", 0) for each in measured),
-                **{key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")},
-                "run": _quantiles(all_lately.run),
-                "wait": _quantiles(all_lately.wait),
+                **together,
             },
             "processes": [self.process(child) for child in workers],
             "tasks": tasks,
@@ -129,23 +127,24 @@ class Overview:
         """The answer to /history."""
         return {"interval": POINT_INTERVAL, "points": [asdict(point) for point in list(self.totals.history)]}
 
-    def tasks(self, running: Mapping[str, int], lately: Mapping[str, TaskNumbers]) -> Iterator[dict[str, Any]]:
-        """Each task that has run or runs, with the times of the last minute."""
-        numbers = dict(self.totals.tasks)
-        for name in {**numbers, **running}:
-            outcomes = TaskNumbers(numbers[name]).outcomes if name in numbers else Counter[str]()
-            recent = lately.get(name, NOTHING)
-            yield {
-                "name": name,
-                "started": sum(outcomes.values()) - outcomes["revoked"] + running.get(name, 0),
-                "succeeded": outcomes["succeeded"],
-                "failed": outcomes["failed"],
-                "retried": outcomes["retried"],
-                "running": running.get(name, 0),
-                "lately": {"ended": int(sum(recent.run)), "failed": recent.outcomes["failed"]},
-                "run": _quantiles(recent.run),
-                "wait": _quantiles(recent.wait),
-            }
+    def _of_tasks(self, running: Mapping[str, int]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+        """Each task that has run or runs, with the times of the last minute; and the same of all together.
+
+        For 200 tasks that takes 5 ms, so it is kept until one has begun or ended.
+        """
+        state = self.totals.version, running
+        if state != self._kept_for:
+            ever = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
+            lately = self.totals.lately()
+            tasks = [
+                _task(name, ever.get(name, NOTHING), lately.get(name, NOTHING), running.get(name, 0))
+                for name in {**ever, **running}
+            ]
+            recent = TaskNumbers(added_up(each.numbers for each in lately.values()))
+            sums = {key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")}
+            self._kept = tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
+            self._kept_for = state
+        return self._kept
 
     def queues(self) -> list[dict[str, Any]]:
         """The queues that any worker has."""
@@ -192,6 +191,21 @@ class Overview:
         return "starting" if why else "ready"
 
 
+def _task(name: str, ever: TaskNumbers, recent: TaskNumbers, running: int) -> dict[str, Any]:
+    outcomes = ever.outcomes
+    return {
+        "name": name,
+        "started": sum(outcomes.values()) - outcomes["revoked"] + running,
+        "succeeded": outcomes["succeeded"],
+        "failed": outcomes["failed"],
+        "retried": outcomes["retried"],
+        "running": running,
+        "lately": {"ended": int(sum(recent.run)), "failed": recent.outcomes["failed"]},
+        "run": _quantiles(recent.run),
+        "wait": _quantiles(recent.wait),
+    }
+
+
 def name_of(child: Child) -> str:
     """Its node's name, or its process until it has told that."""
     return str(child.measured.get("node", child))
@@ -220,5 +234,7 @@ def _why_not_ready(child: Child) -> str:
 
 
 def _quantiles(histogram: Sequence[float]) -> dict[str, float | None]:
-    times = {name: quantile(histogram, share) for name, share in QUANTILES.items()}
-    return {name: None if seconds is None else round(seconds, 4) for name, seconds in times.items()}
+    times = quantiles(histogram, QUANTILES.values())
+    if times is None:
+        return dict.fromkeys(QUANTILES)
+    return {name: round(seconds, 4) for name, seconds in zip(QUANTILES, times, strict=True)}

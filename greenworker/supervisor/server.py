@@ -4,6 +4,7 @@ The rules this file keeps, for the supervisor must go on whoever connects:
 
 * There are at most MOST_CONNECTIONS. One more ends the one that has brought nothing for the longest time, so whoever
   holds many open keeps nobody else out.
+* Connections take turns, one request each.
 * Every wait for a client has a timeout, and what it may send has a size.
 """
 
@@ -215,6 +216,7 @@ class HttpServer:
             task = asyncio.current_task()
             if task is not None and task in self._connections:
                 self._connections[task] = self._connections.pop(task)
+            await asyncio.sleep(0)  # nothing above waits if a client has sent many requests at once, and reads fast
 
     async def _respond(self, request: Request) -> Response:
         try:

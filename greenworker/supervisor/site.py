@@ -19,7 +19,7 @@ from typing import Any
 
 from greenworker.supervisor.access import Access
 from greenworker.supervisor.child import Child
-from greenworker.supervisor.metrics import Exposition
+from greenworker.supervisor.exposition import Exposition
 from greenworker.supervisor.overview import Overview, blocked_for, name_of
 from greenworker.supervisor.server import BadRequestError, Request, Response
 

@@ -45,7 +45,8 @@ class Point:
 
 class Totals:
     """``tasks``: see protocol/measures. ``failures``: by exception and task. ``counts``: numbers of workers that only
-    grow, such as ``reconnects``. ``version`` changes whenever a task has ended. ``history``: the last points, in order.
+    grow, such as ``reconnects``. ``version`` changes whenever the first two have changed, or what ``lately`` returns.
+    ``history``: the last points, in order.
     """
 
     def __init__(self) -> None:
@@ -106,6 +107,7 @@ class Totals:
             self._copies.append((now, dict(self.tasks)))
         while len(self._copies) > 1 and now - self._copies[1][0] > LATELY:
             self._copies.popleft()
+            self.version += 1
 
     @staticmethod
     def _known(series: Mapping[Any, object], name: Any, other: Any) -> Any:

@@ -6,8 +6,10 @@ import json
 import os
 import re
 import signal
+import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import httpx
@@ -162,8 +164,8 @@ def test_it_says_that_the_broker_is_away_and_counts_the_returns(open_scene: Open
     scene = open_scene("redis", worker={"processes": 2})
     proxy, path = scene.proxy(), str(scene.folder / "http")
     worker = scene.worker(broker={"url": scene.through(proxy)}, http={"listen": f"unix:{path}"})
-    socket = httpx.HTTPTransport(uds=path)
-    with worker, httpx.Client(transport=socket, base_url="http://worker", timeout=15.0) as client:
+    transport = httpx.HTTPTransport(uds=path)
+    with worker, httpx.Client(transport=transport, base_url="http://worker", timeout=15.0) as client:
         worker.wait_for_line("all 2 worker processes are ready", 20.0)
         wait_until(lambda: client.get("/readyz").text == "ok\n")
         proxy.refuse()
@@ -174,3 +176,35 @@ def test_it_says_that_the_broker_is_away_and_counts_the_returns(open_scene: Open
         proxy.refuse(False)
         wait_until(lambda: client.get("/readyz").text == "ok\n", 20.0)
         wait_until(lambda: re.search(r"^greenworker_reconnects_total [2-9]", client.get("/metrics").text, re.MULTILINE))
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1_200)
+def test_after_a_million_requests_it_is_no_larger_and_tasks_have_gone_on(open_scene: OpenScene) -> None:
+    scene = open_scene("sqlite", results=True)
+    path = str(scene.folder / "http")
+    paths = ["/livez", "/readyz", "/nothing"] * 166 + ["/metrics", "/status"]
+    requests = "".join(f"GET {each} HTTP/1.1\r\nHost: a\r\n\r\n" for each in paths).encode()
+
+    def flood(times: int) -> None:
+        with socket.socket(socket.AF_UNIX) as client, client.makefile("rb") as answers:
+            client.settimeout(30.0)
+            client.connect(path)
+            for _ in range(times):
+                client.sendall(requests)
+                for _ in paths:
+                    assert answers.readline().split()[1] in (b"200", b"404")
+                    head = b"".join(iter(answers.readline, b"\r\n"))
+                    answers.read(int(head.partition(b"Content-Length: ")[2].split()[0]))
+
+    with scene.worker(http={"listen": f"unix:{path}"}) as worker, ThreadPoolExecutor() as clients:
+        assert scene.run("add", 1, 2) == 3
+        wait_until(lambda: httpx.Client(transport=httpx.HTTPTransport(uds=path)).get("http://a/readyz").is_success)
+        flood(10)
+        before = worker.rss_bytes
+        floods = [clients.submit(flood, 500) for _ in range(4)]
+        while wait(floods, timeout=1.0).not_done:
+            assert scene.run("add", 1, 2) == 3
+        for each in floods:
+            each.result()
+        assert worker.rss_bytes - before < 5_000_000

@@ -8,18 +8,19 @@ from typing import Any
 
 import pytest
 from prometheus_client import parser
+from prometheus_client.exposition import choose_encoder
 from prometheus_client.openmetrics import parser as openmetrics
 
 from greenworker.errors import Retry
 from greenworker.execution.measures import Measures
 from greenworker.execution.outcome import Failed, Outcome, PutBack, Rejected, Retried, Revoked, Succeeded
 from greenworker.protocol.measures import BOUNDS, MOST_SERIES, quantile
-from greenworker.supervisor.metrics import METRICS, Exposition
+from greenworker.supervisor.exposition import OPENMETRICS, Exposition
+from greenworker.supervisor.metrics import METRICS
 from greenworker.supervisor.overview import Overview
 from greenworker.supervisor.totals import HISTORY, POINT_INTERVAL, Totals
 from greenworker.worker.place import Report
 
-OPENMETRICS = "application/openmetrics-text; version=1.0.0"
 DONE = Succeeded(None)
 
 
@@ -104,6 +105,43 @@ def test_whatever_names_there_are_the_series_are_bounded(totals: Totals) -> None
     status = overview(totals).status(True)
     assert sum(task["succeeded"] for task in status["tasks"]) == status["totals"]["succeeded"] == 1200
     assert len(status["failures"]) == MOST_SERIES + 1
+
+
+@pytest.mark.parametrize("accept", ["", OPENMETRICS, "text/plain; version=1.0.0; escaping=allow-utf-8"])
+def test_the_text_is_what_the_official_client_writes(totals: Totals, accept: str) -> None:
+    worker = Worker(totals)
+    for name in "shop.add", 'a"\\\n%d {0} @1@ 7':
+        for seconds in 0.003, 0.125, 7.0, 7.0, 5_000.0:
+            worker.ran(name, seconds=seconds)
+        worker.ran(name, Failed(ValueError("x"), ""))
+    worker.tell()
+    text, _ = Exposition(overview(totals)).text(accept)
+    families = list((openmetrics if accept == OPENMETRICS else parser).text_string_to_metric_families(text.decode()))
+    assert len(families) == len(METRICS)
+    assert text == choose_encoder(accept)[0](SimpleNamespace(collect=lambda: families))
+    buckets = [each.value for each in families[0].samples if each.labels["task"] == "shop.add"]
+    assert buckets == [1, 1, 3, 3, 3, 5, 5, 5, 6, 6, pytest.approx(5_014.228)]  # the last two are count and sum
+
+
+def test_a_format_that_the_client_cannot_write_yet_is_answered_in_one_that_it_can(totals: Totals) -> None:
+    text, content_type = Exposition(overview(totals)).text("application/openmetrics-text; version=2.0.0")
+    assert content_type.startswith("application/openmetrics-text") and text.endswith(b"# EOF\n")
+
+
+def test_what_is_kept_between_two_answers_is_never_old(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    worker, seen = Worker(totals), overview(totals)
+    exposition = Exposition(seen)
+    for count in 1, 2:
+        worker.ran("add")
+        worker.tell()
+        assert b'run_seconds_count{task="add"} %d.0' % count in exposition.text("")[0]
+        assert seen.status(False)["tasks"][0]["lately"]["ended"] == seen.status(False)["totals"]["succeeded"] == count
+    for _ in range(10):
+        now += 10.0
+        worker.tell()
+    assert seen.status(False)["tasks"][0]["lately"]["ended"] == 0
 
 
 def test_names_are_text(totals: Totals) -> None:

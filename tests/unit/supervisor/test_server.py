@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -91,6 +92,32 @@ def test_whoever_neither_writes_nor_reads_keeps_nobody_out(serve: Any, monkeypat
     wait_until(lambda: len(server._connections) <= 10)
     for client in greedy:
         client.close()
+
+
+def test_whoever_sends_many_requests_at_once_takes_turns_with_others() -> None:
+    answered: list[str] = []
+    go_on = threading.Event()
+
+    async def noting(request: Request) -> Response:
+        answered.append(request.path)
+        if request.path == "/hold":
+            assert go_on.wait(10.0)  # the server's whole thread, until both clients have sent
+        return Response(b"ok")
+
+    server = HttpServer(HERE, noting)
+    server.start()
+    try:
+        wait_until(lambda: server.url)
+        with connect(server) as hurried, connect(server) as other:
+            wait_until(lambda: len(server._connections) == 2)
+            hurried.sendall(b"GET /hold HTTP/1.1\r\nHost: a\r\n\r\n" + b"GET /more HTTP/1.1\r\nHost: a\r\n\r\n" * 100)
+            wait_until(lambda: answered)
+            other.sendall(b"GET /other HTTP/1.1\r\nHost: a\r\n\r\n")
+            go_on.set()
+            wait_until(lambda: len(answered) == 102)
+    finally:
+        server.stop()
+    assert answered.index("/other") < 20
 
 
 def test_a_slow_request_ends_in_time(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
