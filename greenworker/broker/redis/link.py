@@ -12,7 +12,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from redis.backoff import NoBackoff
-from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
+from redis.connection import (  # type: ignore[attr-defined]
+    Connection,
+    Encoder,
+    PythonRespSerializer,
+    SSLConnection,
+    UnixDomainSocketConnection,
+)
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
@@ -40,6 +46,9 @@ from greenworker.settings.secrets import mask_url
 
 CLIENT_NAME = "greenworker"
 _Sentinel: Any = Sentinel  # annotated in some of redis-py's releases, and not in others
+# It leaves texts of more than 6,000 bytes as they are. Where hiredis is installed, redis-py would have that copy them
+# twice, which stops everything else for a second if one has 140 MB.
+_PACKER = PythonRespSerializer(6_000, Encoder("utf-8", "strict", False).encode)  # type: ignore[no-untyped-call]
 SILENCE_LIMIT = 30.0  # seconds to wait for a reply before a connection counts as broken, if heartbeats are off
 
 Command = ScriptCall | tuple[Argument, ...]
@@ -237,6 +246,7 @@ def _connection(address: Address, options: ConnectionOptions) -> Any:
     arguments: dict[str, Any] = {
         "db": address.database,
         "client_name": CLIENT_NAME,
+        "command_packer": _PACKER,
         "protocol": 2,  # with 3, Redis would send CLIENT TRACKING's messages among the replies
         **_connecting(options, address.login),
     }
