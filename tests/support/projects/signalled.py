@@ -11,6 +11,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from celery import Celery, bootsteps, signals
@@ -169,7 +170,7 @@ class OwnPrefetch(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, c: Any) -> None:
         c.connection.default_channel.basic_qos(0, c.initial_prefetch_count, False)
-        c.qos = QoS(lambda count: c.task_consumer.qos(prefetch_count=count, apply_global=False), 1)
+        c.qos = QoS(partial(c.task_consumer.qos, apply_global=False), 1)
         c.controller.hub.call_later(0.01, note, "called by the hub")
 
 
