@@ -29,7 +29,7 @@ def take_shortcuts(celery: Any) -> None:
 
 
 class QuickSettings(Settings):  # type: ignore[misc]
-    """Celery's settings, which find a default in 2 µs, not 9. A call looks up five settings.
+    """Celery's settings, which find a default in a third of the time. A call looks up five settings.
 
     Celery tries each spelling of the name in each place where the project may have set it, at the cost of an exception
     for each. Here they are only asked whether they have one.
@@ -56,7 +56,7 @@ def _spellings(name: str, prefix: str | None, renamings: Any) -> tuple[str, ...]
 
 
 def arguments_repr(arguments: Any, maxlen: int | None = None, *more: Any, **options: Any) -> str:
-    """What ``saferepr`` returns. For a few numbers and plain texts, ``repr`` says the same in a tenth of the time."""
+    """What ``saferepr`` returns. For a few numbers and plain texts, ``repr`` says the same in a sixth of the time."""
     kind = type(arguments)
     if (
         maxlen

@@ -32,8 +32,8 @@ def plain_run() -> CeleryRequest | None:
 class FoundStack(LocalStack):  # type: ignore[misc]
     """Base class. ``lowest`` is the item that nobody has pushed.
 
-    Celery learns that nothing was pushed from two exceptions, and a task that sends another has it ask eight times. So
-    these look first whether any thread has pushed anything.
+    Celery learns that nothing was pushed from two exceptions, and a task that sends another has it ask again and again.
+    So these look first whether any thread has pushed anything.
     """
 
     @property

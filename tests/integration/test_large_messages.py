@@ -195,6 +195,30 @@ assert (count(path), consumer.source.unsettled) == (1, 1)
     assert max(found.values()) < 0.4, found
 
 
+def test_the_embedded_brokers_file_is_not_closed_under_the_thread_that_writes_a_large_one(tmp_path: Path) -> None:
+    program = """
+import threading
+from pathlib import Path
+from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
+from tests.support.queue_file import count
+
+path = Path(sys.argv[1])
+store = QueueStore(path, StoreOptions(create=True))
+rows = [Row("celery", 0, "{}", b"x" * 20_000_000)]
+began = threading.Event()
+def write():
+    began.set()  # whoever waits for it goes on when this waits for the native thread
+    store.write(lambda tx: store.put(tx, rows), 20_000_000)
+writer = threading.Thread(target=write)
+writer.start()
+assert began.wait(10)
+store.close()
+print(count(path))
+writer.join(10)
+"""
+    assert run_patched("gevent", program, str(tmp_path / "broker.db")) == "1\n"
+
+
 def test_others_run_while_the_depth_of_many_values_is_checked() -> None:
     program = """
 import gc

@@ -86,9 +86,10 @@ class Database:
             raise ValueError(f"synchronous must be one of {', '.join(SYNCHRONOUS)}, not {opening.synchronous!r}")
         self.path = path
         self._opening = opening
-        self._lock = threading.Lock()  # also guards the next three
+        self._lock = threading.Lock()  # also guards the next four
         self._look_after = self._commits_left = FIRST_LOOK
-        self._committed = False  # whether a native thread has ended the present transaction
+        self._in_thread = False  # whether a native thread uses the connection
+        self._committed = False  # whether it has ended the present transaction
         if opening.create:
             create_files(path, opening.purpose, opening.file_group)
         check_access(path, opening.purpose)
@@ -119,7 +120,7 @@ class Database:
         deadline = time.monotonic() + self._opening.lock_timeout
         self._reserve(deadline)
         try:
-            return self._patiently(partial(in_native_thread, query) if size > LARGE_BYTES else query, deadline)
+            return self._patiently(partial(self._aside, query) if size > LARGE_BYTES else query, deadline)
         except sqlite3.DatabaseError as exc:
             raise self._explained(exc) from exc
         finally:
@@ -139,7 +140,14 @@ class Database:
         It may run in a native thread, so it must neither log nor take locks.
         """
         with self.transaction(timeout) as tx:
-            return work(tx) if size <= LARGE_BYTES else in_native_thread(partial(self._write_to_end, work))
+            return work(tx) if size <= LARGE_BYTES else self._aside(partial(self._write_to_end, work))
+
+    def _aside(self, call: Callable[[], Result]) -> Result:
+        self._in_thread = True
+        try:
+            return in_native_thread(call)
+        finally:
+            self._in_thread = False
 
     def _write_to_end(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
         with self._connection:  # commits, or rolls back
@@ -214,15 +222,21 @@ class Database:
             return True
 
     def close(self) -> None:
-        """Close the connection. Harmless twice. The last one to close merges the write-ahead log into the file."""
-        with contextlib.suppress(OSError, sqlite3.Error):  # there is no log, or we are closed already
-            if self._lock.acquire(blocking=False):
-                try:
+        """Close the connection. Harmless twice. The last one to close merges the write-ahead log into the file.
+
+        A native thread must not lose the connection that it uses: this waits for one, or leaves the connection open.
+        """
+        if self._lock.acquire(timeout=self._opening.lock_timeout if self._in_thread else 0):
+            try:
+                with contextlib.suppress(OSError, sqlite3.Error):  # there is no log, or we are closed already
                     if self.path.with_name(f"{self.path.name}-wal").stat().st_size > LARGE_LOG_BYTES:
                         self._shorten_log()
-                finally:
-                    self._lock.release()
-        self._connection.close()
+            finally:
+                self._lock.release()
+        if self._in_thread:
+            logger.warning("%s is left open: a large message is still being written or read", self.path)
+        else:
+            self._connection.close()
 
     def _identity(self) -> tuple[int, int]:
         status = self.path.stat()

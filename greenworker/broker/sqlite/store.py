@@ -441,7 +441,7 @@ class QueueStore:
     ) -> list[Claimed]:
         """Lease up to ``limit`` ready messages to ``session``, by priority, then by age; none after ``most_bytes``.
 
-        A body of more than ``largest`` bytes is not read while the file is locked: call ``with_body`` after that.
+        A body of more than ``largest`` bytes is not read while the file is locked: ``with_body`` reads it after that.
         """
         claimed = list(self._next(tx, queue, limit, min(most_bytes, CLAIM_BYTES), largest))
         self._change(
@@ -456,9 +456,7 @@ class QueueStore:
         return claimed
 
     def with_body(self, claimed: Claimed) -> Claimed | None:
-        """The whole message; None if somebody has deleted it since it was claimed."""
-        if not claimed.unread_bytes:
-            return claimed
+        """The whole of a message with ``unread_bytes``; None if somebody has deleted it since it was claimed."""
         rows = self.read("SELECT body FROM contents WHERE id = ?", (claimed.id,), claimed.unread_bytes)
         return replace(claimed, body=rows[0][0], unread_bytes=0) if rows else None
 
