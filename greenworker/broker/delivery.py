@@ -187,6 +187,11 @@ class QueueSpec:
         return self.declared_as is not None and bool(self.entity.exclusive)
 
     @property
+    def temporary(self) -> bool:
+        """Whether the broker deletes the queue by itself once it is not used."""
+        return self.auto_delete or self.exclusive or "x-expires" in self.arguments
+
+    @property
     def private(self) -> bool:
         """Whether only its consumer may declare it: an exclusive queue, or a worker's own one for broadcasts."""
         return self.exclusive or (self.auto_delete and self.exchange_type == "fanout")

@@ -245,7 +245,7 @@ def room_for(deferred: int, room: int, limit: int) -> int:
 def needs_delays(broker_url: str, queues: Iterable[QueueSpec]) -> bool:
     """Whether one of ``queues`` gets messages with an ETA through the delay exchanges.
 
-    Celery 5.5 and later send such tasks to a set of delay exchanges on RabbitMQ (``broker/amqp/declare``), and rely on
+    Celery 5.5 and later send such tasks to a set of delay exchanges on RabbitMQ (``broker/amqp/delays``), and rely on
     the worker to declare these exchanges and bind its quorum queues to them.
     """
     return driver_of(broker_url).has_delay_exchanges and any(queue.type == "quorum" for queue in queues)

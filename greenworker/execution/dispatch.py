@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing
 from greenworker.clock import Clock, Timer, TimerEntry
 from greenworker.execution.companions import Companions
@@ -59,6 +59,7 @@ class Dispatcher:
         call_soon: Callable[[Callable[[], None]], None],
         deferred_limit: int,
         can_park: bool,
+        queues: Mapping[str, QueueSpec],
         deferred_bytes: int = sys.maxsize,
     ) -> None:
         self.deferred = 0
@@ -77,6 +78,7 @@ class Dispatcher:
         self._deferred_limit = deferred_limit
         self._room_bytes = deferred_bytes  # that messages of further deferred requests may have
         self._can_park = can_park
+        self._queues = queues  # all that were ever consumed
         self._give_up_start: dict[Request, Callable[[], None]] = {}  # of deferred ones that have one or stand in line
 
     # --- in the loop --------------------------------------------------------------------------------------------
@@ -227,7 +229,10 @@ class Dispatcher:
         delivery = request.delivery
         self._leave(request)
         request.move(Move.SETTLE)
-        outgoing = Outgoing(request.moved(), delivery.queue, delay=max(delay, SHORTEST_PARK))
+        queue = self._queues.get(delivery.queue)
+        # The name will do for a queue that lasts, and spares the publisher its declaration.
+        queue = queue if queue is not None and queue.temporary else None
+        outgoing = Outgoing(request.moved(), delivery.queue, queue=queue, delay=max(delay, SHORTEST_PARK))
         self._settler.replace(request, outgoing, moves=True)
 
     def _call_later(self, delay: float, function: Callable[..., None], *args: Any) -> TimerEntry:

@@ -5,7 +5,7 @@ broker delivers messages again whose tasks have finished. So the ledger remember
 connection, such a redelivery is acked and not run. Tasks that finished more than ``unproven_age`` before the loss are
 not remembered: a dead connection is noticed within three heartbeats, so their acks have arrived. The same is done for
 messages that were moved to another queue, or parked there. To tell a redelivery of such a message from the moved one,
-the queue that it came from is remembered, too.
+the queue that it came from is remembered, too, and whether the broker had held it back.
 
 Tasks that end without a connection. Their retry or links cannot be sent then. They are kept until the broker delivers
 the task's message again, and are sent at that time; the task does not run again. If the message has not come back
@@ -41,6 +41,7 @@ from greenworker.execution.request import Identity, Request, Stage
 FORGOTTEN_ACKS = 32_768
 COME_AGAIN_TIMEOUT = 600.0  # seconds; a broker may need three heartbeats to notice that the old connection is dead
 UNPROVEN_AGE = 120.0  # seconds; enough for heartbeats of up to 40 s
+HELD_BACK = "x-death"  # the header that RabbitMQ adds in its delay queues
 _UNKNOWN = object()
 
 
@@ -88,7 +89,9 @@ class Ledger:
         if self._unheard:  # a new message with the id of a finished task is new work
             message = request.message
             self._unheard.pop(hash(request.identity), None)
-            self._unheard.pop(_hash_of_move(request.delivery, {"id": message.id, "retries": message.retries}), None)
+            headers = {"id": message.id, "retries": message.retries}
+            for each in (headers, {**headers, HELD_BACK: []}):
+                self._unheard.pop(_hash_of_move(request.delivery, each), None)
         self.worked = True
         if self.on_work is not None:
             on_work, self.on_work = self.on_work, None
@@ -294,8 +297,10 @@ class Ledger:
 def _hash_of_move(delivery: Delivery, headers: Mapping[str, Any]) -> int:
     """A hash that a moved message has in common with its redeliveries, but not with the message in its new queue.
 
-    It is 0, under which nothing is remembered, for messages without an id in their ``headers``: in Celery's protocol 1
-    the id is in the body, so they would all look the same.
+    ``headers`` are those that it came with. The hash is 0, under which nothing is remembered, if they have no id: in
+    Celery's protocol 1 the id is in the body, so these messages would all look the same.
     """
     task_id = headers.get("id")
-    return 0 if task_id is None else hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key}")
+    if task_id is None:
+        return 0
+    return hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key} {HELD_BACK in headers}")

@@ -34,7 +34,7 @@ from greenworker.errors import (
     TaskLostError,
 )
 from greenworker.execution.companions import Companion, Companions
-from greenworker.execution.ledger import Ledger
+from greenworker.execution.ledger import HELD_BACK, Ledger
 from greenworker.execution.links import Link, Links, children
 from greenworker.execution.outcome import (
     Failed,
@@ -268,9 +268,9 @@ class Settler:
 
     def move(self, delivery: Delivery, queue: QueueSpec, published: Callable[[], None]) -> None:
         """Move a message, of which nothing was made, to ``queue`` as it is. ``published`` as in ``replace``."""
-        envelope = as_sent(delivery.envelope)
+        envelope = delivery.envelope
         self._ledger.move(delivery, envelope.headers)
-        outgoing = Outgoing(envelope, queue.name, queue=queue)
+        outgoing = Outgoing(as_sent(envelope), queue.name, queue=queue)
         self._tell_moved(outgoing)
         replacement = Replacement(delivery, outgoing, moves=True)
         self._replacer.put(replacement, functools.partial(self._moved, replacement, published))
@@ -289,13 +289,13 @@ class Settler:
         self._ledger.end_move(delivery)
 
     def _remember_move(self, replacement: Replacement) -> None:
-        delivery, outgoing = replacement.delivery, replacement.outgoing
+        delivery = replacement.delivery
         if delivery.settled is not ACK:
             return
-        # RabbitMQ's delay queues put the delay before the queue's name. What came from there may come so again.
-        if outgoing.delay and delivery.routing_key.endswith(f".{outgoing.routing_key}"):
-            return
-        self._ledger.remember_move(delivery, outgoing.envelope, self._clock.monotonic())
+        envelope = delivery.envelope
+        if replacement.outgoing.delay and HELD_BACK in envelope.headers:
+            return  # when it is due, it will look as it does now
+        self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
 
     def _replaced(
         self, request: Request, replacement: Replacement, published: Callable[[], None] | None, fate: Fate

@@ -198,6 +198,7 @@ class Execution:
             deferred_limit=worker.settings.worker.deferred_limit,
             deferred_bytes=worker.prefetch_bytes // 2,  # the others need room, too
             can_park=self._app.publisher.can_park,
+            queues=worker.queues,
         )
 
     def _make_places(self) -> Places | None:

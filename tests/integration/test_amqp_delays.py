@@ -2,8 +2,42 @@
 
 from __future__ import annotations
 
+import celery
+import kombu
+import pytest
+from kombu.transport.native_delayed_delivery import CELERY_DELAYED_DELIVERY_EXCHANGE
+
+from greenworker.broker.amqp.delays import relay_of
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.drivers import driver_at
+from greenworker.broker.publisher import Outgoing, PublisherOptions
+from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.amqp_process import run
 from tests.support.greenproc import in_full_each_pool
+from tests.support.rabbitmq import RabbitMQ
+from tests.support.worker import wait_until
+
+
+def park(url: str, *queues: QueueSpec, delay: float = 1.0) -> None:
+    """A task for each queue, whose id is the queue's name."""
+    publisher = driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
+    tasks = [encode_task(TaskMessage(queue.name, "shop.add")) for queue in queues]
+    publisher.publish([Outgoing(task, q.name, queue=q, delay=delay) for task, q in zip(tasks, queues, strict=True)])
+    publisher.close()
+
+
+def counts(url: str, *queues: str) -> list[int | None]:
+    purger = driver_at([url], ConnectionOptions()).purger(PublisherOptions())
+    try:
+        return purger.count(queues)
+    finally:
+        purger.close()
+
+
+def delete(url: str, queue: str) -> None:
+    with kombu.Connection(url) as connection:
+        connection.default_channel.queue_delete(queue)
 
 
 @in_full_each_pool
@@ -35,8 +69,8 @@ assert arrived[2][0] < 1.0, arrived
 assert 1.9 <= arrived[1][0] < 3.0, arrived
 assert 2.9 <= arrived[3][0] < 4.0, arrived
 assert arrived[1][1].queue == "q" and arrived[3][1].queue == "other"
-assert arrived[1][1].routing_key.endswith(".1.0.q"), "by which the ledger tells it from the one that was parked"
 delivered = arrived[1][1].envelope
+assert "x-death" in delivered.headers, "by which the ledger tells it from the one that was parked"
 assert delivered.properties["priority"] == 7 and delivered.properties["correlation_id"] == "1"
 assert delivered.body == envelope(1).body
 assert "cannot be parked" in failure(publisher, [Outgoing(envelope(4), "x", exchange="amq.direct", delay=5)])
@@ -47,6 +81,7 @@ publisher.close()
     )
 
 
+@pytest.mark.full
 @in_full_each_pool
 def test_what_is_parked_reaches_a_queue_that_was_deleted_and_declared_again(pool: str, rabbitmq_url: str) -> None:
     """Both what was parked before and what is parked after, over a connection that has bound the queue before."""
@@ -77,8 +112,9 @@ def test_what_is_parked_reaches_a_queue_that_was_deleted_while_nobody_consumed_i
         "threads",
         """
 import kombu
+queue = QueueSpec("q", arguments={"x-expires": 600_000})  # so it has no relay, and depends on its binding
 publisher = open_publisher(URL)
-added = QueueSpec("added")
+added = dataclasses.replace(queue, name="added")
 parked = [Outgoing(envelope(number), each.name, queue=each) for number, each in enumerate([queue, added])]
 publisher.publish(parked)
 publisher.publish([dataclasses.replace(message, delay=4.0) for message in parked])
@@ -101,6 +137,7 @@ def test_a_publisher_binds_a_deleted_queue_to_the_delay_exchanges_again(rabbitmq
         "threads",
         """
 import kombu
+queue = QueueSpec("q", arguments={"x-expires": 600_000})  # so it has no relay, and depends on its binding
 publisher = open_publisher(URL, connections=1)
 publisher.publish(outgoing(0, delay=1.0))
 with kombu.Connection(URL) as other:
@@ -122,7 +159,8 @@ def test_what_is_parked_reaches_a_queue_that_clients_alone_have_made_again(rabbi
         "threads",
         """
 import kombu
-from greenworker.broker.amqp import declare
+from greenworker.broker.amqp import delays
+queue = QueueSpec("q", arguments={"x-expires": 600_000})  # so it has no relay, and depends on its binding
 publisher = open_publisher(URL, connections=1)
 publisher.publish(outgoing(0, delay=1.0))  # the topology takes its time
 with kombu.Connection(URL) as other:
@@ -138,7 +176,7 @@ with kombu.Connection(URL) as other:
     assert came() == 2
     wait_until(lambda: came() == 1, timeout=10)
     channel.queue_delete("q")
-    declare.TRUSTED_FOR = 0.0
+    delays.TRUSTED_FOR = 0.0
     publisher.publish(outgoing(3, delay=1.0))
     wait_until(lambda: came() == 3, timeout=10)
 client.close()
@@ -146,6 +184,45 @@ publisher.close()
 """,
         rabbitmq_url,
     )
+
+
+def test_what_is_parked_reaches_its_own_queue_once_although_celerys_client_has_made_that_again(
+    rabbitmq_url: str,
+) -> None:
+    """Also where the names of queues end alike, and where they are bound as by Celery and earlier versions."""
+    names = ["celery", "high", "mail.high", "mail%2Ehigh"]
+    park(rabbitmq_url, *map(QueueSpec, names), delay=2.0)
+    delete(rabbitmq_url, "celery")
+    with celery.Celery(broker=rabbitmq_url, set_as_current=False) as client, kombu.Connection(rabbitmq_url) as other:
+        client.send_task("shop.add")
+        other.default_channel.queue_bind("high", CELERY_DELAYED_DELIVERY_EXCHANGE, "#.high")
+    wait_until(lambda: counts(rabbitmq_url, *names) == [2, 1, 1, 1], 10, state=lambda: counts(rabbitmq_url, *names))
+
+
+@pytest.mark.full
+def test_what_is_due_while_its_queue_is_missing_comes_later_and_keeps_no_other_waiting(rabbitmq_url: str) -> None:
+    """A delay queue passes nothing on while 32 of its messages have nowhere to go."""
+    park(rabbitmq_url, *[QueueSpec("gone")] * 50, QueueSpec("other"), delay=2.0)
+    delete(rabbitmq_url, "gone")
+    wait_until(lambda: counts(rabbitmq_url, "other") == [1], 10)
+    with kombu.Connection(rabbitmq_url) as connection:
+        connection.default_channel.queue_declare("gone", durable=True, auto_delete=False)
+    wait_until(lambda: counts(rabbitmq_url, "gone") == [50], 200)
+
+
+def test_a_queue_that_can_have_no_relay_gets_what_is_parked_all_the_same(
+    rabbitmq: RabbitMQ, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    rabbitmq.let_in("narrow", "narrow")
+    rabbitmq.allow("narrow", rabbitmq_url.rpartition("/")[2], declares="^(?!forbidden.+)")
+    queues = [QueueSpec("forbidden"), QueueSpec("long" * 49), QueueSpec("temporary", arguments={"x-expires": 60_000})]
+    park(rabbitmq_url.replace("guest:guest", "narrow:narrow"), *queues)
+    names = [queue.name for queue in queues]
+    wait_until(lambda: counts(rabbitmq_url, *names) == [1, 1, 1], 10)
+    assert counts(rabbitmq_url, *map(relay_of, names)) == [None] * 3
+    refused, too_long = (record.getMessage() for record in caplog.records if "would prevent that" in record.msg)
+    assert "forbidden.greenworker-due" in refused and "ACCESS_REFUSED" in refused
+    assert too_long.endswith("its name would be too long")
 
 
 def test_parking_shares_a_topology_of_the_other_kind(rabbitmq_url: str) -> None:

@@ -160,7 +160,7 @@ def test_questions_about_what_is_missing_leave_no_channel_open(rabbitmq_url: str
     run(
         "threads",
         """
-from greenworker.broker.amqp.declare import DelayTopology
+from greenworker.broker.amqp.delays import DelayTopology
 source = open_source(POOL, URL, got.append)
 def ask():
     assert source.fetch(QueueSpec("missing"), 1, "missing") == 0

@@ -228,6 +228,7 @@ class Sequence:
             call_soon=self.calls.append,
             deferred_limit=1,
             can_park=True,
+            queues={},
         )
         services = TaskServices(
             ledger=self.bench.ledger,

@@ -8,6 +8,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
+from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
 from greenworker.execution.companions import Companion, Moments
@@ -132,6 +133,7 @@ class Bench:
         self.limits = Limits()
         self.settled: list[Outcome] = []
         self.parked: list[Outgoing] = []
+        self.queues: dict[str, QueueSpec] = {}
         self.calls: deque[Callable[[], None]] = deque()
         crashes = [] if starts is None else [Crashes(starts, self.timer, 3, self._resume)]
         self.companions = in_force(*crashes, self.limits)
@@ -162,6 +164,7 @@ class Bench:
             deferred_limit=deferred_limit,
             deferred_bytes=deferred_bytes,
             can_park=can_park,
+            queues=self.queues,
         )
 
     def _resume(self, request: Request) -> None:

@@ -31,7 +31,8 @@ from amqp.exceptions import ChannelError
 from greenworker.broker.amqp.arranger import PATIENCE, Arranger
 from greenworker.broker.amqp.channel import ConsumeRefusedError, Reception, SideChannel, TaskChannel
 from greenworker.broker.amqp.connection import Connection
-from greenworker.broker.amqp.declare import DelayTopology, MissingQueueError, declare, is_classic, try_to_consume
+from greenworker.broker.amqp.declare import MissingQueueError, declare, is_classic, try_to_consume
+from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.source import AMPLE_BYTES
 from greenworker.clock import backoff

@@ -23,7 +23,8 @@ from amqp.spec import Basic
 
 from greenworker.broker.amqp.codec import LONGEST_NAME, make_encoder
 from greenworker.broker.amqp.connection import Connection
-from greenworker.broker.amqp.declare import DelayTopology, MissingQueueError, declare, delayed_routing_key
+from greenworker.broker.amqp.declare import MissingQueueError, declare
+from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.round_trips import RoundTrips
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
@@ -280,7 +281,7 @@ class Link:
         deadline = self._confirm(deadline, patient)
         if self._returned:
             self._declared.clear()
-            self._delays.bind_again()
+            self._delays.distrust()
             again = [message for message in self._sent if self._route(message) in self._returned]
             self._returned.clear()
             self._confirm(self._send(again, deadline, patient), patient)
@@ -343,7 +344,9 @@ class Link:
                     raise EncodeError(f"queue: expected at most {LONGEST_NAME} bytes, got {shown(queue.name)}")
                 deadline = self._confirm(deadline, patient)
                 declare(self._connection, queue)
-                if not queue.own:  # nothing is delayed for a queue of ours
+                if message.delay >= 1:
+                    self._route(message)  # now, or the queue would be declared for each of the others, too
+                elif not queue.own:  # nothing is delayed for a queue of ours
                     self._delays.restore(queue.name)
                 self._declared.add(queue.name)
                 self._exchanges.update(binding.exchange for binding in queue.bindings)
@@ -425,8 +428,9 @@ class Link:
             return message.exchange, message.routing_key
         if message.queue is None and message.exchange:
             raise PublishError("a message to an exchange cannot be parked: only its queue's name says where it ends")
-        queue = message.routing_key if message.queue is None else message.queue.name
-        return self._delays.exchange_for(message.delay, queue), delayed_routing_key(message.delay, queue)
+        if message.queue is None:
+            return self._delays.route(message.delay, message.routing_key)
+        return self._delays.route(message.delay, message.queue.name, temporary=message.queue.temporary)
 
     def _on_ack(self, tag: int, multiple: bool) -> None:
         self._answered(tag, multiple)

@@ -16,6 +16,7 @@ from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
 from greenworker.broker.amqp.browse import Block, Browser
 from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.delays import ending_of, relay_of, relay_word
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import QueueSpec
@@ -73,13 +74,15 @@ class AmqpPurger:
         deleted: Counter[str] = Counter()
         # Celery's clients send to a queue's own routing key, unless its exchange is a direct one.
         names = {binding.routing_key: queue.name for queue in queues for binding in queue.bindings}
-        names |= {queue.name: queue.name for queue in queues}
+        names |= {ending: queue.name for queue in queues for ending in (queue.name, relay_word(queue.name))}
         with _telling():
             for level in range(MAX_LEVEL, -1, -1):
                 if self._browser.count(level_name(level)):
                     deleted += self._purge_level(level_name(level), names)
                     self._browser.put_back()
-        return deleted
+            for queue in queues:  # what was due while the queue was missing
+                deleted[queue.name] += self._browser.purge(relay_of(queue.name))
+        return +deleted
 
     def _purge_level(self, level: str, names: Mapping[str, str]) -> Counter[str]:
         """``names`` of queues, by the routing key with which messages go there when they are due."""
@@ -91,7 +94,7 @@ class AmqpPurger:
                 if block is not None:
                     block.ack(tags)
                 block, tags = found.block, []
-            name = names.get(found.routing_key.split(".", MAX_LEVEL + 1)[-1])  # before it, a word for each level
+            name = names.get(ending_of(found.routing_key))
             if name is not None:
                 deleted[name] += 1
                 tags.append(found.tag)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import EncodeError
 from greenworker.execution.dispatch import LONGEST_DEFERRAL
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
@@ -70,6 +71,13 @@ def test_large_messages_wait_on_the_broker_too() -> None:
 def test_far_etas_are_parked_for_brokers_give_up_on_who_keeps_a_message(bench: Bench) -> None:
     assert bench.receive(eta=bench.later(LONGEST_DEFERRAL + 1)).stage is Stage.SETTLED
     assert [outgoing.delay for outgoing in bench.parked] == [pytest.approx(LONGEST_DEFERRAL + 1)]
+
+
+@pytest.mark.parametrize(("arguments", "told"), [({}, False), ({"x-expires": 60_000}, True)])
+def test_the_publisher_is_told_of_a_queue_that_does_not_last(bench: Bench, arguments: dict, told: bool) -> None:
+    bench.queues["celery"] = queue = QueueSpec("celery", arguments=arguments)
+    bench.receive(eta=bench.later(LONGEST_DEFERRAL + 1))
+    assert [outgoing.queue for outgoing in bench.parked] == [queue if told else None]
 
 
 def test_nothing_is_parked_where_the_broker_cannot() -> None:

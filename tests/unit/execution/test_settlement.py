@@ -262,16 +262,19 @@ def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: Bench, m
     assert (bench.settlements, len(bench.ledger), told) == ([Settlement.ACK], 0, [True])
 
 
-@pytest.mark.parametrize(("came_by", "known"), [("celery", True), ("0.1.0.celery", False)])
-def test_a_parked_message_is_known_where_it_came_from(bench: Bench, came_by: str, known: bool) -> None:
+@pytest.mark.parametrize("parked_before", [False, True])
+def test_a_parked_message_is_known_where_it_came_from(bench: Bench, parked_before: bool) -> None:
     """If its ack is lost it must not be parked twice. One that was parked before may look like the one that is now."""
     request = make_request(app=bench.app, source=bench.source)
-    request.delivery.routing_key = came_by
+    envelope = request.delivery.envelope
+    when_due = replace(envelope, headers={**envelope.headers, "x-death": [{"queue": "celery_delayed_5"}]})
+    request.delivery.content = when_due if parked_before else envelope
     bench.ledger.add(request)
     request.move(Move.SETTLE)
-    bench.settler.replace(request, Outgoing(request.delivery.envelope, "celery", delay=60.0), moves=True)
+    bench.settler.replace(request, Outgoing(request.moved(), "celery", delay=60.0), moves=True)
     bench.ledger.connection_lost(0.0)
-    assert bench.ledger.was_moved(request.delivery) is known
+    assert bench.ledger.was_moved(request.delivery) is not parked_before
+    assert not bench.ledger.was_moved(replace(request.delivery, content=when_due)), "it would never run"
 
 
 @pytest.mark.parametrize(("task_id", "told"), [("order-1234", True), ("a b \x1b[2J c", False)])
