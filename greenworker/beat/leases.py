@@ -17,6 +17,7 @@ A list is the progress that is stored with the lease (broker/beat.py), so earlie
 from __future__ import annotations
 
 import json
+import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import field
@@ -32,6 +33,7 @@ LEFT = "\x1fleft "
 LEFT_TIMEOUT = 60  # seconds; a task that nobody has taken up by then was removed, and begins anew if it comes back
 # So often the list of a taken lease is found empty before its holder counts as one that has nothing to send.
 EMPTY_LOOKS = 4
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # in the repr of an object; it differs from process to process
 Marks = Mapping[str, Progress]
 
 
@@ -50,13 +52,23 @@ class Kind:
         return f"{zlib.crc32(f'{task.name} {task.call.task} {self.project}'.encode()):08x}"
 
 
+def _variant(task: PeriodicTask) -> str:
+    """A digest of when and how ``task`` is called.
+
+    It does not make it another task: a new release may have changed this, and then only one of the two is to be sent.
+    """
+    args, kwargs, options = task.call.merged()
+    text = f"{task.name} {task.schedule} {list(args)!a} {sorted(kwargs.items())!a} {sorted(options.items())!a}"
+    return f"{zlib.crc32(_ADDRESS.sub('', text).encode()):08x}"
+
+
 @record
 class Listed:
     """What is stored with one lease.
 
     ``progress``: that of the tasks that its holder sends. ``calls``: digests of what they call; None if an earlier
     version has written the list. ``queue``: the holder's default queue. ``left``: see the rules above; ``left_at`` is
-    since when, in Unix seconds.
+    since when, in Unix seconds. ``variants``: that of each task; None as for ``calls``.
     """
 
     progress: Mapping[str, Progress]
@@ -64,6 +76,7 @@ class Listed:
     queue: str | None = None
     left: Mapping[str, Progress] = field(default_factory=dict)
     left_at: int = 0
+    variants: frozenset[str] | None = None
 
     @classmethod
     def of(cls, store: BeatStore) -> Listed:
@@ -74,7 +87,8 @@ class Listed:
             return cls(progress)
         about = json.loads(stored[ABOUT].schedule)
         left = {name.removeprefix(LEFT): each for name, each in stored.items() if name.startswith(LEFT)}
-        return cls(progress, frozenset(about["calls"].split()), about["queue"], left, stored[ABOUT].done)
+        variants = frozenset(about["variants"].split()) if "variants" in about else None
+        return cls(progress, frozenset(about["calls"].split()), about["queue"], left, stored[ABOUT].done, variants)
 
     @property
     def is_unused(self) -> bool:
@@ -95,7 +109,8 @@ class Listed:
         left_at = now if left else self.left_at
         if now - self.left_at <= LEFT_TIMEOUT:
             left = {**{name: each for name, each in self.left.items() if name not in names}, **left}
-        about = json.dumps({"calls": " ".join(map(kind.digest, sent)), "queue": kind.queue})
+        calls, variants = " ".join(map(kind.digest, sent)), " ".join(map(_variant, sent))
+        about = json.dumps({"calls": calls, "queue": kind.queue, "variants": variants})
         return {ABOUT: Progress(left_at, 0, about), **{f"{LEFT}{name}": each for name, each in left.items()}}
 
 
@@ -106,6 +121,7 @@ class Leases:
     ``unsent``: those that nobody sends, for all leases are taken.
     ``lost``: whether the last ``lead`` has found that another node has taken this one's lease.
     ``elsewhere``: those that another node sends to its default queue, ``other_queue``, which is not that of this node.
+    ``otherwise``: those that another node sends with other arguments or options, or at other times.
     """
 
     def __init__(
@@ -115,12 +131,14 @@ class Leases:
         self.tasks: Sequence[PeriodicTask] = ()
         self.unsent: Sequence[PeriodicTask] = ()
         self.elsewhere: Sequence[PeriodicTask] = ()
+        self.otherwise: Sequence[PeriodicTask] = ()
         self.other_queue = ""
         self.lost = False
         self._stores = [first]
         self._another = another
         self._all = tasks
         self._kind = kind
+        self._variants = {task.name: _variant(task) for task in tasks}
         self.held: int | None = None
         self._marks: Marks = {}  # what is in our list beside the tasks
         self._given_up: dict[int, Marks] = {}  # lists of ours or of nobody, which ``begin`` empties
@@ -129,7 +147,7 @@ class Leases:
 
     def lead(self) -> bool:
         """Take or renew a lease if there is something to send for this node; returns whether it has one."""
-        self.unsent, self.elsewhere = (), ()
+        self.unsent = self.elsewhere = self.otherwise = ()
         missing, number = self._all, 0
         while missing and number < MOST_LEASES:
             if self._lead(number, missing):
@@ -173,6 +191,9 @@ class Leases:
         if found and listed.queue not in {None, self._kind.queue}:
             self.elsewhere = [task for task in missing if task.name in found]
             self.other_queue = str(listed.queue)
+        if listed.variants is not None:
+            differing = {name for name in found if self._variants[name] not in listed.variants}
+            self.otherwise = [*self.otherwise, *(task for task in missing if task.name in differing)]
         return [task for task in missing if task.name not in found]
 
     def take_up(self, now: int) -> tuple[dict[str, Progress], bool]:

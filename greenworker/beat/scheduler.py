@@ -203,6 +203,12 @@ class Scheduler:
                 f"{self._app.settings.task.default_queue}, which is the default here: {_listed(elsewhere)}. If that "
                 "node is of another project, give each project's App a name of its own"
             )
+        elif self._leases.otherwise:
+            missing = (
+                f"another node sends these periodic tasks of {name} with other arguments or options, or at other "
+                f"times, and nobody as they are here: {_listed(self._leases.otherwise)}. Unless one of the two nodes "
+                "is about to be replaced, give the tasks, or each project's App, names of their own"
+            )
         if missing and missing != self._missing:
             logger.warning("Beat: %s", missing)
         self._missing = missing

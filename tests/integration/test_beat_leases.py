@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
+from greenworker.app.signature import Signature
 from greenworker.beat.leases import Kind
 from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.broker.beat import Progress
@@ -25,8 +26,8 @@ class Nodes:
         self.all: list[Scheduler] = []
         self._folder = folder
 
-    def start(self, queue: str = "celery", **tasks: str) -> Scheduler:
-        """A node of an App named ``config`` whose periodic ``tasks`` (name=task) are due every ten seconds."""
+    def start(self, queue: str = "celery", every: int = 10, **tasks: str | Signature) -> Scheduler:
+        """A node of an App named ``config`` whose periodic ``tasks`` (name=task) are due ``every`` so many seconds."""
         environ = {
             "GREENWORKER_BROKER_URL": self.url,
             "GREENWORKER_TASK_DEFAULT_QUEUE": queue,
@@ -34,7 +35,7 @@ class Nodes:
         }
         app = App("config", settings=load_settings(environ=environ), clock=self.clock, set_as_current=False)
         for name, task in tasks.items():
-            app.schedule(name, task, 10)
+            app.schedule(name, task, every)
         self.all.append(Scheduler(app, beat_store(app, create=True), self.clock))
         self.all[-1]._turn()
         return self.all[-1]
@@ -126,6 +127,20 @@ def test_what_nobody_sends_is_named(nodes: Nodes, caplog: pytest.LogCaptureFixtu
     nodes.start(queue="blog", tick="tasks.tick")
     nodes.next()
     assert "nobody to blog, which is the default here: tick. If that node is of another project" in caplog.text
+
+
+def test_what_is_sent_otherwise_by_another_node_is_named(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+    same = {"same": Signature("tasks.same", ("eu",)), "report": Signature("tasks.report", ("eu",))}
+    nodes.start(**same)
+    nodes.start(**same)
+    assert nodes.next() == ["tasks.report", "tasks.same"]
+    assert "nobody" not in caplog.text
+    for other in (Signature("tasks.report", ("us",)), same["report"].set(queue="blog")):
+        caplog.clear()
+        nodes.start(**{**same, "report": other})
+        assert "nobody as they are here: report. Unless" in caplog.text
+    nodes.start(every=60, same=same["same"])
+    assert "nobody as they are here: same. Unless" in caplog.text
 
 
 def test_copied_projects_on_the_embedded_broker_are_told_apart_by_their_files(nodes: Nodes) -> None:
