@@ -14,6 +14,7 @@ write. So that is off, and it is done here, over a second connection, while the 
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import sqlite3
 import threading
@@ -62,6 +63,14 @@ class Schema:
     application_id: int
     version: int
     script: Sequence[str]
+
+
+@record
+class Column:
+    """The column of a table whose values may be large."""
+
+    table: str
+    name: str
 
 
 @record
@@ -141,6 +150,62 @@ class Database:
         """
         with self.transaction(timeout) as tx:
             return work(tx) if size <= LARGE_BYTES else self._aside(partial(self._write_to_end, work))
+
+    def read_any_size(self, sql: str, parameters: Sequence[Any]) -> list[Any]:
+        """As ``read``, for a row whose size is not known."""
+        rows = self._unless_large(lambda: self._connection.execute(sql, parameters).fetchall())
+        return self.read(sql, parameters, LARGE_BYTES + 1) if rows is None else rows
+
+    def first_batch(self, column: Column, ids: Sequence[int]) -> tuple[int, int]:
+        """How many of these rows, from the first, are a batch, and about their bytes in ``column``: either some that
+        are not large together, or one that is.
+        """
+        sql = f"SELECT ifnull(length(t.{column.name}), 0) FROM json_each(?) LEFT JOIN {column.table} t ON t.id = value"
+        count = total = 0
+
+        def measure() -> bool:
+            nonlocal count, total
+            with closing(self._connection.execute(sql, (json.dumps(list(ids)),))) as rows:
+                for (size,) in rows:
+                    if count and total + size > LARGE_BYTES:
+                        break
+                    count, total = count + 1, total + size
+            return True
+
+        if ids and self._unless_large(measure) is None and not count:
+            return 1, LARGE_BYTES + 1
+        return count, total
+
+    def _unless_large(self, query: Callable[[], Result]) -> Result | None:
+        """Call ``query``; None, at once, if it comes to a large value that it would have to read.
+
+        Before 3.43, SQLite has no other way to tell the size of a text without reading it. (``blobopen`` would, but
+        Python keeps something of each until the connection is closed.)
+        """
+        deadline = time.monotonic() + self._opening.lock_timeout
+        self._reserve(deadline)
+        try:
+            before = self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LARGE_BYTES)
+            try:
+                return self._patiently(query, deadline)
+            finally:
+                self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, before)
+        except sqlite3.DatabaseError as exc:
+            if primary_code(exc) == sqlite3.SQLITE_TOOBIG:
+                return None
+            raise self._explained(exc) from exc
+        finally:
+            self._lock.release()
+
+    def delete_batch(self, table: str, condition: str, parameters: Sequence[Any], column: Column, most: int) -> int:
+        """Delete up to ``most`` rows that meet ``condition``, or fewer if they are large; returns how many.
+
+        ``column``: what is deleted with them, in rows of the same ids.
+        """
+        chosen = f"SELECT id FROM {table} WHERE {condition} LIMIT ?"
+        count, size = self.first_batch(column, [row for (row,) in self.read(chosen, (*parameters, most))])
+        statement = f"DELETE FROM {table} WHERE id IN ({chosen})"
+        return count and self.write(lambda tx: tx.execute(statement, (*parameters, count)).rowcount, size)
 
     def _aside(self, call: Callable[[], Result]) -> Result:
         self._in_thread = True

@@ -10,7 +10,7 @@ from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.sqlite.bell import Ringer
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
-from greenworker.broker.sqlite.store import CHUNK, Claimed, QueueStore, Row, StoreOptions, declare
+from greenworker.broker.sqlite.store import Claimed, QueueStore, Row, StoreOptions, Transaction, declare
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.settings.state_files import wake_folder
 
@@ -23,10 +23,8 @@ class SqliteDeadQueue:
         self._store = QueueStore(path, StoreOptions())
 
     def letters(self) -> Iterator[Letter]:
-        ids = self._store.ready(self._name)
-        for start in range(0, len(ids), CHUNK):
-            for row in self._store.browse(ids[start : start + CHUNK]):
-                yield Letter(_envelope(row), row.tag)
+        for row in self._store.browse(self._store.ready(self._name)):
+            yield Letter(_envelope(row), row.tag)
 
     def put_back(self) -> None:
         """Nothing to do: reading takes no letter away."""
@@ -35,24 +33,27 @@ class SqliteDeadQueue:
         return letters  # whoever is gone is noticed when it is moved
 
     def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
-        moved = 0
-        with self._store.transaction() as tx:
-            for letter, successor in zip(letters, successors, strict=True):
+        heads = [pack_envelope(successor.envelope, "", successor.routing_key) for successor in successors]
+
+        def move_all(tx: Transaction) -> int:
+            moved = 0
+            for letter, successor, head in zip(letters, successors, heads, strict=True):
                 if not self._store.remove(tx, [letter.handle]):
                     continue
                 if successor.queue is not None and not self._store.route(tx, "", successor.routing_key):
                     declare(self._store, tx, successor.queue)
                 envelope = successor.envelope
-                head = pack_envelope(envelope, "", successor.routing_key)
-                priority = priority_of(envelope.properties)
-                self._store.put(tx, [Row(successor.routing_key, priority, head, envelope.body)])
+                self._store.put(tx, [Row(successor.routing_key, priority_of(envelope.properties), head, envelope.body)])
                 moved += 1
+            return moved
+
+        moved = self._store.write(move_all, _size(letters))
         self._ring()
         return moved
 
     def drop(self, letters: Sequence[Letter]) -> int:
-        with self._store.transaction() as tx:
-            return self._store.remove(tx, [letter.handle for letter in letters])
+        tags = [letter.handle for letter in letters]
+        return self._store.write(lambda tx: self._store.remove(tx, tags), _size(letters))
 
     def close(self) -> None:
         self._store.close()
@@ -61,6 +62,10 @@ class SqliteDeadQueue:
         ringer = Ringer(wake_folder(self._store.path))
         ringer.ring()
         ringer.close()
+
+
+def _size(letters: Sequence[Letter]) -> int:
+    return sum(len(letter.envelope.body) for letter in letters)
 
 
 def _envelope(row: Claimed) -> Envelope:

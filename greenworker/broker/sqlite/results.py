@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from greenworker.broker.sqlite.database import Database, Opening, Schema
+from greenworker.broker.sqlite.database import Column, Database, Opening, Schema
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
@@ -40,11 +40,13 @@ SCHEMA = Schema(
     ),
 )
 
+DOCUMENTS = Column("results", "document")
+
 _WRITE = f"""INSERT INTO results (task_id, status, content_type, content_encoding, document, expires_at)
-    VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (task_id) DO UPDATE SET
+    VALUES (?1, ?2, ?3, ?4, iif(?4 = 'utf-8', CAST(?5 AS TEXT), ?5), ?6) ON CONFLICT (task_id) DO UPDATE SET
     status = excluded.status, content_type = excluded.content_type, content_encoding = excluded.content_encoding,
     document = excluded.document, expires_at = excluded.expires_at
-    WHERE status <> '{SUCCESS}' OR expires_at <= ?"""
+    WHERE status <> '{SUCCESS}' OR expires_at <= ?7"""
 _READ = """SELECT content_type, content_encoding, document FROM results
     WHERE task_id = ? AND (expires_at IS NULL OR expires_at > ?)"""
 
@@ -56,6 +58,7 @@ class SqliteResults(WrittenResults):
         super().__init__(str(path), options or ResultsOptions())
         self._path = path
         self._database: Database | None = None
+        self._expired_by: float | None = None  # Unix time at which the present deletion of expired results began
 
     def start(self) -> None:
         """Open the file; ``options.create`` allows to create it. Raises StateFolderError or ResultsError."""
@@ -70,7 +73,7 @@ class SqliteResults(WrittenResults):
             self._database = None
 
     def get(self, task_id: str) -> ResultMeta | None:
-        rows = self._opened().read(_READ, (task_id, time.time()))
+        rows = self._opened().read_any_size(_READ, (task_id, time.time()))
         if not rows:
             return None
         content_type, content_encoding, document = rows[0]
@@ -88,8 +91,7 @@ class SqliteResults(WrittenResults):
         return final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
-        with self._opened().transaction() as tx:
-            tx.execute("DELETE FROM results WHERE task_id = ?", (task_id,))
+        self._opened().delete_batch("results", "task_id = ?", (task_id,), DOCUMENTS, 1)
 
     def _opening(self) -> Opening:
         return Opening(
@@ -121,15 +123,14 @@ class SqliteResults(WrittenResults):
                 record.meta.status,
                 record.content_type,
                 record.content_encoding,
-                record.body.decode() if record.content_encoding == "utf-8" else record.body,
+                record.body,
                 expires_at,
                 now,
             )
             for record in batch
         ]
         try:
-            with self._opened().transaction() as tx:
-                tx.executemany(_WRITE, rows)
+            self._opened().write(lambda tx: tx.executemany(_WRITE, rows), sum(record.size for record in batch))
         except ResultsError as exc:
             if len(batch) == 1 and isinstance(exc.__cause__, sqlite3.DataError):  # too large, for one
                 return {batch[0]: RefusedRecordError(str(exc))}
@@ -137,19 +138,16 @@ class SqliteResults(WrittenResults):
         return {}
 
     def upkeep(self) -> float:
-        return EXPIRY_INTERVAL if self._expire() < EXPIRY_CHUNK else 0.0
+        self._expired_by = self._expired_by or time.time()
+        if self._expire(self._expired_by):
+            return 0.0
+        self._expired_by = None
+        return EXPIRY_INTERVAL
 
-    def _expire(self) -> int:
-        """Delete up to EXPIRY_CHUNK expired results; returns how many."""
+    def _expire(self, moment: float) -> int:
+        """Delete up to EXPIRY_CHUNK results that had expired at that ``moment``; returns how many."""
         try:
-            now = time.time()
-            if not self._opened().read("SELECT 1 FROM results WHERE expires_at <= ? LIMIT 1", (now,)):
-                return 0
-            with self._opened().transaction() as tx:
-                return tx.execute(
-                    "DELETE FROM results WHERE id IN (SELECT id FROM results WHERE expires_at <= ? LIMIT ?)",
-                    (now, EXPIRY_CHUNK),
-                ).rowcount
+            return self._opened().delete_batch("results", "expires_at <= ?", (moment,), DOCUMENTS, EXPIRY_CHUNK)
         except (ResultsError, StateFolderError) as exc:
             logger.warning("Expired results are not deleted, next try in %g s: %s", EXPIRY_INTERVAL, exc)
             return 0

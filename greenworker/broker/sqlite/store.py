@@ -15,13 +15,13 @@ import re
 import sqlite3
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Database, Opening, TransactionBlock
+from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Column, Database, Opening, TransactionBlock
 from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.errors import BrokerError
 from greenworker.records import record
@@ -37,6 +37,7 @@ READY, PARKED = "owner IS NULL AND visible_at IS NULL", "visible_at IS NOT NULL"
 # No index has owned messages by queue, but they are few: what consumers have prefetched. Left to itself, SQLite might
 # read all messages instead.
 OWNED = "messages INDEXED BY messages_owned WHERE owner IS NOT NULL"
+BODIES = Column("contents", "body")
 
 Transaction = sqlite3.Connection
 
@@ -311,31 +312,27 @@ class QueueStore:
 
     def purge_ready(self, queue: str) -> int:
         """The same for those that are ready."""
-        return self._in_chunks(
-            lambda tx: self._delete_chunk(tx, queue, READY, CHUNK) or self._delete_aside(tx, queue, CHUNK)
-        )
+        own = self._delete_all(f"queue = ? AND {READY}", queue)
+        return own + self._delete_all(f"queue > ? AND queue < ? AND {READY}", queue + SIDE, queue + AFTER_SIDE)
 
     def purge_parked(self, queue: str) -> int:
         """The same for those that are parked."""
-        return self._in_chunks(lambda tx: self._delete_chunk(tx, queue, PARKED, CHUNK))
+        return self._delete_all(f"queue = ? AND {PARKED}", queue)
 
-    def _in_chunks(self, delete: Callable[[Transaction], int]) -> int:
+    def _delete_all(self, condition: str, *parameters: Any) -> int:
         deleted = 0
-        while True:
-            with self.transaction() as tx:
-                chunk = delete(tx)
-            if not chunk:
-                return deleted
-            deleted += chunk
+        while batch := self._delete_batch(condition, *parameters):
+            deleted += batch
             let_others_run()  # let other processes have the file's lock, and other greenlets run
+        return deleted
+
+    def _delete_batch(self, condition: str, *parameters: Any) -> int:
+        return self._database.delete_batch("messages", condition, parameters, BODIES, CHUNK)
 
     def delete_queue(self, queue: str) -> int:
         """Delete the queue, its bindings and all its messages, owned ones included; returns how many messages."""
         deleted = self.purge(queue)
         with self.transaction() as tx:
-            for state in (READY, PARKED):
-                while chunk := self._delete_chunk(tx, queue, state, CHUNK):
-                    deleted += chunk
             return deleted + self._drop(tx, queue)
 
     def drop_if_empty(self, tx: Transaction, queue: str) -> None:
@@ -350,24 +347,15 @@ class QueueStore:
         if not has_messages:
             self._drop(tx, queue)
 
-    def _delete_chunk(self, tx: Transaction, queue: str, state: str, limit: int) -> int:
-        return tx.execute(
-            f"DELETE FROM messages WHERE id IN (SELECT id FROM messages WHERE queue = ? AND {state} LIMIT ?)",
-            (queue, limit),
-        ).rowcount
-
-    def _delete_aside(self, tx: Transaction, queue: str, limit: int) -> int:
-        return tx.execute(
-            "DELETE FROM messages WHERE id IN (SELECT id FROM messages WHERE queue > ? AND queue < ?"
-            " AND owner IS NULL AND visible_at IS NULL LIMIT ?)",
-            (queue + SIDE, queue + AFTER_SIDE, limit),
-        ).rowcount
-
     def _drop(self, tx: Transaction, queue: str) -> int:
-        owned = tx.execute(f"DELETE FROM {OWNED} AND queue = ?", (queue,)).rowcount
+        """For a queue that was emptied: of its messages, only owned ones are left, and what has come meanwhile."""
+        deleted = sum(
+            tx.execute(f"DELETE FROM {messages} AND queue = ?", (queue,)).rowcount
+            for messages in (OWNED, f"messages WHERE {READY}", f"messages WHERE {PARKED}")
+        )
         tx.execute("DELETE FROM bindings WHERE queue = ?", (queue,))
         tx.execute("DELETE FROM queues WHERE name = ?", (queue,))
-        return owned
+        return deleted
 
     # --- messages in --------------------------------------------------------------------------------------------
 
@@ -396,14 +384,19 @@ class QueueStore:
         )
         return [id for (id,) in rows]
 
-    def browse(self, ids: Sequence[int]) -> list[Claimed]:
-        """Read those messages of ``ids`` that are still ready, the oldest first. They stay on their queue."""
-        rows = self.read(
-            "SELECT m.id, m.attempt, m.queue, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
-            " WHERE m.id IN (SELECT value FROM json_each(?)) AND m.owner IS NULL ORDER BY m.id",
-            (json.dumps(list(ids)),),
-        )
-        return [Claimed(*row) for row in rows]
+    def browse(self, ids: Sequence[int]) -> Iterator[Claimed]:
+        """Read those messages of ``ids``, which rise, that are still ready. They stay on their queue."""
+        start = 0
+        while start < len(ids):
+            count, size = self._database.first_batch(BODIES, ids[start : start + CHUNK])
+            rows = self.read(
+                "SELECT m.id, m.attempt, m.queue, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
+                " WHERE m.id IN (SELECT value FROM json_each(?)) AND m.owner IS NULL ORDER BY m.id",
+                (json.dumps(list(ids[start : start + count])),),
+                size,
+            )
+            yield from (Claimed(*row) for row in rows)
+            start += count
 
     # --- taking messages ----------------------------------------------------------------------------------------
 
@@ -456,12 +449,14 @@ class QueueStore:
         return claimed
 
     def with_body(self, claimed: Claimed) -> Claimed | None:
-        """The whole of a message with ``unread_bytes``; None if somebody has deleted it since it was claimed."""
+        """The whole of a message with ``unread_bytes``; None if it has expired, or was deleted since it was claimed."""
+        if self._delete_batch("id = ? AND expires_at <= ?", claimed.id, time.time()):
+            return None
         rows = self.read("SELECT body FROM contents WHERE id = ?", (claimed.id,), claimed.unread_bytes)
         return replace(claimed, body=rows[0][0], unread_bytes=0) if rows else None
 
     def _next(self, tx: Transaction, queue: str, limit: int, most_bytes: int, largest: int) -> Iterator[Claimed]:
-        """The next ready messages, without bodies beyond the ``largest``. Expired ones are deleted and not returned."""
+        """The next ready messages, without bodies beyond the ``largest``. Of the others, expired ones are deleted."""
         now, size, expired = time.time(), 0, []
         rows = tx.execute(
             "SELECT m.id, m.attempt, m.expires_at, c.head, length(c.body), iif(length(c.body) > ?, NULL, c.body)"
@@ -470,13 +465,13 @@ class QueueStore:
             (largest, queue, limit),
         )
         for id, attempt, expires_at, head, length, body in rows:
-            if expires_at is not None and expires_at <= now:
-                expired.append(id)
-                continue
             if body is None:
                 yield Claimed(id, attempt + 1, queue, head, b"", length)
                 break
-            yield Claimed(id, attempt + 1, queue, head, body)
+            if expires_at is not None and expires_at <= now:
+                expired.append(id)
+            else:
+                yield Claimed(id, attempt + 1, queue, head, body)
             size += len(body)
             if size >= most_bytes:
                 break
@@ -516,17 +511,18 @@ class QueueStore:
             )[0][0]
         )
 
-    def expire(self, tx: Transaction) -> None:
-        """Delete up to CHUNK expired messages, and up to 10 expired queues, or up to CHUNK messages of each."""
+    def expire(self) -> None:
+        """Delete a batch of expired messages; and up to 10 expired queues, or a batch of the messages of one."""
         now = time.time()
-        tx.execute(
-            "DELETE FROM messages WHERE id IN (SELECT id FROM messages WHERE expires_at IS NOT NULL AND owner IS NULL"
-            " AND expires_at <= ? LIMIT ?)",
-            (now, CHUNK),
-        )
-        for (name,) in tx.execute("SELECT name FROM queues WHERE expires_at <= ? LIMIT 10", (now,)).fetchall():
-            if not sum(self._delete_chunk(tx, name, state, CHUNK) for state in (READY, PARKED)):
-                self._drop(tx, name)
+        self._delete_batch("expires_at IS NOT NULL AND owner IS NULL AND expires_at <= ?", now)
+        for (name,) in self.read("SELECT name FROM queues WHERE expires_at <= ? LIMIT 10", (now,)):
+            # Somebody may declare it again at any moment, and send to it.
+            expired = "queue = ? AND EXISTS (SELECT 1 FROM queues WHERE name = ? AND queues.expires_at <= ?)"
+            if any(self._delete_batch(f"{expired} AND {state}", name, name, now) for state in (READY, PARKED)):
+                return
+            with self.transaction() as tx:
+                if tx.execute("SELECT 1 FROM queues WHERE name = ? AND expires_at <= ?", (name, now)).fetchall():
+                    self._drop(tx, name)
 
 
 def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:

@@ -117,8 +117,7 @@ class Upkeep:
         if has_dead_sessions(self._store):
             self._release_dead()
         if self._store.has_expired():
-            with self._store.transaction() as tx:
-                self._store.expire(tx)
+            self._store.expire()
             self._next_at = 0.0  # there may be another chunk
 
     def _release_dead(self) -> None:
