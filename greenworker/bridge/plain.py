@@ -23,7 +23,6 @@ from celery.backends.base import Backend
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
 from celery.states import FAILURE, IGNORED, REJECTED, RETRY, SUCCESS
-from celery.utils.saferepr import saferepr
 from celery.worker import state
 from celery.worker.request import Request as TheirRequest
 from kombu.exceptions import EncodeError
@@ -33,6 +32,7 @@ from kombu.utils.imports import symbol_by_name
 from greenworker.app.context import CURRENT
 from greenworker.bridge.backends import NoBackend
 from greenworker.bridge.requests import CeleryRequest
+from greenworker.bridge.shortcuts import quick_repr
 from greenworker.bridge.stacks import find_runs
 from greenworker.protocol.message import TaskMessage
 
@@ -199,7 +199,7 @@ def _log(task: Any, message: TaskMessage, value: Any, seconds: float) -> None:
         {
             "id": message.id,
             "name": message.shadow or task.name,
-            "return_value": saferepr(value, task.resultrepr_maxsize),
+            "return_value": quick_repr(value, task.resultrepr_maxsize),
             "runtime": seconds,
             "args": message.argsrepr or safe_repr(message.args),  # type: ignore[no-untyped-call]
             "kwargs": message.kwargsrepr or safe_repr(message.kwargs),  # type: ignore[no-untyped-call]

@@ -1,7 +1,8 @@
 """Compression of message bodies, both ways, by kombu's names. What one message unpacks to is bounded.
 
 kombu's own decoders unpack without a bound (1 MB of zeros' worth of zlib is 1 GB), so only its names and its encoders'
-choices are used here. Its ``gzip`` is zlib's format; real gzip is understood too.
+choices are used here. Its ``gzip`` is zlib's format; real gzip is understood too. Both ways take
+seconds for a large body, so they go in small steps, between which other green threads run.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ import bz2
 import importlib.util
 import lzma
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol.display import bounded_text, shown
+from greenworker.protocol.slices import Pacer, joined, slices
 
 HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # imported where a message is packed by it: 0.4 MB
 
@@ -32,7 +34,8 @@ _CONTENT_TYPES: Mapping[str, str] = {
     "zstandard": ZSTD,
 }
 _ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
-_PART_BYTES = 1024 * 1024
+_PART_BYTES = 1024 * 1024  # unpacked in one step at most
+_STEP_BYTES = 64 * 1024  # given to a packer or unpacker at a time
 _ZSTD_MAX_WINDOW_BYTES = 128 * 1024 * 1024
 _LZMA_MAX_MEMORY_BYTES = 256 * 1024 * 1024
 
@@ -44,7 +47,13 @@ class _Decompressor(Protocol):
     @property
     def unused_data(self) -> bytes: ...
 
-    def decompress(self, data: bytes, max_length: int, /) -> bytes: ...
+    def decompress(self, data: bytes | memoryview, max_length: int, /) -> bytes: ...
+
+
+class _Compressor(Protocol):
+    def compress(self, data: memoryview, /) -> bytes: ...
+
+    def flush(self) -> bytes: ...
 
 
 _STREAMS: Mapping[str, Callable[[], _Decompressor]] = {
@@ -52,10 +61,10 @@ _STREAMS: Mapping[str, Callable[[], _Decompressor]] = {
     BZIP2: bz2.BZ2Decompressor,
     LZMA: lambda: lzma.LZMADecompressor(memlimit=_LZMA_MAX_MEMORY_BYTES),
 }
-_ENCODERS: Mapping[str, Callable[[bytes], bytes]] = {
-    GZIP: zlib.compress,
-    BZIP2: bz2.compress,
-    LZMA: lzma.compress,
+_ENCODERS: Mapping[str, Callable[[], _Compressor]] = {
+    GZIP: zlib.compressobj,
+    BZIP2: bz2.BZ2Compressor,
+    LZMA: lzma.LZMACompressor,
 }
 
 
@@ -68,11 +77,19 @@ def compress(body: bytes, name: str) -> tuple[bytes, str]:
     if content_type == ZSTD and HAS_ZSTD:
         import zstandard
 
-        return zstandard.ZstdCompressor().compress(body), ZSTD
+        return joined(_pack(zstandard.ZstdCompressor().compressobj(len(body)), body)), ZSTD
     encoder = _ENCODERS.get(content_type)
     if encoder is None:
         raise EncodeError(f"compression {bounded_text(name, 80)!r}: {_available()}")
-    return encoder(body), content_type
+    return joined(_pack(encoder(), body)), content_type
+
+
+def _pack(stream: _Compressor, body: bytes) -> Iterator[bytes]:
+    pacer = Pacer()
+    for piece in slices(body, _STEP_BYTES):
+        yield stream.compress(piece)
+        pacer.step()
+    yield stream.flush()
 
 
 def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
@@ -88,44 +105,53 @@ def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
     if isinstance(body, str):
         raise MalformedMessage(f"compression {content_type}: expected bytes in the body, got text {shown(body)}")
     if content_type == ZSTD and HAS_ZSTD:
-        return _bounded(_unpack_zstd(body, max_bytes + 1), content_type, max_bytes)
+        return joined(_bounded(_unpack_zstd(body), content_type, max_bytes))
     stream = _STREAMS.get(content_type)
     if stream is None:
         raise MalformedMessage(f"compression {bounded_text(name, 80)!r}: {_available()}")
-    return _bounded(_unpack(stream(), body, content_type, max_bytes), content_type, max_bytes)
+    return joined(_bounded(_unpack(stream(), body, content_type), content_type, max_bytes))
 
 
-def _unpack(stream: _Decompressor, body: bytes, content_type: str, max_bytes: int) -> bytes:
+def _unpack(stream: _Decompressor, body: bytes, content_type: str) -> Iterator[bytes]:
+    left = len(body)
     try:
-        unpacked = stream.decompress(body, max_bytes + 1)
+        for piece in slices(body, _STEP_BYTES):
+            left -= len(piece)
+            part = stream.decompress(piece, _PART_BYTES)
+            yield part
+            while len(part) == _PART_BYTES and not stream.eof:  # zlib hands back what it has not read, others keep it
+                part = stream.decompress(getattr(stream, "unconsumed_tail", b""), _PART_BYTES)
+                yield part
+            if stream.eof:
+                break
     except (zlib.error, lzma.LZMAError, OSError, EOFError, ValueError, MemoryError) as exc:
         raise _broken(content_type, body, str(exc)) from None
-    if len(unpacked) <= max_bytes and (not stream.eof or stream.unused_data):
+    if not stream.eof or stream.unused_data or left:
         raise _broken(content_type, body, "bytes after its end" if stream.eof else "it ends too early")
-    return unpacked
 
 
-def _unpack_zstd(body: bytes, max_length: int) -> bytes:
+def _unpack_zstd(body: bytes) -> Iterator[bytes]:
     import zstandard
 
     try:
-        unpacker = zstandard.ZstdDecompressor(max_window_size=_ZSTD_MAX_WINDOW_BYTES)
-        reader, parts, left = unpacker.stream_reader(body), list[bytes](), max_length
-        while part := reader.read(min(left, _PART_BYTES)):  # it reserves as much memory as it is asked for
-            parts.append(part)
-            left -= len(part)
-        return b"".join(parts)
+        reader = zstandard.ZstdDecompressor(max_window_size=_ZSTD_MAX_WINDOW_BYTES).stream_reader(body)
+        while part := reader.read(_PART_BYTES):  # it reserves as much memory as it is asked for
+            yield part
     except (zstandard.ZstdError, MemoryError) as exc:
         raise _broken(ZSTD, body, str(exc)) from None
 
 
-def _bounded(unpacked: bytes, content_type: str, max_bytes: int) -> bytes:
-    if len(unpacked) > max_bytes:
-        raise MalformedMessage(
-            f"body: expected at most {max_bytes} bytes ([worker] max_body_bytes), "
-            f"but it is {content_type} and unpacks to more"
-        )
-    return unpacked
+def _bounded(parts: Iterator[bytes], content_type: str, max_bytes: int) -> Iterator[bytes]:
+    pacer, size = Pacer(), 0
+    for part in parts:
+        size += len(part)
+        if size > max_bytes:
+            raise MalformedMessage(
+                f"body: expected at most {max_bytes} bytes ([worker] max_body_bytes), "
+                f"but it is {content_type} and unpacks to more"
+            )
+        yield part
+        pacer.step()
 
 
 def _broken(content_type: str, body: bytes, why: str) -> MalformedMessage:

@@ -34,6 +34,7 @@ from greenworker.protocol.fields import (
     whole_number,
     wrong,
 )
+from greenworker.protocol.large_json import LARGE_CHARS
 from greenworker.protocol.serialization import JSON, MAX_DEPTH, check_depth, decode, encode, quick_json
 from greenworker.records import record
 
@@ -86,6 +87,9 @@ BROKER_HEADERS = frozenset(
 )
 _NOT_THE_SENDERS = PROTOCOL_HEADERS | BROKER_HEADERS
 
+SMALL_CHARS = 10_000
+_SCALARS = frozenset({int, float, bool, type(None)})
+
 _NO_TASK = (
     "expected the header 'task' with the task's name (protocol 2), or a body that is a mapping with 'task' (protocol 1)"
 )
@@ -133,8 +137,7 @@ class Limits:
 
 
 DEFAULT_LIMITS = Limits()
-# For what was found to be within the limits before. Unpacking asks for one byte more than is allowed.
-_ANY_SIZE = Limits(sys.maxsize - 1, sys.maxsize, sys.maxsize)
+_ANY_SIZE = Limits(sys.maxsize, sys.maxsize, sys.maxsize)  # for what was found to be within the limits before
 
 
 @dataclass(slots=True)
@@ -268,19 +271,24 @@ def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limit
     Raises EncodeError, also for what workers would refuse for its size: its sender can be told best. ``limits`` are
     those of the sender's own settings.
     """
-    most = limits.max_body_bytes
+    most, is_small = limits.max_body_bytes, not message.linked
     for each in (*message.args, *message.kwargs.values()):
-        if isinstance(each, (str, bytes)) and len(each) > most:  # to encode it would take seconds
+        if not isinstance(each, (str, bytes)):
+            is_small = is_small and type(each) in _SCALARS
+        elif len(each) > most:  # to encode it would take seconds
             raise _unsendable(message.task, _too_large(each, limits))
-    encoded = body, content_type, _ = encode(value, serializer)
+        elif len(each) > SMALL_CHARS:
+            is_small = False
+    encoded = body, content_type, _ = encode(value, serializer, is_small=is_small)
     try:
         if len(body) > most:
             raise _too_large(body, limits)
         # Most bodies are so short, or have so few brackets, that they cannot be nested too deeply.
         if content_type != JSON or (
-            len(body) > limits.max_depth and body.count(b"[") + body.count(b"{") > limits.max_depth
+            len(body) > limits.max_depth
+            and (len(body) > LARGE_CHARS or body.count(b"[") + body.count(b"{") > limits.max_depth)
         ):
-            check_depth(value, limits.max_depth)
+            check_depth(value, limits.max_depth, is_tree=content_type == JSON)
     except MalformedMessage as exc:
         raise _unsendable(message.task, exc) from None
     return encoded

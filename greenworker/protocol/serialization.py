@@ -8,13 +8,16 @@ JSON is kombu's dialect (datetimes, UUIDs, decimals, bytes are ``{"__type__": ..
 
 The outcome is the same. On what a faster way refuses (when reading: NaN, numbers beyond a float, lone surrogates, and
 what is no JSON), the standard way has the last word.
+
+Other green threads run while large JSON is read or written (large_json.py), and while kombu's other formats are read.
 """
 
 from __future__ import annotations
 
 import json
 import json.encoder
-from collections.abc import Callable, Collection, Mapping
+import pickle
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
@@ -22,8 +25,11 @@ from kombu.exceptions import SerializerNotInstalled
 from kombu.serialization import dumps, loads, registry
 from kombu.utils.json import JSONEncoder, object_hook
 
-from greenworker.errors import EncodeError, MalformedMessage
+from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
+from greenworker.protocol import large_json
 from greenworker.protocol.display import bounded_text, shown
+from greenworker.protocol.large_json import LARGE_CHARS, estimated_chars
+from greenworker.protocol.slices import PacedFile, Pacer, joined
 from greenworker.threads import let_others_run
 
 try:
@@ -33,7 +39,7 @@ except ImportError:  # the extra is not installed
 
 JSON = "application/json"
 MAX_DEPTH = 200
-LARGE_BYTES = 4 * 2**20  # of a body
+PACED_BYTES = 16_384  # of YAML, which take a tenth of a second
 MOST_AT_ONCE = 50_000  # values that are looked at between two turns of the other green threads
 _CONTAINERS = (dict, list, tuple)
 
@@ -88,7 +94,7 @@ def faster_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
 
 _encode_json = faster_encode(JSONEncoder())
 _json = json.JSONDecoder()
-_decode_typed_json = json.JSONDecoder(object_hook=object_hook).decode
+_typed_json = json.JSONDecoder(object_hook=object_hook)
 
 # Few, and none whose codec takes long for some inputs (idna, punycode). "binary" is what kombu sends for bytes.
 _ENCODINGS: Mapping[str, str] = {
@@ -108,18 +114,18 @@ _ENCODINGS: Mapping[str, str] = {
 quick_json: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
 
 
-def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
+def encode(value: Any, serializer: str, *, is_small: bool = False) -> tuple[bytes, str, str]:
     """``value`` as ``(body, content_type, content_encoding)``.
 
     ``serializer`` is json, yaml, msgpack, pickle or another name in kombu's registry. Raises EncodeError for a value
-    that it cannot encode, and for a serializer that is unknown or not installed.
+    that it cannot encode, and for a serializer that is unknown or not installed. ``is_small``: the caller has seen
+    that it is, which saves a microsecond.
     """
+    if not is_small and serializer == "json" and estimated_chars(value) > LARGE_CHARS:
+        return joined(_json_pieces(value)), JSON, "utf-8"
     try:
         if serializer == "json":
-            text = _encode_json(value)
-            if len(text) > LARGE_BYTES:
-                let_others_run()
-            return text.encode(), JSON, "utf-8"
+            return _encode_json(value).encode(), JSON, "utf-8"
         content_type, content_encoding, body = _dumps(value, serializer=serializer)
     except SerializerNotInstalled:
         names = ", ".join(serializer_names())
@@ -127,9 +133,20 @@ def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
             f"serializer {bounded_text(serializer, 80)!r}: not available here, expected one of {names}"
         ) from None
     except Exception as exc:  # values bring their own code (__json__, __reduce__), which may raise anything
-        why = bounded_text(str(exc.__cause__ or exc), 300)
-        raise EncodeError(f"cannot be encoded as {serializer}: {why}; the value is {shown(value)}") from exc
+        raise _unencodable(value, serializer, exc) from exc
     return body.encode() if isinstance(body, str) else bytes(body), content_type, content_encoding
+
+
+def _json_pieces(value: Any) -> Iterator[bytes]:
+    try:
+        yield from map(str.encode, large_json.pieces(value, _encode_json))
+    except Exception as exc:  # as in ``encode``; a time limit that ends between two pieces is raised outside
+        raise _unencodable(value, "json", exc) from exc
+
+
+def _unencodable(value: Any, serializer: str, exc: Exception) -> EncodeError:
+    why = bounded_text(str(exc.__cause__ or exc), 300)
+    return EncodeError(f"cannot be encoded as {serializer}: {why}; the value is {shown(value)}")
 
 
 def decode(
@@ -154,8 +171,12 @@ def decode(
     try:
         if content_type == JSON:
             return _decode_json(body, encoding or "utf-8", max_depth)
-        value = _loads(body, content_type, content_encoding, accept=(content_type,))
-    except MalformedMessage:
+        read = _paced_reader(content_type) if len(body) > PACED_BYTES else None
+        if read is not None and isinstance(body, bytes):
+            value = read(body)
+        else:
+            value = _loads(body, content_type, content_encoding, accept=(content_type,))
+    except (MalformedMessage, SoftTimeLimitExceeded):  # that of a task which reads a large result
         raise
     except Exception as exc:  # decoders raise what they like: ValueError, RecursionError, MemoryError, kombu's, yaml's
         why = bounded_text(str(exc.__cause__ or exc) or type(exc).__name__, 300)
@@ -183,23 +204,25 @@ def serializer_names() -> list[str]:
 
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
-    """Other green threads run between the steps for a large body, each of which reads all of it."""
-    is_large = len(body) > LARGE_BYTES
     text = body if isinstance(body, str) else bytes(body).decode(encoding)
-    if is_large:
-        let_others_run()
-    # "\\u00": the letters of __type__ may be escaped, too
-    decode_text = _decode_typed_json if "__type__" in text or "\\u00" in text else _decode_plain_json
-    if is_large:
-        let_others_run()
-    value = decode_text(text)
-    if is_large:
-        let_others_run()
-    if text.count("[") + text.count("{") > max_depth:
-        check_depth(value, max_depth)
-    if is_large:
-        let_others_run()
+    if len(text) > LARGE_CHARS:
+        value = read_large_json(text)
+    else:
+        value = _typed_json.decode(text) if _may_be_typed(text) else _decode_plain_json(text)
+        if text.count("[") + text.count("{") <= max_depth:
+            return value
+    check_depth(value, max_depth, is_tree=True)
     return value
+
+
+def read_large_json(text: str) -> Any:
+    """The value of ``text``, in kombu's dialect. Other green threads run meanwhile. Raises what decoders raise."""
+    let_others_run()
+    return large_json.read(text, _typed_json if _may_be_typed(text) else _json)
+
+
+def _may_be_typed(text: str) -> bool:
+    return "__type__" in text or "\\u00" in text  # its letters may be escaped, too
 
 
 @faster
@@ -212,19 +235,59 @@ def _decode_plain_json(text: str) -> Any:
     return _json.decode(text)
 
 
-def check_depth(value: Any, max_depth: int) -> None:
+def _paced_reader(content_type: Any) -> Callable[[bytes], Any] | None:
+    """What reads as kombu's decoder does, while other green threads run; None for the decoders of a project."""
+    if getattr(registry._decoders.get(content_type), "__module__", None) != "kombu.serialization":
+        return None
+    return {"pickle": _read_pickle, "yaml": _read_yaml, "msgpack": _read_msgpack}.get(
+        registry.type_to_name[content_type]
+    )
+
+
+def _read_pickle(body: bytes) -> Any:
+    return pickle.load(PacedFile(body))
+
+
+def _read_yaml(body: bytes) -> Any:
+    import yaml
+
+    pacer = Pacer()
+
+    class Loader(yaml.SafeLoader):
+        def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:  # when all of the file was read
+            pacer.step()
+            return super().construct_object(node, deep)
+
+    return yaml.load(PacedFile(body), Loader)
+
+
+def _read_msgpack(body: bytes) -> Any:
+    import msgpack  # type: ignore[import-untyped]
+
+    unpacker = msgpack.Unpacker(PacedFile(body), raw=False, read_size=PACED_BYTES, max_buffer_size=len(body))
+    value = unpacker.unpack()
+    if unpacker.tell() < len(body):
+        raise ValueError("there are bytes after its end")
+    return value
+
+
+def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:
     """Raises MalformedMessage if lists and mappings are nested deeper in ``value``.
 
-    Level by level, each container once, since YAML's may contain themselves.
+    Level by level, each container once, since YAML's may contain themselves. ``is_tree``: it is or was JSON, which
+    cannot do that, so nothing need be remembered.
     """
-    level: dict[int, Any] = {id(value): value} if isinstance(value, _CONTAINERS) else {}
-    seen: dict[int, Any] = {}
+    level = [value] if isinstance(value, _CONTAINERS) else []
+    seen = {id(value)}
     for _ in range(max_depth):
-        seen |= level
-        children = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level.values())
-        level = {}
+        children = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)
+        level = []
         while some := list(islice(children, MOST_AT_ONCE)):
-            level |= {id(child): child for child in some if isinstance(child, _CONTAINERS) and id(child) not in seen}
+            containers = [child for child in some if isinstance(child, _CONTAINERS)]
+            if not is_tree:
+                containers = list({id(each): each for each in containers if id(each) not in seen}.values())
+                seen.update(map(id, containers))
+            level += containers
             if len(some) == MOST_AT_ONCE:
                 let_others_run()
         if not level:

@@ -16,6 +16,8 @@ from kombu.serialization import dumps
 
 from greenworker.errors import EncodeError, UnsignedMessage
 from greenworker.protocol.message import PROTOCOL_HEADERS, Envelope
+from greenworker.protocol.slices import SLICE_BYTES, slices
+from greenworker.threads import let_others_run
 
 SIGNATURE_HEADER = "x-greenworker-signature"
 
@@ -89,5 +91,10 @@ def _signature(envelope: Envelope, key: str) -> str:
     body = envelope.body.encode() if isinstance(envelope.body, str) else envelope.body
     code = hmac.new(key.encode(), len(head).to_bytes(8, "big"), "sha256")
     code.update(head)
-    code.update(body)
+    if len(body) <= SLICE_BYTES:
+        code.update(body)
+    else:
+        for piece in slices(body):
+            code.update(piece)
+            let_others_run()
     return code.hexdigest()

@@ -219,16 +219,103 @@ writer.join(10)
     assert run_patched("gevent", program, str(tmp_path / "broker.db")) == "1\n"
 
 
-def test_others_run_while_the_depth_of_many_values_is_checked() -> None:
+def test_others_run_while_the_embedded_broker_purges_or_expires_a_large_one_or_keeps_its_result(tmp_path: Path) -> None:
     program = """
-import gc
-from greenworker.protocol.serialization import check_depth
-gc.disable()
-value = [{"list": [number]} for number in range(200_000)]
-with took("check"):
-    check_depth(value, 3)
+from pathlib import Path
+from greenworker.broker.sqlite.dead_queue import SqliteDeadQueue
+from greenworker.broker.sqlite.results import SqliteResults
+from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
+from greenworker.protocol.results import ResultMeta
+from greenworker.results.record import make_record
+from greenworker.results.store import ResultsOptions
+from tests.support.queue_file import Consumer, count
+
+path, text = Path(sys.argv[1]), "x" * 20_000_000
+consumer, store = Consumer(path), QueueStore(path, StoreOptions())
+def put(queue, *bodies, **more):
+    store.write(lambda tx: store.put(tx, [Row(queue, 0, "{}", body, **more) for body in bodies]), len(text))
+
+put("q", "small", text, "small", *[text[:2_000_000]] * 10)
+with took("purge"):
+    assert store.purge("q") == 13
+put("q", text.encode(), time_to_live=0)
+with took("expire"):
+    store.expire()
+assert count(path) == 0
+put("q", text.encode(), time_to_live=0)
+with store.transaction() as tx:
+    (claimed,) = store.claim(tx, "q", 1, 10, largest=1_000_000)
+with took("expired_when_taken"):
+    assert store.with_body(claimed) is None
+put("q.dead", b"small", text.encode(), b"small")
+dead = SqliteDeadQueue(path, "q.dead")
+with took("dead_letters"):
+    assert dead.drop(list(dead.letters())) == 3
+assert count(path) == 0
+
+results = SqliteResults(path.with_name("results.db"), ResultsOptions(create=True))
+results.start()
+record = make_record(ResultMeta("id", "SUCCESS", text), "json")
+with took("store_result"):
+    assert not results.write([record])
+with took("read_result"):
+    assert results.get("id").result == text
+with took("forget_result"):
+    results.forget("id")
+assert results.get("id") is None
+results.stop()
 """
-    assert shares(run_patched("gevent", STRETCHES + program))["check"] < 0.4
+    found = shares(run_patched("gevent", STRETCHES + program, str(tmp_path / "broker.db")))
+    assert len(found) == 7
+    assert max(found.values()) < 0.5, found
+
+
+def test_others_run_while_a_large_value_is_encoded_packed_signed_or_read() -> None:
+    program = """
+import gc, json, random
+from greenworker.broker.amqp.codec import make_encoder
+from greenworker.broker.virtual import decode_message, encode_message
+from greenworker.protocol import serialization
+from greenworker.protocol.compression import compress, decompress
+from greenworker.protocol.message import Envelope
+from greenworker.protocol.serialization import check_depth, decode, encode
+from greenworker.protocol.signing import sign
+
+thresholds = gc.get_threshold()
+gc.disable()
+rows = [{"id": number, "list": [number]} for number in range(300_000)]
+with took("write_json"):
+    encoded = encode(rows, "json")
+assert encoded[0] == json.dumps(rows).encode()
+some = rows[:4_000]
+serialization.check_depth = lambda *args, **kwargs: None  # it takes longer than some decoders, and would hide them
+for name, value in [("json", rows), ("pickle", rows), ("msgpack", rows), ("yaml", some)]:
+    body = encode(value, name) if name != "yaml" else (json.dumps(some).encode(), "application/x-yaml", "utf-8")
+    with took(f"read_{name}"):
+        read = decode(*body, [name])
+    assert read == value
+    del read
+with took("check_depth"):
+    check_depth(rows, 3)
+with took("write_headers"):
+    text = encode_message({"headers": {"rows": rows}})
+with took("read_headers"):
+    read = decode_message(text)
+assert read == {"headers": {"rows": rows}} and gc.get_threshold() == thresholds
+body = encoded[0][:5_000_000]
+with took("pack"):
+    packed = compress(body, "bzip2")
+with took("unpack"):
+    assert decompress(*packed, len(body)) == body
+envelope = Envelope(body * 8, "application/json", "utf-8", {}, {})
+with took("sign"):
+    sign(envelope, ["key"])
+with took("frames"):
+    frames = make_encoder(1, 131_072).publish(envelope, "", "q", mandatory=True)
+"""
+    found = shares(run_patched("gevent", STRETCHES + program, env={"MALLOC_MMAP_THRESHOLD_": "131072"}))
+    assert len(found) == 12
+    assert max(found.values()) < 0.5, found
 
 
 @pytest.mark.full
@@ -242,4 +329,16 @@ def test_a_message_of_140_megabytes_is_refused_and_never_stops_the_loop_for_half
         wait_until(lambda: scene.waiting("celery.dead") == 1, 60.0)
         assert "max_body_bytes" in str(scene.outcome(sent.id))
         assert scene.run("add", 1, 2) == 3
+        assert "Nothing else ran" not in worker.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+def test_25_megabytes_of_small_objects_never_stop_the_loop_for_half_a_second(
+    open_scene: OpenScene, broker: str
+) -> None:
+    scene = open_scene(broker, results=True)
+    rows = [{"id": number, "name": "ä", "list": [1]} for number in range(550_000)]
+    with scene.worker(guardian={"block_after": "500ms"}) as worker:
+        assert scene.run("add", rows, []) == rows
         assert "Nothing else ran" not in worker.output

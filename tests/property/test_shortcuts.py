@@ -13,9 +13,11 @@ from celery.app.utils import Settings
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given
 from hypothesis import strategies as st
+from kombu.utils import json as kombus
 
-from greenworker.bridge.shortcuts import QuickSettings, arguments_repr, take_shortcuts
+from greenworker.bridge.shortcuts import LONG_CHARS, QuickSettings, quick_repr, read_json, take_shortcuts, write_json
 
+LONG = ["x" * (LONG_CHARS // 50)] * 100
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text("ab '\"\\\né\x00\u2028", max_size=6)
 VALUES = SCALARS | st.binary(max_size=2) | st.just(Decimal(1)) | st.lists(SCALARS, max_size=2)
 ARGUMENTS = st.lists(VALUES, max_size=3).flatmap(
@@ -30,7 +32,26 @@ ARGUMENTS = st.lists(VALUES, max_size=3).flatmap(
 @example(("\n",), 1024, 3)
 @example(("it's",), 1024, 3)
 def test_arguments_are_shown_as_celery_shows_them(arguments: Any, maxlen: int | None, maxlevels: int | None) -> None:
-    assert arguments_repr(arguments, maxlen, maxlevels=maxlevels) == saferepr(arguments, maxlen, maxlevels=maxlevels)
+    assert quick_repr(arguments, maxlen, maxlevels=maxlevels) == saferepr(arguments, maxlen, maxlevels=maxlevels)
+
+
+NESTED = st.recursive(
+    SCALARS,
+    lambda inner: st.lists(inner) | st.lists(inner).map(tuple) | st.dictionaries(st.text("ab", max_size=3), inner),
+)
+
+
+@given(NESTED, st.integers(1, 60), st.sampled_from([None, 1, 3]))
+def test_large_values_are_shown_as_celery_shows_them(value: Any, maxlen: int, maxlevels: int | None) -> None:
+    for large in ((value, LONG), {"value": value, "long": LONG}, [LONG, value]):
+        assert quick_repr(large, maxlen, maxlevels=maxlevels) == saferepr(large, maxlen, maxlevels=maxlevels)
+
+
+def test_large_json_is_kombus() -> None:
+    value = {"when": Decimal(1), "rows": [{"text": "é" * 100_000, "bytes": b"\xff"}] * 25}
+    text = write_json(value)
+    assert text == kombus.dumps(value)
+    assert read_json(text) == read_json(text.encode()) == value
 
 
 @pytest.mark.parametrize(
@@ -53,7 +74,7 @@ def test_settings_are_found_in_each_spelling_and_place_also_if_they_change(
     take_shortcuts(celery)
     conf = celery.conf
     assert type(conf) is QuickSettings
-    assert amqp.saferepr is arguments_repr
+    assert amqp.saferepr is quick_repr
 
     def found() -> Any:
         assert all(conf[name] is Settings.__getitem__(conf, name) for name in conf.maps[-1])

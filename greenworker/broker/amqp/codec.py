@@ -20,6 +20,7 @@ import functools
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from types import ModuleType
 from typing import Any
 
@@ -30,6 +31,7 @@ from amqp.serialization import _write_item as _stock_write_item
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
 from greenworker.protocol.display import shown
+from greenworker.protocol.slices import joined
 
 wire: ModuleType | None  # the compiled module; None if there was no C compiler
 try:
@@ -272,12 +274,11 @@ class FrameEncoder:
         ]
         if body and len(header) + len(body) <= largest:  # as nearly always: it takes 0.1 us less than what follows
             frames += self._frame(_BODY, body)
-        else:
-            if len(header) > largest:
-                raise EncodeError(f"expected headers of at most {largest} bytes together, got {len(header)}")
-            for at in range(0, len(body), largest):
-                frames += self._frame(_BODY, body[at : at + largest])
-        return b"".join(frames)
+            return b"".join(frames)
+        if len(header) > largest:
+            raise EncodeError(f"expected headers of at most {largest} bytes together, got {len(header)}")
+        rest = (self._frame(_BODY, body[at : at + largest]) for at in range(0, len(body), largest))
+        return joined(chain(frames, chain.from_iterable(rest)))
 
     def _frame(self, kind: int, payload: bytes) -> tuple[bytes, bytes, bytes]:
         return _FRAME(kind, self._channel_id, len(payload)), payload, _FRAME_END

@@ -14,10 +14,9 @@ from uuid import uuid4
 
 from greenworker.broker.delivery import Envelope, ReadBefore
 from greenworker.broker.redis.keys import KOMBUS, Layout, queue_key
-from greenworker.broker.slices import SLICE_BYTES, Piece, joined, slices
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of, own_properties
+from greenworker.protocol.slices import SLICE_BYTES, Piece, joined, slices
 from greenworker.records import record
-from greenworker.threads import let_others_run
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +78,7 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
             "properties": properties,
         }
     )
-    if len(body) < SLICE_BYTES:
+    if len(body) + len(frame) < SLICE_BYTES:
         return frame.encode().replace(b'""', b'"%b"' % _to_base64(body), 1)
     return _with_body(frame, map(_to_base64, slices(body)))
 
@@ -115,12 +114,7 @@ def unpack(raw: bytes, queue: str) -> Received:
 def _decode(raw: bytes) -> tuple[dict[str, Any], str | bytes]:
     """The message in ``raw`` and its body. Raises what decoders raise."""
     frame, body = _apart(raw)
-    text = frame.decode()
-    if len(text) > SLICE_BYTES:  # its headers are large
-        let_others_run()
-    message = decode_message(text)
-    if len(text) > SLICE_BYTES:
-        let_others_run()
+    message = decode_message(frame.decode())
     if body is None:
         return message, _body(message)
     if message["properties"].get("body_encoding") != _BASE64:
@@ -148,8 +142,9 @@ def _apart(raw: bytes) -> tuple[bytes, memoryview | None]:
 
 def _with_body(frame: str, body: Iterable[Piece]) -> bytes:
     """The reverse, for a ``frame`` that begins with its empty body."""
-    start, end = frame.encode().split(b'""', 1)
-    return joined(chain((start, b'"'), body, (b'"', end)))
+    inside = frame.index('""') + 1
+    end = (frame[at : at + SLICE_BYTES].encode() for at in range(inside, len(frame), SLICE_BYTES))
+    return joined(chain((frame[:inside].encode(),), body, end))
 
 
 def _to_base64(data: Piece) -> bytes:

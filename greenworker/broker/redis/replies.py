@@ -14,7 +14,7 @@ from redis.connection import DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, ResponseError
 
-from greenworker.broker.slices import Piece, joined
+from greenworker.protocol.slices import Piece, joined
 
 CHUNK_BYTES = 65_536
 LONGEST_LINE = 1024 * 1024  # bytes; the longest are errors, which may quote a command

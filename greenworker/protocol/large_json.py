@@ -1,0 +1,283 @@
+"""Reads and writes large JSON piece by piece, so that other green threads run in between.
+
+The standard library's C code does all of a text in one call, without a turn for anybody: 35 ms for a megabyte of small
+objects. A native thread would not help, since that code keeps the GIL. So it is given one piece at a time: some members
+of an array or an object, or a part of a string. What comes out is what it would have made of the whole.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import json.decoder
+import re
+import uuid
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+from greenworker.protocol.slices import joined
+from greenworker.threads import let_others_run
+
+LARGE_CHARS = 2 * 2**20  # anything smaller is done in one call
+PIECE_CHARS = 2**18
+
+_SPACE = re.compile(r"[ \t\n\r]*")
+_COLON = re.compile(r"[ \t\n\r]*:[ \t\n\r]*")
+_AFTER_MEMBER = re.compile(r"[ \t\n\r]*(?:(,)[ \t\n\r]*|[\]}])")
+_BEGINNING = re.compile(r'\{[ \t\n\r]*"[^"]{0,40}"|\[+|"|')  # what members of one kind have in common
+_BRACKETS = {"[": "[]", "{": "{}"}
+_NEVER = 2**31 - 1
+_ESCAPE_CHARS = len(r"\ud83d")
+_scan_string: Callable[[str, int], tuple[str, int]] = vars(json.decoder)["scanstring"]
+_scan_plain = json.JSONDecoder().raw_decode
+
+
+def read(text: str, decoder: json.JSONDecoder, piece_chars: int = PIECE_CHARS) -> Any:
+    """As ``decoder.decode(text)``. The decoder's only option may be ``object_hook``, which may see an object twice."""
+    reader = _Reader(text, decoder, piece_chars)
+    with _without_full_collections():
+        value, end = reader.value(reader.skip_space(0))
+    if reader.skip_space(end) < len(text):
+        raise json.JSONDecodeError("Extra data", text, reader.skip_space(end))
+    return value
+
+
+@contextmanager
+def _without_full_collections() -> Iterator[None]:
+    """A full garbage collection looks at all that was read so far, in one step, and one is due whenever that has grown
+    by a quarter. Young garbage is still collected. Of readers at the same time, the first one decides.
+    """
+    *_, before = gc.get_threshold()
+    if before == _NEVER:
+        yield
+        return
+    gc.set_threshold(*gc.get_threshold()[:2], _NEVER)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*gc.get_threshold()[:2], before)
+
+
+class _Reader:
+    """Methods take the position at which something begins, and return it with the position after it."""
+
+    def __init__(self, text: str, decoder: json.JSONDecoder, piece_chars: int) -> None:
+        self._text = text
+        self._decoder = decoder
+        self._piece_chars = max(piece_chars, 3 * _ESCAPE_CHARS)
+        self._guard = uuid.uuid4().hex  # one more key, so that the hook does not take some members for a whole object
+
+    def skip_space(self, start: int) -> int:
+        found = _SPACE.match(self._text, start)
+        return found.end() if found else start
+
+    def value(self, start: int) -> tuple[Any, int]:
+        first = self._text[start : start + 1]
+        if first == '"':
+            return self._string(start)
+        if first in _BRACKETS:
+            return self._container(start, _BRACKETS[first])
+        return self._decoder.raw_decode(self._text, start)
+
+    def _container(self, start: int, brackets: str) -> tuple[Any, int]:
+        text = self._text
+        whole: dict[str, Any] | list[Any] = {} if brackets == "{}" else []
+        add = whole.update if isinstance(whole, dict) else whole.extend
+        at = self.skip_space(start + 1)
+        goes_on = not text.startswith(brackets[1], at)
+        while goes_on:
+            let_others_run()
+            members, at = self._some_members(at, brackets) or self._one_member(at, brackets)
+            add(members)
+            at = self.skip_space(at)
+            goes_on = text.startswith(",", at)
+            if goes_on:
+                at = self.skip_space(at + 1)
+            elif not text.startswith(brackets[1], at):
+                raise json.JSONDecodeError("Expecting ',' delimiter", text, at)
+        hook: Any = self._decoder.object_hook
+        return hook(whole) if hook and isinstance(whole, dict) else whole, at + 1
+
+    def _some_members(self, start: int, brackets: str) -> tuple[Any, int] | None:
+        """Those that are whole in the next piece; None if the first is not, or is no JSON.
+
+        Where the last one ends is guessed first. A wrong guess does no harm: what is cut in the middle of a member has
+        a string or a bracket that is not closed, and is refused.
+        """
+        piece = self._text[start : start + self._piece_chars]
+        opening = "[" if brackets == "[]" else f'{{"{self._guard}":0,'
+        for end in _cuts(piece, has_keys=brackets == "{}"):
+            try:
+                members, read_to = self._decoder.raw_decode(f"{opening}{piece[:end]}{brackets[1]}")
+            except json.JSONDecodeError:
+                continue
+            if isinstance(members, dict):
+                del members[self._guard]
+            return members, start + read_to - len(opening) - 1  # before ``end``, if the real bracket came first
+        return None
+
+    def _one_member(self, start: int, brackets: str) -> tuple[Any, int]:
+        if brackets == "[]":
+            value, end = self.value(start)
+            return [value], end
+        if not self._text.startswith('"', start):
+            raise json.JSONDecodeError("Expecting property name enclosed in double quotes", self._text, start)
+        key, end = self._string(start)
+        colon = _COLON.match(self._text, end)
+        if colon is None:
+            raise json.JSONDecodeError("Expecting ':' delimiter", self._text, self.skip_space(end))
+        value, end = self.value(colon.end())
+        return {key: value}, end
+
+    def _string(self, start: int) -> tuple[str, int]:
+        text, parts, at = self._text, list[str](), start + 1
+        while at < len(text):
+            piece = text[at : at + self._piece_chars]
+            if len(piece) == self._piece_chars:
+                piece = _without_cut_escape(piece)
+            try:
+                part, end = _scan_string(f'{piece}"', 0)
+            except json.JSONDecodeError as exc:
+                raise json.JSONDecodeError(exc.msg, text, max(start, at + exc.pos)) from None
+            if end <= len(piece):
+                return "".join([*parts, part]), at + end
+            if "\ud800" <= part[-1] <= "\udbff" and part[-1] != piece[-1] and len(part) > 1:
+                part, piece = part[:-1], piece[:-_ESCAPE_CHARS]  # the other half of the character may follow
+            parts.append(part)
+            at += len(piece)
+            let_others_run()
+        raise json.JSONDecodeError("Unterminated string starting at", text, start)
+
+
+def _without_cut_escape(piece: str) -> str:
+    """A ``piece`` of a string, up to the escape at its end, which may not be whole."""
+    last = piece.rfind("\\", -_ESCAPE_CHARS)
+    if last < 0:
+        return piece
+    backslashes = last + 1 - len(piece[:last].rstrip("\\"))  # in a row; two of them stand for one
+    return piece[: last + 1 - backslashes % 2]
+
+
+def _cuts(piece: str, *, has_keys: bool) -> Iterator[int]:
+    """Where the last whole member in ``piece`` probably ends, and then where it surely does."""
+    members = _members(piece, has_keys=has_keys)
+    end, following = next(members, (0, 0))
+    if not end:
+        return
+    bracket = piece[end - 1] if piece[end - 1] in "]}" else ""
+    beginning = _BEGINNING.match(piece, following)
+    if beginning is not None and "," in piece[end:following]:  # it ends as the first one does, and is followed alike
+        found = piece.rfind(bracket + piece[end : beginning.end()], len(piece) // 2)
+        if found > 0:
+            yield found + len(bracket)
+    yield max(members, default=(end, following))[0]
+
+
+def _members(piece: str, *, has_keys: bool) -> Iterator[tuple[int, int]]:
+    """For each member that is whole in ``piece``: where it ends, and where what follows it begins."""
+    at = 0
+    while True:
+        try:
+            _, end = _scan_plain(piece, at)
+            if has_keys:
+                colon = _COLON.match(piece, end)
+                if colon is None:
+                    return
+                _, end = _scan_plain(piece, colon.end())
+        except json.JSONDecodeError:
+            return
+        after = _AFTER_MEMBER.match(piece, end)
+        if after is None:  # a number may go on in the next piece
+            return
+        at = after.end()
+        yield end, at
+        if not after[1]:
+            return
+
+
+# --- writing ---------------------------------------------------------------------------------------------------------
+
+VALUE_CHARS = 10  # what a value counts for beside the characters of strings
+KEYS_SAMPLE, LIST_SAMPLE = 32, 4  # members that stand for all; those of a list are usually alike
+LOOKED_INTO = 100  # containers
+_MAPPINGS = frozenset({dict, OrderedDict, defaultdict})
+_CONTAINERS = _MAPPINGS | {list, tuple}
+
+
+def estimated_chars(value: Any) -> int:
+    """About how long the JSON of ``value`` is, found in a time that does not depend on that."""
+    if type(value) not in _CONTAINERS:
+        return len(value) if type(value) is str else 0
+    chars = 0
+    found = [(value, 1)]  # each container with the number of those that it stands for
+    for container, times in islice(found, LOOKED_INTO):
+        members, count = container, len(container)
+        chars += times * count * VALUE_CHARS
+        if type(container) in _MAPPINGS:
+            members = container.values() if count <= KEYS_SAMPLE else list(islice(container.values(), KEYS_SAMPLE))
+        elif count > LIST_SAMPLE:
+            members = container[:: -(count // LIST_SAMPLE)]
+        each = count and times * count // len(members)
+        for member in members:
+            kind = type(member)
+            if kind is str:
+                chars += each * len(member)
+            elif kind in _CONTAINERS and member:
+                found.append((member, each))
+    return chars
+
+
+def write(value: Any, encode: Callable[[Any], str]) -> str:
+    """``encode(value)``; see ``pieces``. Other green threads run meanwhile."""
+    written = joined(map(str.encode, pieces(value, encode)))
+    let_others_run()
+    return written.decode()
+
+
+def pieces(
+    value: Any, encode: Callable[[Any], str], piece_chars: int = PIECE_CHARS, within: tuple[int, ...] = ()
+) -> Iterator[str]:
+    """``encode(value)`` in pieces; raises what that raises. It must write ASCII, with the usual separators.
+
+    ``within``: the ids of the containers around ``value``.
+    """
+    if estimated_chars(value) <= piece_chars:
+        yield encode(value)
+    elif type(value) is str:
+        yield '"'
+        yield from (encode(value[at : at + piece_chars])[1:-1] for at in range(0, len(value), piece_chars))
+        yield '"'
+    elif id(value) in within:
+        raise ValueError("Circular reference detected")
+    else:
+        yield from _container_pieces(value, encode, piece_chars, (*within, id(value)))
+
+
+def _container_pieces(
+    container: Any, encode: Callable[[Any], str], piece_chars: int, within: tuple[int, ...]
+) -> Iterator[str]:
+    is_mapping = type(container) in _MAPPINGS
+    # Copies, since others may change it between two pieces.
+    keys: Sequence[Any] = list(container) if is_mapping else ()
+    values = list(container.values() if is_mapping else container)
+    yield "{" if is_mapping else "["
+    at, count = 0, LIST_SAMPLE
+    while at < len(values):
+        some = values[at : at + count]
+        is_large = estimated_chars(some) > piece_chars
+        if is_large and len(some) > 1:
+            count = len(some) // 2
+            continue
+        yield ", " if at else ""
+        if is_large:
+            yield encode({keys[at]: 0})[1:-2] if is_mapping else ""
+            yield from pieces(some[0], encode, piece_chars, within)
+        else:
+            text = encode(dict(zip(keys[at : at + count], some, strict=True)) if is_mapping else some)
+            count = max(1, min(2 * count, count * piece_chars // len(text)))
+            yield text[1:-1]
+        at += len(some)
+    yield "}" if is_mapping else "]"

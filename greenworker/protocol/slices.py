@@ -1,0 +1,60 @@
+"""Copies and reads large messages in slices, with a turn for all other green threads after each.
+
+Memory that a process touches for the first time costs it 1 to 2 ms a megabyte. So a single ``join``, ``+`` or slice of
+the largest message would stop everything else for a third of a second.
+"""
+
+from __future__ import annotations
+
+import io
+import time
+from collections.abc import Iterable, Iterator
+
+from greenworker.threads import let_others_run
+
+SLICE_BYTES = 3 * 2**20  # a multiple of 3 and 4, so that slices fit together in base64
+LONGEST_STRETCH = 0.02  # seconds
+
+Piece = bytes | memoryview
+
+
+def slices(data: Piece, size: int = SLICE_BYTES) -> Iterator[memoryview]:
+    """``data`` in pieces of ``size`` bytes, none of which is a copy."""
+    view = memoryview(data)
+    return (view[start : start + size] for start in range(0, len(view), size))
+
+
+def joined(pieces: Iterable[Piece]) -> bytes:
+    """As ``b"".join(pieces)``, for pieces of SLICE_BYTES or so at most. An iterator makes them between the turns."""
+    whole, turn_at = io.BytesIO(), SLICE_BYTES  # it grows in place, and hands its bytes over without a copy
+    for piece in pieces:
+        whole.write(piece)
+        if whole.tell() >= turn_at:
+            let_others_run()
+            turn_at = whole.tell() + SLICE_BYTES // 2
+    return whole.getvalue()
+
+
+class Pacer:
+    """For work whose speed is not known beforehand: lzma packs between 1 and 100 MB a second."""
+
+    def __init__(self) -> None:
+        self._turn_at = time.monotonic() + LONGEST_STRETCH
+
+    def step(self) -> None:
+        """Call it after each small step: others run if they have waited for LONGEST_STRETCH."""
+        if time.monotonic() >= self._turn_at:
+            let_others_run()
+            self._turn_at = time.monotonic() + LONGEST_STRETCH
+
+
+class PacedFile(io.BytesIO):
+    """Bytes for a decoder that reads a file bit by bit, so that others run meanwhile."""
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__(data)
+        self._pacer = Pacer()
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        self._pacer.step()
+        return super().read(size)
