@@ -45,7 +45,7 @@ Two things to know about RabbitMQ:
 - RabbitMQ 4 drops a message of a quorum queue when it comes back for the 21st time. If tasks run while their connection
   is lost 20 times, set a policy with `"delivery-limit": -1`.
 - If RabbitMQ is killed while it moves a task with an ETA between its delay queues, that task may start three minutes
-  late.
+  late, or twice.
 """
 
 
