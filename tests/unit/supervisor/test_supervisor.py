@@ -162,7 +162,9 @@ def test_a_reload_with_fewer_workers_ends_the_others(workers, heard) -> None:
 
 def test_a_single_worker_that_is_only_watched_gets_the_hangup_itself_and_gives_its_exit_code(workers, heard) -> None:
     ready: list[str] = []
-    workers.code = "signal.signal(signal.SIGHUP, lambda *_: supervisor.sendall(b'{\"reloading\": true}\\n'))"
+    # It says no more after that: a "ready" that was read in the same turn would hide it.
+    reload = "supervisor.sendall(b'{\"reloading\": true}\\n') or signal.pause()"
+    workers.code = f"signal.signal(signal.SIGHUP, lambda *_: {reload})"
     workers.exit_code = EXIT_SOFTWARE
     supervisor = supervisor_of(workers, ready, processes=None, max_tasks=1)
     turn_until(supervisor, heard, lambda: ready)
