@@ -35,6 +35,11 @@ def wait_noted(scene: Scene, event: str, count: int, key: str = "body") -> list[
     return noted(scene, event, key)
 
 
+def wait_for_note(scene: Scene, event: str, value: Any, key: str = "body") -> None:
+    """Whatever comes before it: a message whose ack was cut off is delivered again."""
+    wait_until(lambda: value in noted(scene, event, key), 20, f"{event} {value}", scene.journal.lines)
+
+
 QUICK = {("rabbitmq", "celery"), ("redis", "greenworker"), ("sqlite", "celery")}
 CASES = [
     pytest.param(case, id="-".join(case), marks=[] if case in QUICK else pytest.mark.full)
@@ -90,9 +95,9 @@ def test_connections_cut_while_steps_start(scene: Scene) -> None:
             proxy.cut()
             wanted.unlink()
             scene.client.send_task("steps.add", (life, life))
-            assert wait_noted(scene, "added", life, "sum")[-1] == 2 * life
+            wait_for_note(scene, "added", 2 * life, "sum")
             post(scene, "parcels", f"parcel {life}")
-            assert wait_noted(scene, "parcel", life)[-1] == f"parcel {life}"
+            wait_for_note(scene, "parcel", f"parcel {life}")
             wanted.touch()
             proxy.cut()
         wanted.unlink()
