@@ -13,7 +13,7 @@ import json.decoder
 import re
 import uuid
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any
@@ -208,7 +208,7 @@ _CONTAINERS = _MAPPINGS | {list, tuple}
 
 
 def estimated_chars(value: Any) -> int:
-    """About how long the JSON of ``value`` is, found in a time that does not depend on that."""
+    """About how long the JSON of ``value`` is, by samples: a single large member among many small ones is missed."""
     if type(value) not in _CONTAINERS:
         return len(value) if type(value) is str else 0
     chars = 0
@@ -216,11 +216,11 @@ def estimated_chars(value: Any) -> int:
     for container, times in islice(found, LOOKED_INTO):
         members, count = container, len(container)
         chars += times * count * VALUE_CHARS
-        if type(container) in _MAPPINGS:
-            members = container.values() if count <= KEYS_SAMPLE else list(islice(container.values(), KEYS_SAMPLE))
+        if type(container) in _MAPPINGS:  # a copy, since a native thread may change it
+            members = [*container.values()] if count <= KEYS_SAMPLE else [*islice(container.values(), KEYS_SAMPLE)]
         elif count > LIST_SAMPLE:
             members = container[:: -(count // LIST_SAMPLE)]
-        each = count and times * count // len(members)
+        each = times * count // (len(members) or 1)
         for member in members:
             kind = type(member)
             if kind is str:
@@ -260,9 +260,8 @@ def _container_pieces(
     container: Any, encode: Callable[[Any], str], piece_chars: int, within: tuple[int, ...]
 ) -> Iterator[str]:
     is_mapping = type(container) in _MAPPINGS
-    # Copies, since others may change it between two pieces.
-    keys: Sequence[Any] = list(container) if is_mapping else ()
-    values = list(container.values() if is_mapping else container)
+    copy: Any = container.copy() if is_mapping else list(container)  # others may change it between two pieces
+    keys, values = (list(copy), list(copy.values())) if is_mapping else ([], copy)
     yield "{" if is_mapping else "["
     at, count = 0, LIST_SAMPLE
     while at < len(values):

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
+import kombu.serialization
 from kombu.exceptions import SerializerNotInstalled
 from kombu.serialization import dumps, loads, registry
 from kombu.utils.json import JSONEncoder, object_hook
@@ -237,7 +238,9 @@ def _decode_plain_json(text: str) -> Any:
 
 def _paced_reader(content_type: Any) -> Callable[[bytes], Any] | None:
     """What reads as kombu's decoder does, while other green threads run; None for the decoders of a project."""
-    if getattr(registry._decoders.get(content_type), "__module__", None) != "kombu.serialization":
+    # A project may also have replaced the function behind kombu's, to limit what a pickle can do.
+    used = registry._decoders.get(content_type), kombu.serialization.pickle_loads
+    if any(getattr(each, "__module__", None) != kombu.serialization.__name__ for each in used):
         return None
     return {"pickle": _read_pickle, "yaml": _read_yaml, "msgpack": _read_msgpack}.get(
         registry.type_to_name[content_type]

@@ -56,3 +56,9 @@ def test_other_formats_than_json(name: str) -> None:
     for damaged in [body[:-9] + b"\x00", *[body + b"\x00"] * (name != "pickle")]:
         with pytest.raises(MalformedMessage, match=f"body: expected {content_type}, but"):
             decode(damaged, content_type, encoding, [name])
+
+
+def test_a_projects_own_unpickler_also_reads_large_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    content_type, encoding, body = dumps(bytes(2 * PACED_BYTES), "pickle")
+    monkeypatch.setattr("kombu.serialization.pickle_loads", lambda body: "its own")
+    assert decode(body, content_type, encoding, ["pickle"]) == "its own"
