@@ -31,6 +31,8 @@ RESTART_DELAY = 1.0  # seconds before a loop that has failed begins anew
 # a green one: not every library wakes a greenlet from there.
 IDLE_INTERVAL = 5.0
 
+LONGEST_STRETCH = 0.02  # seconds of work with a Pacer until others have a turn
+
 
 def let_others_run() -> None:
     """Give all other green threads a turn, those included that wait for a timer or a socket.
@@ -38,6 +40,19 @@ def let_others_run() -> None:
     For work in pieces. After ``sleep(0)``, gevent looks at timers and sockets only every 50th time.
     """
     time.sleep(1e-6)
+
+
+class Pacer:
+    """For work whose speed is not known beforehand: lzma packs between 1 and 100 MB a second."""
+
+    def __init__(self) -> None:
+        self._turn_at = time.monotonic() + LONGEST_STRETCH
+
+    def step(self) -> None:
+        """Call it after each small step: others run if they have waited for LONGEST_STRETCH."""
+        if time.monotonic() >= self._turn_at:
+            let_others_run()
+            self._turn_at = time.monotonic() + LONGEST_STRETCH
 
 
 class LoopThread:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -23,7 +22,7 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.clock import Clock
 from greenworker.errors import AppError, BrokerError, GreenworkerError, PublishError, StateFolderError
 from greenworker.limits.store import LimitStore
-from greenworker.threads import LoopThread
+from greenworker.threads import LoopThread, Pacer
 
 logger = logging.getLogger(__name__)
 
@@ -125,8 +124,10 @@ class Scheduler:
 
     def _turn(self) -> float:
         """Do what is due; returns the seconds until there is something to do again."""
+        pacer = Pacer()  # this may be a green thread, and there may be thousands of periodic tasks
         if not self._lead():
             return self._interval
+        pacer.step()
         now = self._clock.utcnow()
         begun = self._timetable.begin(self._progress, now)
         if begun != self._progress or self._taken_up:
@@ -135,12 +136,10 @@ class Scheduler:
             self._progress, self._taken_up = begun, False
         if not self._final:
             return self._interval
-        time.sleep(0)  # this may be a green thread, and there may be thousands of periodic tasks: let others run
         due: list[Tick] = []
         for each in self._timetable.due(self._progress, now):
             due.append(self._tick(each))
-            if len(due) % BATCH == 0:
-                time.sleep(0)
+            pacer.step()
         for ticks in self._batches(due):
             if self._thread.stopping or not self._send(self._without_doubles(ticks)):
                 return 0.0

@@ -16,7 +16,8 @@ from typing import Any, Protocol
 
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol.display import bounded_text, shown
-from greenworker.protocol.slices import Pacer, joined, slices
+from greenworker.protocol.slices import joined, slices
+from greenworker.threads import Pacer
 
 HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # imported where a message is packed by it: 0.4 MB
 

@@ -30,8 +30,8 @@ from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExcee
 from greenworker.protocol import large_json
 from greenworker.protocol.display import bounded_text, shown
 from greenworker.protocol.large_json import LARGE_CHARS, estimated_chars
-from greenworker.protocol.slices import PacedFile, Pacer, joined
-from greenworker.threads import let_others_run
+from greenworker.protocol.slices import PacedFile, joined
+from greenworker.threads import Pacer, let_others_run
 
 try:
     import msgspec

@@ -7,13 +7,11 @@ the largest message would stop everything else for a third of a second.
 from __future__ import annotations
 
 import io
-import time
 from collections.abc import Iterable, Iterator
 
-from greenworker.threads import let_others_run
+from greenworker.threads import Pacer, let_others_run
 
 SLICE_BYTES = 3 * 2**20  # a multiple of 3 and 4, so that slices fit together in base64
-LONGEST_STRETCH = 0.02  # seconds
 
 Piece = bytes | memoryview
 
@@ -33,19 +31,6 @@ def joined(pieces: Iterable[Piece]) -> bytes:
             let_others_run()
             turn_at = whole.tell() + SLICE_BYTES // 2
     return whole.getvalue()
-
-
-class Pacer:
-    """For work whose speed is not known beforehand: lzma packs between 1 and 100 MB a second."""
-
-    def __init__(self) -> None:
-        self._turn_at = time.monotonic() + LONGEST_STRETCH
-
-    def step(self) -> None:
-        """Call it after each small step: others run if they have waited for LONGEST_STRETCH."""
-        if time.monotonic() >= self._turn_at:
-            let_others_run()
-            self._turn_at = time.monotonic() + LONGEST_STRETCH
 
 
 class PacedFile(io.BytesIO):
