@@ -24,6 +24,7 @@ from dataclasses import field
 
 from greenworker.app.periodic import PeriodicTask
 from greenworker.broker.beat import BeatStore, Progress, Tick
+from greenworker.protocol.display import bounded_repr
 from greenworker.records import record
 
 MOST_LEASES = 16  # for one name of an app
@@ -58,7 +59,8 @@ def _variant(task: PeriodicTask) -> str:
     It does not make it another task: a new release may have changed this, and then only one of the two is to be sent.
     """
     args, kwargs, options = task.call.merged()
-    text = f"{task.name} {task.schedule} {list(args)!a} {sorted(kwargs.items())!a} {sorted(options.items())!a}"
+    named = sorted(f"{name}={bounded_repr(value)}" for name, value in (*kwargs.items(), *options.items()))
+    text = ascii([task.name, str(task.schedule), *map(bounded_repr, args), *named])
     return f"{zlib.crc32(_ADDRESS.sub('', text).encode()):08x}"
 
 

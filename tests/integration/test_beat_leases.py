@@ -143,6 +143,15 @@ def test_what_is_sent_otherwise_by_another_node_is_named(nodes: Nodes, caplog: p
     assert "nobody as they are here: same. Unless" in caplog.text
 
 
+def test_an_argument_that_cannot_be_shown_keeps_nothing_from_being_sent(nodes: Nodes) -> None:
+    class Unshown(dict):
+        def __repr__(self) -> str:
+            raise RuntimeError("its database is not there yet")
+
+    nodes.start(odd=Signature("tasks.odd", (Unshown(),)), plain="tasks.plain")
+    assert nodes.next() == ["tasks.odd", "tasks.plain"]
+
+
 def test_copied_projects_on_the_embedded_broker_are_told_apart_by_their_files(nodes: Nodes) -> None:
     task = nodes.start(tick="tasks.tick").tasks[0]
     assert Kind("celery", "/one/tasks.py").digest(task) != Kind("celery", "/two/tasks.py").digest(task)
