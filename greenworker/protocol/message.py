@@ -35,7 +35,7 @@ from greenworker.protocol.fields import (
     wrong,
 )
 from greenworker.protocol.large_json import LARGE_CHARS
-from greenworker.protocol.serialization import JSON, MAX_DEPTH, check_depth, decode, encode, quick_json
+from greenworker.protocol.serialization import JSON, MAX_DEPTH, QUICK_REFUSALS, check_depth, decode, encode, quick_json
 from greenworker.records import record
 
 MAX_BODY_BYTES = 128 * 1024 * 1024
@@ -346,7 +346,7 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
     ):
         try:
             return quick_json(body)
-        except Exception:
+        except QUICK_REFUSALS:
             pass  # ``decode`` reads what msgspec cannot, or says what is wrong
     return decode(body, envelope.content_type, envelope.content_encoding, accept, limits.max_depth)
 

@@ -48,6 +48,8 @@ _dumps: Callable[..., Any] = dumps
 _loads: Callable[..., Any] = loads
 
 Decode = Callable[[str], Any]
+#: What msgspec raises for what it does not read.
+QUICK_REFUSALS = () if msgspec is None else (msgspec.DecodeError, UnicodeError, RecursionError)
 
 _make_writer = getattr(json.encoder, "c_make_encoder", None)  # CPython has it
 
@@ -57,12 +59,11 @@ def faster(plain: Decode) -> Decode:
     if msgspec is None:
         return plain
     quick = msgspec.json.Decoder().decode
-    refusals = (msgspec.DecodeError, UnicodeError, RecursionError)
 
     def decode(text: str) -> Any:
         try:
             return quick(text)
-        except refusals:
+        except QUICK_REFUSALS:
             return plain(text)
 
     return decode
