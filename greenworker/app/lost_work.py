@@ -18,7 +18,10 @@ from itertools import groupby
 from typing import Protocol
 
 from greenworker.app.broadcast import Broadcast, ask, node_queue
+from greenworker.app.queue_looks import QueueLooks
+from greenworker.app.resources import Shared
 from greenworker.app.services import connection_options, limit_store
+from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import driver_over, open_any
 from greenworker.broker.publisher import CLOCKS_DIFFER, Publisher
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
@@ -55,10 +58,17 @@ class Searched(Protocol):
 
 @record
 class Met:
-    """A ``claim`` on the lock of a unique task, and the ``answer`` that another task has it."""
+    """A ``claim`` on the lock of a unique task, and the ``answer`` that another task has it. ``bound_for``: the
+    queue of the call that claims, if it names one.
+    """
 
     claim: Claim
     answer: Answer
+    bound_for: QueueSpec | None
+
+    def spec_of(self, queue: str) -> QueueSpec:
+        """What is known of one of its ``queues``."""
+        return self.bound_for if self.bound_for and self.bound_for.name == queue else QueueSpec(queue, declare=False)
 
     @property
     def queues(self) -> tuple[str, ...]:
@@ -80,6 +90,7 @@ class LostWork:
 
     def __init__(self, app: Searched) -> None:
         self._app = app
+        self._looks = Shared(QueueLooks)
         self._nodes: tuple[int, float] | None = None  # how many there are, and until when that counts (monotonic)
 
     def among(self, met: Sequence[Met]) -> list[Met]:
@@ -130,9 +141,14 @@ class LostWork:
         tasks that were deleted with it could not be told from those that wait.
         """
         time.sleep(ON_ITS_WAY)  # so that this is true of those, too, that were sent right after it
-        empty = {queue for each in self._not_waiting(missing) if not each.answer.passed for queue in each.queues}
+        asked = {queue for each in missing if not each.answer.passed for queue in each.queues}
+        empty = [queue for queue in sorted(asked) if not self._has_any(queue)]
         if empty:
-            self._app.limits.seen_empty(sorted(empty))
+            self._app.limits.seen_empty(empty)
+
+    def _has_any(self, queue: str) -> bool:
+        app = self._app
+        return self._looks.get().may_wait(app.publisher, app.limits, QueueSpec(queue, declare=False), "", 0.0)
 
     def _ended(self, doubtful: Sequence[Met]) -> set[str]:
         """The ids of tasks that have a final result."""
@@ -167,14 +183,14 @@ class LostWork:
         return missing
 
     def _may_wait(self, met: Met) -> bool:
-        publisher, holder, sent_at = self._app.publisher, met.answer.holder, met.sent_at
-        return any(publisher.may_wait(queue, holder, sent_at) for queue in met.queues)
+        app, looks, holder, sent_at = self._app, self._looks.get(), met.answer.holder, met.sent_at
+        return any(looks.may_wait(app.publisher, app.limits, met.spec_of(name), holder, sent_at) for name in met.queues)
 
     def _still_locked(self, met: Sequence[Met]) -> list[Met]:
         """Those whose lock the same task still has, without news of it."""
         answers = self._app.limits.take([Claim(each.claim.name, "", 1.0, places=0) for each in met]) if met else []
         return [
-            Met(each.claim, answer)
+            replace(each, answer=answer)
             for each, answer in zip(met, answers, strict=True)
             if answer.holder == each.answer.holder and not self._is_there(answer)
         ]

@@ -50,7 +50,7 @@ class SignallingPublisher:
     def __init__(self, publisher: Publisher, keys: Sequence[str] = ()) -> None:
         self._publisher = publisher
         self._keys = keys
-        self.can_park, self.shows_messages = publisher.can_park, publisher.shows_messages
+        self.can_park, self.shows_messages, self.peek = publisher.can_park, publisher.shows_messages, publisher.peek
 
     @property
     def blocked(self) -> str | None:
@@ -167,7 +167,7 @@ class EventfulPublisher:
         self._publisher = publisher
         self._exchange_type = driver_behind(broker_url).events_exchange
         self._clock = LamportClock()
-        self.can_park, self.shows_messages = publisher.can_park, publisher.shows_messages
+        self.can_park, self.shows_messages, self.peek = publisher.can_park, publisher.shows_messages, publisher.peek
 
     @property
     def blocked(self) -> str | None:

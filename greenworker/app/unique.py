@@ -19,6 +19,7 @@ from greenworker.app.limits import Limited, LimitedTask, limits_of
 from greenworker.app.lost_work import LostWork, Met
 from greenworker.app.project import Project
 from greenworker.app.sending import id_of
+from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.clock import Clock
 from greenworker.errors import EncodeError, GreenworkerError, PublishError
@@ -150,12 +151,13 @@ def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[st
     anything is published. If anything fails, the locks of unsent ones are freed. Raises as Publisher.publish does,
     and LimitStoreError, and AppError if there is no store for locks.
     """
-    claims = [claim for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
-    if not claims:
+    locking = [(claim, outgoing.queue) for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
+    if not locking:
         app.publisher.publish(prepared)
         return
+    claims, queues = zip(*locking, strict=True)
     try:
-        for claim, answer in zip(claims, _take(app, claims), strict=True):
+        for claim, answer in zip(claims, _take(app, claims, queues), strict=True):
             if answer.holder != claim.holder:
                 others[claim.holder] = answer.holder
         first = [outgoing for outgoing in prepared if id_of(outgoing) not in others]
@@ -170,14 +172,14 @@ def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[st
             logger.info("Task %s[%s] is not sent, for an equal one waits or runs: %s", name, id_of(outgoing), equal)
 
 
-def _take(app: HasStores, claims: Sequence[Claim]) -> list[Answer]:
-    """Claim the locks, and those again whose task is gone. Returns the last answer for each."""
+def _take(app: HasStores, claims: Sequence[Claim], queues: Sequence[QueueSpec | None]) -> list[Answer]:
+    """Claim the locks of calls that go to ``queues``, and those again whose task is gone. Returns the last answers."""
     limits = app.limits
     answers = limits.take(claims)  # if this fails, some may be taken all the same: the answer is what was lost
     ours = {claim.holder for claim in claims}
     met = {
-        claim.name: Met(claim, answer)
-        for claim, answer in zip(claims, answers, strict=True)
+        claim.name: Met(claim, answer, queue)
+        for claim, answer, queue in zip(claims, answers, queues, strict=True)
         if answer.holder not in ours
     }
     lost = app.lost_work.among(list(met.values())) if met else []

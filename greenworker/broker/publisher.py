@@ -17,6 +17,8 @@ from greenworker.records import record
 
 CLOCKS_DIFFER = 1.0  # seconds, at most, between two machines
 SEARCHED = 100  # messages, the oldest of a queue, among which ``may_wait`` looks for a task
+SEARCHED_BYTES = 4_194_304  # of these
+PEEK_TIMEOUT = 5.0  # seconds
 
 
 @dataclass(slots=True, eq=False)
@@ -57,11 +59,20 @@ class Replacement:
     moves: bool = False
 
 
+class Peek(Protocol):
+    def __call__(self, queue: QueueSpec, task_id: str, sent_at: float, /) -> bool:
+        """As ``Publisher.may_wait``, by taking messages off the queue and putting them back, if that cannot cost any.
+
+        Meanwhile nobody else sees or counts them. Raises BrokerError, after PEEK_TIMEOUT or so at the latest.
+        """
+
+
 class Publisher(Protocol):
     """Publishes everything: new tasks, retries, dead letters, events."""
 
     can_park: bool  # whether the broker can hold a message back for Outgoing.delay seconds
     shows_messages: bool  # whether ``may_wait`` looks at them; otherwise it is False only while the queue is empty
+    peek: Peek | None  # where it does not, but they can be taken for a moment
 
     @property
     def blocked(self) -> str | None:
@@ -87,8 +98,8 @@ class Publisher(Protocol):
     def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
         """Whether the message of a task that was put on ``queue`` at ``sent_at`` (Unix time) may still wait there.
 
-        Only False is sure: then no message waits there, or only other ones. RabbitMQ shows none, and of many messages
-        others show the oldest. Raises BrokerError or StateFolderError.
+        Only False is sure: then no message waits there, or only other ones. RabbitMQ only counts them, and of many
+        messages others show the oldest. Raises BrokerError or StateFolderError.
         """
 
     def close(self) -> None:

@@ -107,7 +107,7 @@ class Answer:
 
     ``mark`` is that of the side queue. ``work`` is that of the other holder, if the store knows where it is;
     ``revoked``: whether it was revoked, ``emptied``: whether its queue was emptied since, and ``passed``: whether the
-    queue was empty at a time when it would have been there.
+    queue was seen to have no message left of the time when it was put there.
     """
 
     holder: str
@@ -153,8 +153,8 @@ class LimitStore(Protocol):
     def emptied(self, queues: Sequence[str]) -> None:
         """Tell that all messages were deleted that waited in these queues."""
 
-    def seen_empty(self, queues: Sequence[str]) -> None:
-        """Tell that no message waits in these queues. Workers may have taken some."""
+    def seen_empty(self, queues: Sequence[str], ago: float = 0.0) -> None:
+        """Tell that no message waits in these queues that was there ``ago`` seconds ago. Workers may have some."""
 
     def revoked(self, ids: Sequence[str]) -> None:
         """Tell that these tasks will not run, unless they do already."""

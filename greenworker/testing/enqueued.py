@@ -7,7 +7,7 @@ from typing import Any
 
 from greenworker.app.publishers import SignallingPublisher
 from greenworker.app.task import Task
-from greenworker.broker.publisher import Outgoing, Publisher, Replacement
+from greenworker.broker.publisher import Outgoing, Peek, Publisher, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.protocol.serialization import decode, encode
 from greenworker.settings.model import SERIALIZERS
@@ -18,6 +18,7 @@ class RecordingPublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
 
     def __init__(self) -> None:
         self.sent: list[Outgoing] = []

@@ -33,7 +33,7 @@ from greenworker.execution.settlement import Settler, StartedResults
 from greenworker.execution.task_events import TaskEvents
 from greenworker.execution.task_limits import TaskLimits
 from greenworker.execution.task_signals import Signals
-from greenworker.execution.unique_locks import UniqueLocks
+from greenworker.execution.unique_locks import QueueProgress, UniqueLocks
 from greenworker.green.hub_calls import HubCalls
 
 if TYPE_CHECKING:
@@ -144,6 +144,8 @@ class Execution:
             yield self._places
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # freed before the log or anybody else tells the end
+            if app.publisher.peek is not None:
+                yield QueueProgress(self._limit_calls, worker.clock, worker.settings.broker.publish_timeout)
         yield TaskEvents(self.events)
         if worker.measures is not None:
             yield worker.measures

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
+from amqp import Message
 
+from greenworker import App
+from greenworker.app import queue_looks
 from greenworker.app.broadcast import Broadcast, tell
 from greenworker.app.services import connection_options, limit_store
 from greenworker.app.unique import add_lock
 from greenworker.broker.drivers import open_any
-from greenworker.limits.store import TAKEN, Claim, LimitStore, Work
+from greenworker.broker.publisher import SEARCHED
+from greenworker.limits.store import TAKEN, WAITS, Claim, LimitStore, Work
 from greenworker.protocol.locks import LOCK_HEADER
 from tests.support.limits import LimitScene, open_limit_scene
-from tests.support.scene import BROKERS, OpenScene
+from tests.support.scene import BROKERS, OpenScene, Scene, amqp_channel
 from tests.support.worker import run, wait_until
 
 
@@ -40,8 +48,7 @@ def test_what_nobody_has_any_more_is_sent_again(scene: LimitScene, caplog: pytes
     once.delay("b")
     once.delay("c")
     purged_by_others(scene)
-    if not scene.url.startswith("amqp"):  # RabbitMQ does not show which messages wait
-        scene.app.send_task("limits.free", (0.0,), queue="celery")
+    scene.app.send_task("limits.free", (0.0,), queue="celery")
     second = once.delay("a")
     assert not second.duplicate
     wait_until(lambda: not once.delay("b").duplicate, 5.0, "it cannot be on its way any more")
@@ -92,10 +99,10 @@ def state_of(store: LimitStore, lock: str) -> tuple[str, bool]:
     return answer.work.state, answer.work.age < 60.0
 
 
-def purged_by_others(scene: LimitScene) -> None:
+def purged_by_others(scene: Scene, count: int = 3) -> None:
     settings = scene.client.settings
     with open_any(settings.broker.url, connection_options(settings)) as connection:
-        assert connection.default_channel.queue_purge("celery") == 3
+        assert connection.default_channel.queue_purge("celery") == count
 
 
 def test_celerys_workers_free_no_locks(open_scene: OpenScene, tmp_path: Path) -> None:
@@ -115,3 +122,101 @@ def test_celerys_workers_free_no_locks(open_scene: OpenScene, tmp_path: Path) ->
         again = held.delay(str(gate))
         assert not again.duplicate
         assert again.get(timeout=10) == "let go"
+
+
+# --- RabbitMQ, which shows a message only by delivering it -----------------------------------------------------------
+
+
+def unique_task(scene: Scene) -> Any:
+    return scene.client.task(name="shop.sync", unique="by args for 1h")(lambda number: None)
+
+
+def taken_from(scene: Scene) -> list[tuple[str, bool]]:
+    """Empties the queue. Returns the id of each message, and whether it was delivered before."""
+    with amqp_channel(scene.url) as channel:
+        messages = iter(lambda: channel.basic_get("celery", no_ack=True), None)
+        return [(each.headers["id"], each.delivery_info["redelivered"]) for each in messages]
+
+
+def test_a_look_takes_no_more_than_it_needs_and_keeps_the_order(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq", results="redis")
+    sync = unique_task(scene)
+    ids = [sync.delay(number).id for number in range(3)]
+    assert sync.delay(1).id == ids[1]
+    assert taken_from(scene) == list(zip(ids, [True, True, False], strict=True))
+
+
+def test_what_celery_has_sent_since_a_purge_blocks_nothing(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq", results="redis")
+    sync = unique_task(scene)
+    sync.delay(1)
+    purged_by_others(scene, 1)
+    others = [scene.celery.send_task("other").id for _ in range(5)]  # these do not say when they were sent
+    again = sync.delay(1)
+    assert [task_id for task_id, _ in taken_from(scene)] == [*others, again.id]
+
+
+@pytest.mark.parametrize(("later", "is_sent"), [(-60, False), (60, True)])
+def test_of_a_long_queue_the_first_message_tells(open_scene: OpenScene, later: int, is_sent: bool) -> None:
+    scene = open_scene("rabbitmq", results="redis")
+    sync = unique_task(scene)
+    sync.delay(1)
+    purged_by_others(scene, 1)
+    with amqp_channel(scene.url) as channel:
+        for _ in range(SEARCHED + 1):
+            other = Message("", application_headers={"id": "other"}, timestamp=int(time.time()) + later)
+            channel.basic_publish(other, routing_key="celery")
+    wait_until(lambda: scene.waiting() > SEARCHED, 10.0, "they are there")
+    assert sync.delay(1).duplicate is not is_sent
+    assert sum(redelivered for _, redelivered in taken_from(scene)) == 1
+
+
+def test_senders_who_look_at_the_same_time_do_not_hide_it_from_each_other(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq", results="redis")
+    first = unique_task(scene).delay(1)
+
+    def call_often(_: int) -> set[str]:
+        app = App(scene.client.name, settings=scene.client.settings, set_as_current=False)
+        sync = app.task(name="shop.sync", unique="by args for 1h")(lambda number: None)
+        try:
+            return {sync.delay(1).id for _ in range(30)}
+        finally:
+            app.close()
+
+    with ThreadPoolExecutor(6) as senders:
+        assert list(senders.map(call_often, range(6))) == [{first.id}] * 6
+
+
+def test_a_flood_of_equal_calls_only_counts(open_scene: OpenScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_looks, "SHARE", 1e-9)
+    monkeypatch.setattr(queue_looks, "MOST_SAVED", 0.0)
+    monkeypatch.setattr(queue_looks, "LONGEST_PAUSE", 600.0)
+    scene = open_scene("rabbitmq", results="redis")
+    sync = unique_task(scene)
+    ids = [sync.delay(number).id for number in range(2)]
+    assert [sync.delay(number).id for number in range(2)] == ids
+    assert taken_from(scene) == [(ids[0], True), (ids[1], False)]
+    assert not sync.delay(1).duplicate  # an empty queue is still noticed
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_a_quorum_queue_is_not_looked_into(open_scene: OpenScene, is_told: bool) -> None:
+    """It would drop the message that is looked for."""
+    scene = open_scene("rabbitmq", results="redis", **({"queue celery": {"type": "quorum"}} if is_told else {}))
+    with amqp_channel(scene.url) as channel:
+        channel.queue_declare("celery", durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"})
+    sync = unique_task(scene)
+    first = sync.delay(1)
+    assert {sync.delay(1).id for _ in range(3)} == {first.id}
+    assert taken_from(scene) == [(first.id, False)]
+
+
+def test_workers_tell_how_far_a_queue_is_worked_off(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """So a deleted task is noticed although its queue is never empty, and cannot be looked into."""
+    with open_limit_scene("rabbitmq", tmp_path, request, workers=1) as scene:
+        store, timeout = scene.app.limits, scene.client.settings.broker.publish_timeout
+        old, young = (Claim(f"{age}", "a", 600.0, work=Work(WAITS, "celery", age)) for age in (timeout + 5, 0.0))
+        store.take([old, young])
+        scene.app.send_task("limits.free", (0.0,))
+        wait_until(lambda: store.take([replace(old, holder="b")])[0].passed, 10.0, "the worker has told it")
+        assert not store.take([replace(young, holder="b")])[0].passed

@@ -9,7 +9,7 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
-from greenworker.broker.publisher import Outgoing, Replacement
+from greenworker.broker.publisher import Outgoing, Peek, Replacement
 from greenworker.execution.companions import Companion, Companions
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
@@ -58,6 +58,7 @@ class RecordingPublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
     blocked: str | None = None
 
     def __init__(self) -> None:

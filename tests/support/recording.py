@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from greenworker import App
-from greenworker.broker.publisher import Outgoing, Replacement
+from greenworker.broker.publisher import Outgoing, Peek, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.settings.model import Settings
 
@@ -19,6 +19,7 @@ class RecordingPublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
 
     def __init__(self) -> None:
         self.sent: list[Outgoing] = []

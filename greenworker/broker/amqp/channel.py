@@ -36,7 +36,7 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 _NO_PROPERTIES = b"\0\0"  # no flag is set
-_UNREADABLE = (struct.error, IndexError, ValueError, FrameSyntaxError, RecursionError)
+UNREADABLE = (struct.error, IndexError, ValueError, FrameSyntaxError, RecursionError)
 
 _METHOD_FRAME = struct.Struct(">BHIHHQBB")  # frame header, class and method, delivery tag, bits, frame end
 _METHOD_BYTES = 13
@@ -139,7 +139,7 @@ class Received:
     def read(self) -> Envelope:
         try:
             found = self._decode(self._properties)
-        except _UNREADABLE as exc:
+        except UNREADABLE as exc:
             # RabbitMQ does not check them. Without properties the message has no task: it is treated as malformed.
             logger.error("A message has properties that cannot be read: %r", exc)
             found, self._properties = {}, _NO_PROPERTIES  # so that this is logged only once

@@ -14,11 +14,11 @@ import dataclasses
 import logging
 import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice, takewhile
 from typing import Any
 
-from amqp.exceptions import AMQPError, ChannelError, NotFound, PreconditionFailed
+from amqp.exceptions import AMQPError, ChannelError, PreconditionFailed
 from amqp.spec import Basic
 
 from greenworker.broker.amqp.codec import LONGEST_NAME, make_encoder
@@ -26,10 +26,12 @@ from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
+from greenworker.broker.amqp.peek import Peeker
 from greenworker.broker.amqp.round_trips import RoundTrips
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
+from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.links import Blockade, Links, not_published
-from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import PEEK_TIMEOUT, Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
 from greenworker.clock import backoff
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import shown
@@ -61,6 +63,7 @@ class AmqpPublisher:
         self._timeout = options.timeout
         self._links: Links[Link] = Links(options.connections)
         self._trips = RoundTrips(options.connections, self._publish)
+        self.peek: Peek | None = self._peek
 
     @property
     def blocked(self) -> str | None:
@@ -122,13 +125,20 @@ class AmqpPublisher:
         self._publish(messages, deadline, patient=True)
 
     def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        deadline = time.monotonic() + self._timeout
+        return self._ask(queue, lambda peeker: peeker.count(queue) > 0, self._timeout)
+
+    def _peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> bool:
+        timeout = min(self._timeout, PEEK_TIMEOUT)
+        return self._ask(queue.name, lambda peeker: peeker.may_wait(queue, task_id, sent_at), timeout)
+
+    def _ask(self, queue: str, question: Callable[[Peeker], bool], timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
         while True:
             link = self._links.take(deadline)
             was_open = link is not None
             try:
                 link = link or Link(self._urls, self._connecting, deadline)
-                found = link.waiting(queue, deadline)
+                found = question(link.peeker(deadline))
             except (OSError, AMQPError) as exc:
                 self._links.give_back(link, usable=False)
                 if not was_open:  # else it may have died while it was idle
@@ -138,7 +148,7 @@ class AmqpPublisher:
                 raise
             else:
                 self._links.give_back(link, usable=True)
-                return found > 0
+                return found
 
     def close(self) -> None:
         self._links.close()
@@ -236,7 +246,7 @@ class Link:
         self._declared: set[str] = set()  # queues
         self._exchanges: set[str] = set()
         self._delays = DelayTopology(self._connection)
-        self._questions: Any = None  # a channel for ``waiting``
+        self._peeker: Peeker | None = None
 
     @property
     def unconfirmed(self) -> list[Outgoing]:
@@ -296,15 +306,12 @@ class Link:
             raise _refusal("the broker refused a message (basic.nack): is its queue full?", self.unconfirmed)
         self._forget()  # so that an idle connection does not keep them in memory
 
-    def waiting(self, queue: str, deadline: float) -> int:
-        """How many messages of ``queue`` nobody has; 0 if there is no such queue. Raises AMQPError, OSError."""
+    def peeker(self, deadline: float) -> Peeker:
+        """For questions about queues, which are answered by the monotonic ``deadline``. Raises AMQPError, OSError."""
         self._connection.reply_timeout = _left(deadline)
-        if self._questions is None:
-            self._questions = self._connection.channel()  # not the other one, which a missing queue would close
-        try:
-            return int(self._questions.queue_declare(queue, passive=True).message_count)
-        except NotFound:  # py-amqp has opened the channel again
-            return 0
+        if self._peeker is None:
+            self._peeker = Peeker(self._connection)
+        return self._peeker
 
     def drop(self) -> None:
         """Close the connection without waiting for the broker."""

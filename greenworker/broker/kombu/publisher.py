@@ -18,7 +18,7 @@ from kombu.messaging import Producer
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.kombu.source import kombu_queue
 from greenworker.broker.links import not_published
-from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -34,6 +34,7 @@ class KombuPublisher:
 
     can_park = False
     shows_messages = False
+    peek: Peek | None = None
     blocked: str | None = None  # these transports do not tell
 
     def __init__(self, connect: Callable[[float], Any], options: PublisherOptions) -> None:

@@ -138,11 +138,14 @@ redis.call('ZREM', KEYS[1], ARGV[1])
 if redis.call('HGET', KEYS[3], 'holder') == ARGV[1] then redis.call('DEL', KEYS[3]) end
 """)
 
-# KEYS: emptied, seen empty, or given up. ARGV: how many are remembered, how long (ms), and the names.
+# KEYS: emptied, seen empty, or given up. ARGV: how many are remembered, how long (ms), since how long it is true
+# (us), and the names.
 NOTE = Script(
     _CLOCK
     + """
-for index = 3, #ARGV do redis.call('ZADD', KEYS[1], now_us, ARGV[index]) end
+for index = 4, #ARGV do
+  redis.call('ZADD', KEYS[1], math.max(now_us - ARGV[3], redis.call('ZSCORE', KEYS[1], ARGV[index]) or 0), ARGV[index])
+end
 redis.call('ZREMRANGEBYRANK', KEYS[1], 0, -ARGV[1] - 1)
 redis.call('PEXPIRE', KEYS[1], ARGV[2])
 """
@@ -267,15 +270,16 @@ class RedisLimits:
     def emptied(self, queues: Sequence[str]) -> None:
         self._note(EMPTIED, queues)
 
-    def seen_empty(self, queues: Sequence[str]) -> None:
-        self._note(SEEN_EMPTY, queues)
+    def seen_empty(self, queues: Sequence[str], ago: float = 0.0) -> None:
+        self._note(SEEN_EMPTY, queues, ago)
 
     def revoked(self, ids: Sequence[str]) -> None:
         self._note(GIVEN_UP, ids)
 
-    def _note(self, key: str, names: Sequence[str]) -> None:
+    def _note(self, key: str, names: Sequence[str], ago: float = 0.0) -> None:
         for start in range(0, len(names), NOTED):
-            self._call([NOTE([self._own(key)], REMEMBERED, _milliseconds(KEPT), *names[start : start + NOTED])])
+            some = names[start : start + NOTED]
+            self._call([NOTE([self._own(key)], REMEMBERED, _milliseconds(KEPT), int(ago * 1e6), *some)])
 
     def put_aside(self, side: SideQueue) -> None:
         self._call([PUT_ASIDE([self._own(SIDE_QUEUES)], side.entry)])

@@ -30,7 +30,15 @@ from redis.exceptions import ResponseError
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.links import Blockade, Links, not_published
-from greenworker.broker.publisher import SEARCHED, Outgoing, PublisherOptions, Replacement, is_younger
+from greenworker.broker.publisher import (
+    SEARCHED,
+    SEARCHED_BYTES,
+    Outgoing,
+    Peek,
+    PublisherOptions,
+    Replacement,
+    is_younger,
+)
 from greenworker.broker.redis.keys import (
     PARKED,
     UNACKED,
@@ -65,7 +73,6 @@ logger = logging.getLogger(__name__)
 CHUNK = 500  # messages in one script
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 SHORTEST_TRY = 0.1  # seconds that a try may take even if the deadline has passed
-SEARCHED_BYTES = 4_194_304  # of messages, among which one task's is looked for
 NOTE_TIMEOUT = 60  # seconds that a batch's note is kept after its deadline
 
 
@@ -121,6 +128,7 @@ class RedisPublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = list(urls)  # the one that worked last comes first; replaced as a whole, never changed

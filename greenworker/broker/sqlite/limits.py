@@ -129,16 +129,19 @@ class SqliteLimits:
     def emptied(self, queues: Sequence[str]) -> None:
         self._note("emptied", queues)
 
-    def seen_empty(self, queues: Sequence[str]) -> None:
-        self._note("seen_empty", queues)
+    def seen_empty(self, queues: Sequence[str], ago: float = 0.0) -> None:
+        self._note("seen_empty", queues, ago)
 
     def revoked(self, ids: Sequence[str]) -> None:
         self._note("given_up", ids)
 
-    def _note(self, table: str, names: Sequence[str]) -> None:
-        now = time.time()
+    def _note(self, table: str, names: Sequence[str], ago: float = 0.0) -> None:
+        since = time.time() - ago
         with self._opened().transaction() as tx:
-            tx.executemany(f"INSERT OR REPLACE INTO {table} VALUES (?, ?)", [(name, now) for name in names])
+            tx.executemany(
+                f"INSERT OR REPLACE INTO {table} SELECT ?1, max(?2, total(told_at)) FROM {table} WHERE name = ?1",
+                [(name, since) for name in names],
+            )
             tx.execute(
                 f"DELETE FROM {table} WHERE rowid IN (SELECT rowid FROM {table} ORDER BY rowid DESC LIMIT -1 OFFSET ?)",
                 (REMEMBERED,),

@@ -15,6 +15,7 @@ from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import (
     SEARCHED,
     Outgoing,
+    Peek,
     PublisherOptions,
     Replacement,
     is_younger,
@@ -38,6 +39,7 @@ class SqlitePublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
     blocked: str | None = None  # the embedded broker always takes messages
 
     def __init__(self, path: Path, options: PublisherOptions | None = None) -> None:

@@ -1,0 +1,82 @@
+"""Looks for a task in a queue of RabbitMQ, which shows a message only by delivering it.
+
+The messages are fetched one by one, as few as need be, and go back to their places when the channel is closed. They are
+marked as redelivered then.
+
+The rule this file keeps: it touches no queue that is not proved to be a classic one. A quorum queue counts each
+delivery, and from RabbitMQ 4 on drops a message at the 21st, so equal calls could cost the task that they stand for.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+from amqp.exceptions import ChannelError, NotFound
+
+from greenworker.broker.amqp.channel import UNREADABLE
+from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.declare import queue_arguments
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.publisher import SEARCHED, SEARCHED_BYTES, is_younger
+from greenworker.errors import BrokerError
+
+logger = logging.getLogger(__name__)
+
+
+class Peeker:
+    """Used by one caller at a time. After py-amqp's errors and OSError, the connection must be closed."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._questions = connection.channel()  # of its own, since a missing queue closes it
+        self._refused: set[str] = set()  # queues; RabbitMQ logs an error each time
+
+    def count(self, queue: str) -> int:
+        """How many messages of ``queue`` nobody has; 0 if there is no such queue."""
+        try:
+            return int(self._questions.queue_declare(queue, passive=True).message_count)
+        except NotFound:  # py-amqp has opened the channel again
+            return 0
+
+    def may_wait(self, queue: QueueSpec, task_id: str, sent_at: float) -> bool:
+        """See broker/publisher.Peek. Also raises BrokerError, after which the connection must be closed, too."""
+        waiting = self.count(queue.name)
+        if not waiting or queue.type != "classic" or not queue.declare or queue.private or queue.name in self._refused:
+            return waiting > 0
+        channel = self._connection.channel()
+        try:
+            found = _may_wait(_messages(channel, queue), queue, waiting, task_id, sent_at)
+        except ChannelError as exc:  # it is of another type, has other arguments, or our user may not read it
+            logger.info("Queue %s cannot be looked into for unique tasks that others have deleted: %s", queue.name, exc)
+            self._refused.add(queue.name)
+            found = True
+        except UNREADABLE as exc:
+            raise BrokerError(f"queue {queue.name!r} has a message whose properties cannot be read: {exc!r}") from exc
+        channel.close()  # when RabbitMQ answers, the messages are back
+        return found
+
+
+def _messages(channel: Any, queue: QueueSpec) -> Iterator[Any]:
+    """Those that wait, in order. AMQP tells nobody a queue's type, but a declaration with another is refused."""
+    arguments = {**queue_arguments(queue), "x-queue-type": "classic"}
+    channel.queue_declare(queue.name, durable=queue.durable, auto_delete=queue.auto_delete, arguments=arguments)
+    channel.auto_decode = False
+    while (message := channel.basic_get(queue.name)) is not None:
+        yield message
+
+
+def _may_wait(messages: Iterator[Any], queue: QueueSpec, waiting: int, task_id: str, sent_at: float) -> bool:
+    if waiting > SEARCHED and queue.max_priority is not None:
+        return True  # the next message need not be the oldest
+    size = 0
+    for number, message in enumerate(messages):
+        size += len(message.body)
+        if (message.headers or {}).get("id") == task_id:
+            return True
+        if waiting > SEARCHED:
+            return not is_younger(message.properties.get("timestamp"), sent_at)
+        if number == SEARCHED or size > SEARCHED_BYTES:
+            return True
+    return False
