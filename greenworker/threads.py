@@ -182,10 +182,13 @@ class QueueThread(LoopThread, Generic[Job]):
     def _serve(self) -> None:
         most, delays = self._most, backoff(*self._retry_delays)
         upkeep_at = 0.0
+        batch: Sequence[Job]
+        failed: Sequence[Job]
         while self._jobs or (self._stays and not self.stopping):
             if time.monotonic() >= upkeep_at:
                 upkeep_at = time.monotonic() + self._upkeep()
             if not self._jobs:
+                batch = failed = ()  # they may be large, and the wait long
                 self.wait(min(IDLE_INTERVAL, max(0.001, upkeep_at - time.monotonic())))
                 continue
             batch = self._take(most)

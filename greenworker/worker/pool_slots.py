@@ -244,6 +244,7 @@ class SlotPool:
             slot.run = self._line.popleft()
             slot.wake()
         else:
+            slot.renew_context()  # the old one has the request, whose arguments may be large
             self._parked.append(slot)
         if self._drained is not None:
             self._tell_if_drained()

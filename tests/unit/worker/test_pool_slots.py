@@ -77,6 +77,25 @@ assert seen == ["clean"] * 3, seen
 
 
 @each_pool
+def test_an_idle_slot_keeps_nothing_of_its_last_job(pool: str) -> None:
+    """A thousand slots would keep a thousand messages."""
+    pool_scene(
+        pool,
+        """
+import weakref
+class Message: pass
+variable, left = contextvars.ContextVar("variable"), weakref.WeakSet()
+def job(run):
+    variable.set(Message()); left.add(variable.get())
+pool = started_pool(POOL, 1)
+pool.submit(job)
+assert pool.join(10)
+until(lambda: not left)
+""",
+    )
+
+
+@each_pool
 def test_grow_starts_those_that_wait_and_shrink_cuts_nobody(pool: str) -> None:
     pool_scene(
         pool,
