@@ -1,7 +1,7 @@
-"""What cannot stand in setup.cfg: the compiled piece. Without a C compiler it is left out, and Python does its work."""
+"""What cannot stand in setup.cfg: the compiled pieces. Without a C compiler they are left out, and it works without."""
 
 from setuptools import Extension, setup
 
-setup(
-    ext_modules=[Extension("greenworker.broker.amqp._wire", sources=["greenworker/broker/amqp/_wire.c"], optional=True)]
-)
+COMPILED = ("greenworker.broker.amqp._wire", "greenworker.protocol._values")
+
+setup(ext_modules=[Extension(name, sources=[f"{name.replace('.', '/')}.c"], optional=True) for name in COMPILED])

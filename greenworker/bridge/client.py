@@ -13,7 +13,7 @@ from typing import Any
 from celery import Celery
 from celery.app.amqp import AMQP
 from celery.app.task import Task
-from kombu.compression import compress
+from kombu.compression import compress, get_encoder
 from kombu.entity import Exchange, Queue, maybe_delivery_mode
 from kombu.serialization import dumps
 
@@ -21,10 +21,12 @@ from greenworker.app.app import App
 from greenworker.bridge.queues import queue_spec, route
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
+from greenworker.protocol import compression as compressions
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.signing import sign
 
 FANOUT = "fanout"
+KOMBUS_PACKERS = frozenset({"zlib", "bz2", "lzma", "kombu.compression"})  # the modules of their functions
 KNOWN_QUEUES = 1_000  # a project may send each task to a queue of its own
 
 
@@ -143,7 +145,7 @@ def outgoing_task(
     headers = dict(headers or {})
     content_type, content_encoding, data = dumps(body, serializer=serializer)  # type: ignore[no-untyped-call]
     if compression:
-        data, headers["compression"] = compress(data, compression)  # type: ignore[no-untyped-call]
+        data, headers["compression"] = _compressed(data, compression)
     properties["delivery_mode"] = maybe_delivery_mode(delivery_mode)  # type: ignore[no-untyped-call]
     properties["priority"] = priority or 0
     if expiration is not None:
@@ -158,6 +160,15 @@ def outgoing_task(
         mandatory=kind != FANOUT,  # a broadcast is for those who listen
         exchange_type=kind,
     )
+
+
+def _compressed(data: bytes | str, compression: str) -> tuple[bytes, str]:
+    """As kombu's ``compress``, but other tasks run meanwhile, unless the project has a packer of its own."""
+    body = data.encode() if isinstance(data, str) else data
+    pack, content_type = get_encoder(compression)  # type: ignore[no-untyped-call]
+    if getattr(pack, "__module__", None) in KOMBUS_PACKERS and compressions.can_pack(content_type):
+        return compressions.compress(body, content_type)
+    return compress(body, compression)  # type: ignore[no-untyped-call, no-any-return]
 
 
 def _exchange(app: CeleryClient, exchange: str | Exchange) -> tuple[str, str]:

@@ -19,7 +19,10 @@ from greenworker.app.context import CURRENT
 from greenworker.bridge.client import CeleryClient, is_task, outgoing_task
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.errors import BrokerError
+from greenworker.protocol.large_values import size_of
 from greenworker.settings.urls import broker_of
+
+SLOW_CHARS = 8 * 2**20  # of a message that takes a tenth of a second or more to be read
 
 
 def send_through(app: CeleryClient) -> None:
@@ -90,13 +93,15 @@ class Sender:
         """Whether it is a task that greenworker's publisher can send, and may.
 
         One with the id of the task that runs here, its retry or replacement, must not start before that has stored its
-        own state. So nobody waits until the broker has confirmed it.
+        own state. So nobody waits until the broker has confirmed it. A large one takes longer than that to
+        arrive, and kombu would stop all other tasks while it sends it.
         """
         declare = options.get("declare") or ()
         if not is_task(body, options) or len(declare) > 1 or not all(isinstance(each, Queue) for each in declare):
             return False
         run = CURRENT.get()
-        return not isinstance(run, CeleryRequest) or run.id != options.get("correlation_id")
+        is_own = isinstance(run, CeleryRequest) and run.id == options.get("correlation_id")
+        return not is_own or size_of(body, SLOW_CHARS) > SLOW_CHARS
 
 
 class LazyConnection:

@@ -18,7 +18,8 @@ from kombu.serialization import registry
 from kombu.utils import json as kombus
 
 from greenworker.protocol import large_json
-from greenworker.protocol.large_json import LARGE_CHARS, estimated_chars
+from greenworker.protocol.large_formats import PacedDecoder, paced_reader, paced_writer
+from greenworker.protocol.large_values import LARGE_CHARS, size_of
 from greenworker.protocol.serialization import JSON, read_large_json
 
 KNOWN_NAMES = 1_000  # of settings, whose spellings are remembered
@@ -43,6 +44,12 @@ def take_shortcuts(celery: Any) -> None:
         registry._default_encode = write_json
     if registry._decoders.get(JSON) is kombus.loads:
         registry._decoders[JSON] = read_json
+    for name, codec in list(registry._encoders.items()):
+        if (write := paced_writer(name)) is not None:
+            registry._encoders[name] = codec._replace(encoder=write)
+    for content_type, decoder in list(registry._decoders.items()):
+        if paced_reader(content_type) is not None and not isinstance(decoder, PacedDecoder):
+            registry._decoders[content_type] = PacedDecoder(content_type, decoder)
 
 
 class QuickSettings(Settings):  # type: ignore[misc]
@@ -85,7 +92,7 @@ def quick_repr(value: Any, maxlen: int | None = None, *more: Any, **options: Any
         text = repr(value)
         if len(text) < maxlen and "\\" not in text and '"' not in text:  # the two quote and escape differently
             return text
-    if maxlen and estimated_chars(value) > LONG_CHARS:
+    if maxlen and size_of(value, LONG_CHARS) > LONG_CHARS:
         value = _beginning(value, iter(range(maxlen)))
     return str(saferepr(value, maxlen, *more, **options))
 
@@ -112,7 +119,7 @@ def _are_small(values: Iterable[Any], maxlen: int) -> bool:
 
 def write_json(value: Any) -> Any:
     """What kombu's ``dumps`` returns."""
-    if estimated_chars(value) <= LARGE_CHARS:
+    if size_of(value, LARGE_CHARS) <= LARGE_CHARS:
         return kombus.dumps(value)  # type: ignore[no-untyped-call]
     return large_json.write(value, kombus.dumps)
 

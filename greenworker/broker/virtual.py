@@ -17,7 +17,7 @@ from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError
 from greenworker.protocol import large_json
-from greenworker.protocol.large_json import LARGE_CHARS
+from greenworker.protocol.large_values import LARGE_CHARS
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.serialization import faster, read_large_json
 

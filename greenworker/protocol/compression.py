@@ -69,6 +69,11 @@ _ENCODERS: Mapping[str, Callable[[], _Compressor]] = {
 }
 
 
+def can_pack(content_type: str) -> bool:
+    """Whether ``compress`` knows it."""
+    return content_type in _ENCODERS or (content_type == ZSTD and HAS_ZSTD)
+
+
 def compress(body: bytes, name: str) -> tuple[bytes, str]:
     """``body`` compressed, and the content type for its ``compression`` header.
 

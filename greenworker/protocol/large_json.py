@@ -7,29 +7,25 @@ of an array or an object, or a part of a string. What comes out is what it would
 
 from __future__ import annotations
 
-import gc
 import json
 import json.decoder
 import re
 import uuid
-from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from itertools import islice
 from typing import Any
 
+from kombu.utils.json import JSONEncoder
+
+from greenworker.protocol.large_values import PIECE_CHARS, Parts, size_of
+from greenworker.protocol.shelter import without_full_collections
 from greenworker.protocol.slices import joined
 from greenworker.threads import let_others_run
-
-LARGE_CHARS = 2 * 2**20  # anything smaller is done in one call
-PIECE_CHARS = 2**18
 
 _SPACE = re.compile(r"[ \t\n\r]*")
 _COLON = re.compile(r"[ \t\n\r]*:[ \t\n\r]*")
 _AFTER_MEMBER = re.compile(r"[ \t\n\r]*(?:(,)[ \t\n\r]*|[\]}])")
 _BEGINNING = re.compile(r'\{[ \t\n\r]*"[^"]{0,40}"|\[+|"|')  # what members of one kind have in common
 _BRACKETS = {"[": "[]", "{": "{}"}
-_NEVER = 2**31 - 1
 _ESCAPE_CHARS = len(r"\ud83d")
 _scan_string: Callable[[str, int], tuple[str, int]] = vars(json.decoder)["scanstring"]
 _scan_plain = json.JSONDecoder().raw_decode
@@ -38,27 +34,11 @@ _scan_plain = json.JSONDecoder().raw_decode
 def read(text: str, decoder: json.JSONDecoder, piece_chars: int = PIECE_CHARS) -> Any:
     """As ``decoder.decode(text)``. The decoder's only option may be ``object_hook``, which may see an object twice."""
     reader = _Reader(text, decoder, piece_chars)
-    with _without_full_collections():
+    with without_full_collections():
         value, end = reader.value(reader.skip_space(0))
     if reader.skip_space(end) < len(text):
         raise json.JSONDecodeError("Extra data", text, reader.skip_space(end))
     return value
-
-
-@contextmanager
-def _without_full_collections() -> Iterator[None]:
-    """A full garbage collection looks at all that was read so far, in one step, and one is due whenever that has grown
-    by a quarter. Young garbage is still collected. Of readers at the same time, the first one decides.
-    """
-    *_, before = gc.get_threshold()
-    if before == _NEVER:
-        yield
-        return
-    gc.set_threshold(*gc.get_threshold()[:2], _NEVER)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*gc.get_threshold()[:2], before)
 
 
 class _Reader:
@@ -200,35 +180,6 @@ def _members(piece: str, *, has_keys: bool) -> Iterator[tuple[int, int]]:
 
 # --- writing ---------------------------------------------------------------------------------------------------------
 
-VALUE_CHARS = 10  # what a value counts for beside the characters of strings
-KEYS_SAMPLE, LIST_SAMPLE = 32, 4  # members that stand for all; those of a list are usually alike
-LOOKED_INTO = 100  # containers
-_MAPPINGS = frozenset({dict, OrderedDict, defaultdict})
-_CONTAINERS = _MAPPINGS | {list, tuple}
-
-
-def estimated_chars(value: Any) -> int:
-    """About how long the JSON of ``value`` is, by samples: a single large member among many small ones is missed."""
-    if type(value) not in _CONTAINERS:
-        return len(value) if type(value) is str else 0
-    chars = 0
-    found = [(value, 1)]  # each container with the number of those that it stands for
-    for container, times in islice(found, LOOKED_INTO):
-        members, count = container, len(container)
-        chars += times * count * VALUE_CHARS
-        if type(container) in _MAPPINGS:  # a copy, since a native thread may change it
-            members = [*container.values()] if count <= KEYS_SAMPLE else [*islice(container.values(), KEYS_SAMPLE)]
-        elif count > LIST_SAMPLE:
-            members = container[:: -(count // LIST_SAMPLE)]
-        each = times * count // (len(members) or 1)
-        for member in members:
-            kind = type(member)
-            if kind is str:
-                chars += each * len(member)
-            elif kind in _CONTAINERS and member:
-                found.append((member, each))
-    return chars
-
 
 def write(value: Any, encode: Callable[[Any], str]) -> str:
     """``encode(value)``; see ``pieces``. Other green threads run meanwhile."""
@@ -240,43 +191,26 @@ def write(value: Any, encode: Callable[[Any], str]) -> str:
 def pieces(
     value: Any, encode: Callable[[Any], str], piece_chars: int = PIECE_CHARS, within: tuple[int, ...] = ()
 ) -> Iterator[str]:
-    """``encode(value)`` in pieces; raises what that raises. It must write ASCII, with the usual separators.
-
-    ``within``: the ids of the containers around ``value``.
+    """``encode(value)`` in pieces; raises what that raises. It must write ASCII, with the usual separators, and bytes
+    as kombu does. ``within``: see Parts.
     """
-    if estimated_chars(value) <= piece_chars:
+    if size_of(value, piece_chars) <= piece_chars:
         yield encode(value)
-    elif type(value) is str:
+    elif isinstance(value, bytes):
+        yield from pieces(JSONEncoder().default(value), encode, piece_chars)  # type: ignore[no-untyped-call]
+    elif isinstance(value, str):
         yield '"'
         yield from (encode(value[at : at + piece_chars])[1:-1] for at in range(0, len(value), piece_chars))
         yield '"'
-    elif id(value) in within:
-        raise ValueError("Circular reference detected")
     else:
-        yield from _container_pieces(value, encode, piece_chars, (*within, id(value)))
-
-
-def _container_pieces(
-    container: Any, encode: Callable[[Any], str], piece_chars: int, within: tuple[int, ...]
-) -> Iterator[str]:
-    is_mapping = type(container) in _MAPPINGS
-    copy: Any = container.copy() if is_mapping else list(container)  # others may change it between two pieces
-    keys, values = (list(copy), list(copy.values())) if is_mapping else ([], copy)
-    yield "{" if is_mapping else "["
-    at, count = 0, LIST_SAMPLE
-    while at < len(values):
-        some = values[at : at + count]
-        is_large = estimated_chars(some) > piece_chars
-        if is_large and len(some) > 1:
-            count = len(some) // 2
-            continue
-        yield ", " if at else ""
-        if is_large:
-            yield encode({keys[at]: 0})[1:-2] if is_mapping else ""
-            yield from pieces(some[0], encode, piece_chars, within)
-        else:
-            text = encode(dict(zip(keys[at : at + count], some, strict=True)) if is_mapping else some)
-            count = max(1, min(2 * count, count * piece_chars // len(text)))
-            yield text[1:-1]
-        at += len(some)
-    yield "}" if is_mapping else "]"
+        parts = Parts(value, piece_chars, within)
+        yield "{" if parts.is_mapping else "["
+        for number, (some, is_large) in enumerate(parts):
+            yield ", " if number else ""
+            if is_large:
+                [(key, member)] = some.items() if parts.is_mapping else enumerate(some)
+                yield encode({key: 0})[1:-2] if parts.is_mapping else ""
+                yield from pieces(member, encode, piece_chars, parts.within)
+            else:
+                yield encode(some)[1:-1]
+        yield "}" if parts.is_mapping else "]"

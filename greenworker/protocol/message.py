@@ -34,8 +34,9 @@ from greenworker.protocol.fields import (
     whole_number,
     wrong,
 )
-from greenworker.protocol.large_json import LARGE_CHARS
+from greenworker.protocol.large_values import LARGE_CHARS
 from greenworker.protocol.serialization import JSON, MAX_DEPTH, QUICK_REFUSALS, check_depth, decode, encode, quick_json
+from greenworker.protocol.shelter import Shelter, without_full_collections
 from greenworker.records import record
 
 MAX_BODY_BYTES = 128 * 1024 * 1024
@@ -178,6 +179,7 @@ class TaskMessage:
     content_encoding: str | None = None
     # The property ``timestamp`` as it came, if any: it tells a message that comes again from another one of its id.
     sent_at: Any = field(default=None, compare=False)
+    shelter: Shelter | None = field(default=None, compare=False, repr=False)  # of a large one that a worker has got
 
     @property
     def linked(self) -> bool:
@@ -206,9 +208,24 @@ def decode_task(envelope: Envelope, accept: Collection[str], limits: Limits = DE
     raise MalformedMessage(f"no task: {_NO_TASK}; got headers {bounded_repr(list(headers), 120)}, body {shown(body)}")
 
 
+def decode_sheltered(
+    envelope: Envelope, accept: Collection[str], limits: Limits, shelter: Shelter | None = None
+) -> TaskMessage:
+    """As ``decode_task``, for a message that may be large: its arguments are put into ``shelter``, or a new one."""
+    with without_full_collections():
+        message = decode_task(envelope, accept, limits)
+        message.shelter = shelter or Shelter()
+        message.shelter.add(message.args)
+        message.shelter.add(message.kwargs)
+    return message
+
+
 def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
     """What ``envelope`` asks for, which ``message`` was made of once. Its task may have changed the lists in that."""
-    return decode_task(envelope, {JSON, message.content_type or JSON}, _ANY_SIZE)
+    accept = {JSON, message.content_type or JSON}
+    if message.shelter is None:
+        return decode_task(envelope, accept, _ANY_SIZE)
+    return decode_sheltered(envelope, accept, _ANY_SIZE, message.shelter)
 
 
 def readable_part(envelope: Envelope) -> TaskMessage | None:
@@ -288,7 +305,7 @@ def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limit
             len(body) > limits.max_depth
             and (len(body) > LARGE_CHARS or body.count(b"[") + body.count(b"{") > limits.max_depth)
         ):
-            check_depth(value, limits.max_depth, is_tree=content_type == JSON)
+            check_depth(value, limits.max_depth, len(body), is_tree=content_type == JSON)
     except MalformedMessage as exc:
         raise _unsendable(message.task, exc) from None
     return encoded

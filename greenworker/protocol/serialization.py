@@ -9,19 +9,17 @@ JSON is kombu's dialect (datetimes, UUIDs, decimals, bytes are ``{"__type__": ..
 The outcome is the same. On what a faster way refuses (when reading: NaN, numbers beyond a float, lone surrogates, and
 what is no JSON), the standard way has the last word.
 
-Other green threads run while large JSON is read or written (large_json.py), and while kombu's other formats are read.
+Other green threads run while a large value is read or written: see large_json.py and large_formats.py.
 """
 
 from __future__ import annotations
 
 import json
 import json.encoder
-import pickle
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
-import kombu.serialization
 from kombu.exceptions import SerializerNotInstalled
 from kombu.serialization import dumps, loads, registry
 from kombu.utils.json import JSONEncoder, object_hook
@@ -29,9 +27,10 @@ from kombu.utils.json import JSONEncoder, object_hook
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
 from greenworker.protocol import large_json
 from greenworker.protocol.display import bounded_text, shown
-from greenworker.protocol.large_json import LARGE_CHARS, estimated_chars
-from greenworker.protocol.slices import PacedFile, joined
-from greenworker.threads import Pacer, let_others_run
+from greenworker.protocol.large_formats import PACED_BYTES, paced_reader, paced_writer
+from greenworker.protocol.large_values import LARGE_CHARS, compiled, size_of
+from greenworker.protocol.slices import joined
+from greenworker.threads import let_others_run
 
 try:
     import msgspec
@@ -40,8 +39,8 @@ except ImportError:  # the extra is not installed
 
 JSON = "application/json"
 MAX_DEPTH = 200
-PACED_BYTES = 16_384  # of YAML, which take a tenth of a second
 MOST_AT_ONCE = 50_000  # values that are looked at between two turns of the other green threads
+MOST_COMPILED = 30_000_000  # the same in C
 _CONTAINERS = (dict, list, tuple)
 
 _dumps: Callable[..., Any] = dumps
@@ -123,12 +122,19 @@ def encode(value: Any, serializer: str, *, is_small: bool = False) -> tuple[byte
     that it cannot encode, and for a serializer that is unknown or not installed. ``is_small``: the caller has seen
     that it is, which saves a microsecond.
     """
-    if not is_small and serializer == "json" and estimated_chars(value) > LARGE_CHARS:
+    if not is_small and serializer == "json" and size_of(value, LARGE_CHARS) > LARGE_CHARS:
         return joined(_json_pieces(value)), JSON, "utf-8"
     try:
         if serializer == "json":
             return _encode_json(value).encode(), JSON, "utf-8"
-        content_type, content_encoding, body = _dumps(value, serializer=serializer)
+        write = None if is_small else paced_writer(serializer)
+        if write is None:
+            content_type, content_encoding, body = _dumps(value, serializer=serializer)
+        else:
+            content_type, content_encoding, _ = registry._encoders[serializer]
+            body = write(value)
+    except SoftTimeLimitExceeded:  # it has come in one of the turns of others
+        raise
     except SerializerNotInstalled:
         names = ", ".join(serializer_names())
         raise EncodeError(
@@ -173,7 +179,7 @@ def decode(
     try:
         if content_type == JSON:
             return _decode_json(body, encoding or "utf-8", max_depth)
-        read = _paced_reader(content_type) if len(body) > PACED_BYTES else None
+        read = paced_reader(content_type) if len(body) > PACED_BYTES else None
         if read is not None and isinstance(body, bytes):
             value = read(body)
         else:
@@ -183,7 +189,7 @@ def decode(
     except Exception as exc:  # decoders raise what they like: ValueError, RecursionError, MemoryError, kombu's, yaml's
         why = bounded_text(str(exc.__cause__ or exc) or type(exc).__name__, 300)
         raise MalformedMessage(f"body: expected {content_type}, but {why}; got {shown(body)}") from None
-    check_depth(value, max_depth)
+    check_depth(value, max_depth, len(body))
     return value
 
 
@@ -213,7 +219,7 @@ def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
         value = _typed_json.decode(text) if _may_be_typed(text) else _decode_plain_json(text)
         if text.count("[") + text.count("{") <= max_depth:
             return value
-    check_depth(value, max_depth, is_tree=True)
+    check_depth(value, max_depth, len(text), is_tree=True)
     return value
 
 
@@ -237,50 +243,17 @@ def _decode_plain_json(text: str) -> Any:
     return _json.decode(text)
 
 
-def _paced_reader(content_type: Any) -> Callable[[bytes], Any] | None:
-    """What reads as kombu's decoder does, while other green threads run; None for the decoders of a project."""
-    # A project may also have replaced the function behind kombu's, to limit what a pickle can do.
-    used = registry._decoders.get(content_type), kombu.serialization.pickle_loads
-    if any(getattr(each, "__module__", None) != kombu.serialization.__name__ for each in used):
-        return None
-    return {"pickle": _read_pickle, "yaml": _read_yaml, "msgpack": _read_msgpack}.get(
-        registry.type_to_name[content_type]
-    )
-
-
-def _read_pickle(body: bytes) -> Any:
-    return pickle.load(PacedFile(body))
-
-
-def _read_yaml(body: bytes) -> Any:
-    import yaml
-
-    pacer = Pacer()
-
-    class Loader(yaml.SafeLoader):
-        def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:  # when all of the file was read
-            pacer.step()
-            return super().construct_object(node, deep)
-
-    return yaml.load(PacedFile(body), Loader)
-
-
-def _read_msgpack(body: bytes) -> Any:
-    import msgpack  # type: ignore[import-untyped]
-
-    unpacker = msgpack.Unpacker(PacedFile(body), raw=False, read_size=PACED_BYTES, max_buffer_size=len(body))
-    value = unpacker.unpack()
-    if unpacker.tell() < len(body):
-        raise ValueError("there are bytes after its end")
-    return value
-
-
-def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:
-    """Raises MalformedMessage if lists and mappings are nested deeper in ``value``.
+def check_depth(value: Any, max_depth: int, encoded_size: int, *, is_tree: bool = False) -> None:
+    """Raises MalformedMessage if lists and mappings are nested deeper in ``value``, which has that size in a message.
 
     Level by level, each container once, since YAML's may contain themselves. ``is_tree``: it is or was JSON, which
     cannot do that, so nothing need be remembered.
     """
+    if encoded_size > MOST_COMPILED // 10:
+        let_others_run()
+    # A value has more members than bytes only if it has some of them several times, perhaps billions of times.
+    if compiled is not None and compiled.is_shallow(value, max_depth, min(encoded_size, MOST_COMPILED)):
+        return
     level = [value] if isinstance(value, _CONTAINERS) else []
     seen = {id(value)}
     for _ in range(max_depth):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from greenworker.threads import Pacer, let_others_run
 
@@ -34,12 +35,19 @@ def joined(pieces: Iterable[Piece]) -> bytes:
 
 
 class PacedFile(io.BytesIO):
-    """Bytes for a decoder that reads a file bit by bit, so that others run meanwhile."""
+    """Bytes for a decoder that reads a file bit by bit, or of an encoder that writes so. Others run meanwhile."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes = b"") -> None:
         super().__init__(data)
         self._pacer = Pacer()
 
     def read(self, size: int | None = -1, /) -> bytes:
         self._pacer.step()
         return super().read(size)
+
+    def write(self, data: Any, /) -> int:
+        written = 0
+        for piece in slices(data if isinstance(data, bytes) else bytes(data)):
+            written += super().write(piece)
+            self._pacer.step()
+        return written

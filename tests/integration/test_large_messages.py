@@ -262,19 +262,21 @@ from greenworker.protocol.signing import sign
 thresholds = gc.get_threshold()
 gc.disable()
 rows = [{"id": number, "list": [number]} for number in range(300_000)]
-with took("write_json"):
-    encoded = encode(rows, "json")
+encoded = encode(rows, "json")
 assert encoded[0] == json.dumps(rows).encode()
-some = rows[:4_000]
+some = rows[:2_000]
 serialization.check_depth = lambda *args, **kwargs: None  # it takes longer than some decoders, and would hide them
 for name, value in [("json", rows), ("pickle", rows), ("msgpack", rows), ("yaml", some)]:
-    body = encode(value, name) if name != "yaml" else (json.dumps(some).encode(), "application/x-yaml", "utf-8")
+    with took(f"write_{name}"):
+        body = encode(value, name)
     with took(f"read_{name}"):
         read = decode(*body, [name])
     assert read == value
     del read
 with took("check_depth"):
-    check_depth(rows, 3)
+    check_depth(rows, 3, 0)  # as without compiled code
+with took("write_yaml_text"):
+    encode("x" * 300_000, "yaml")
 with took("write_headers"):
     text = encode_message({"headers": {"rows": rows}})
 with took("read_headers"):
@@ -292,7 +294,7 @@ with took("frames"):
     frames = make_encoder(1, 131_072).publish(envelope, "", "q", mandatory=True)
 """
     found = shares(run_patched("gevent", STRETCHES + program, env={"MALLOC_MMAP_THRESHOLD_": "131072"}))
-    assert len(found) == 12
+    assert len(found) == 16
     assert max(found.values()) < 0.5, found
 
 
@@ -312,11 +314,12 @@ def test_a_message_of_140_megabytes_is_refused_and_never_stops_the_loop_for_half
 
 @pytest.mark.full
 @pytest.mark.parametrize("broker", BROKERS)
-def test_25_megabytes_of_small_objects_never_stop_the_loop_for_half_a_second(
+def test_60_megabytes_of_small_objects_never_stop_the_loop_for_half_a_second(
     open_scene: OpenScene, broker: str
 ) -> None:
     scene = open_scene(broker, results=True)
-    rows = [{"id": number, "name": "ä", "list": [1]} for number in range(550_000)]
+    rows = [{"id": number, "name": "ä", "list": [1]} for number in range(1_300_000)]
     with scene.worker(guardian={"block_after": "500ms"}) as worker:
-        assert scene.run("add", rows, []) == rows
+        assert scene.call("add", rows, []).get(timeout=120) == rows
+        assert scene.run("add", 1, 2) == 3
         assert "Nothing else ran" not in worker.output

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decimal import Decimal
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ from celery.app.utils import Settings
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given
 from hypothesis import strategies as st
+from kombu.serialization import registry
 from kombu.utils import json as kombus
 
 from greenworker.bridge.shortcuts import LONG_CHARS, QuickSettings, quick_repr, read_json, take_shortcuts, write_json
@@ -45,6 +46,18 @@ NESTED = st.recursive(
 def test_large_values_are_shown_as_celery_shows_them(value: Any, maxlen: int, maxlevels: int | None) -> None:
     for large in ((value, LONG), {"value": value, "long": LONG}, [LONG, value]):
         assert quick_repr(large, maxlen, maxlevels=maxlevels) == saferepr(large, maxlen, maxlevels=maxlevels)
+
+
+@pytest.mark.parametrize("serializer", ["pickle", "msgpack", "yaml"])
+def test_other_formats_come_back_through_kombus_registry(serializer: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_encoders", "_decoders"):
+        monkeypatch.setattr(registry, name, dict(getattr(registry, name)))
+    for _ in range(2):
+        take_shortcuts(Celery(set_as_current=False))
+    for value in (["é"], ["é" * 20_000]):
+        content_type, encoding, body = registry.dumps(value, serializer)
+        assert registry.loads(body, content_type, encoding, accept=[content_type]) == value
+    assert type(registry._decoders[content_type].kombus) is FunctionType
 
 
 def test_large_json_is_kombus() -> None:
