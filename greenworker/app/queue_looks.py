@@ -1,10 +1,12 @@
 """Asks queues whether the message of a unique task still waits there.
 
-On RabbitMQ, to look at messages is to take them for a moment (broker/amqp/peek.py). So there:
+The rules this file keeps:
 
-* Senders take turns at a queue, by a place in the limits store. Else one would miss what another has in its hands.
-* A process spends only a small share of its time on looks that find the task. In a flood of equal calls, most of them
-  only count the messages, which takes no turn and hides nothing.
+* A process spends only a small share of its time on close looks (``Publisher.peek``) that find the task. In a flood of
+  equal calls, most of them make do with ``Publisher.may_wait``.
+* On RabbitMQ, to look at messages is to take them for a moment. So senders take turns at a queue there, by a place in
+  the limits store. Else one would miss what another has in its hands. Who waits too long for a turn goes without:
+  a task that is sent twice is better than one that is never sent.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import PEEK_TIMEOUT, Publisher
@@ -35,20 +38,21 @@ class QueueLooks:
         self._spent_until = -math.inf  # monotonic: when the looks so far will be paid for
 
     def may_wait(self, publisher: Publisher, store: LimitStore, queue: QueueSpec, task_id: str, sent_at: float) -> bool:
-        """As ``Publisher.may_wait``, and surer on RabbitMQ. Also raises LimitStoreError."""
-        if publisher.peek is None:
-            return publisher.may_wait(queue.name, task_id, sent_at)
+        """As ``Publisher.may_wait``, and surer. Also raises LimitStoreError."""
+        peek, at_a_glance = publisher.peek, partial(publisher.may_wait, queue.name, task_id, sent_at)
+        if peek is None:
+            return at_a_glance()
         in_flood = self._spent_until > time.monotonic()
-        if in_flood and publisher.may_wait(queue.name, task_id, sent_at):
+        if in_flood and at_a_glance():
             return True
         if not self._lock.acquire(timeout=TURN_TIMEOUT):
-            return True
+            return at_a_glance()
         try:
             began = time.monotonic()
-            if not in_flood and self._spent_until > began and publisher.may_wait(queue.name, task_id, sent_at):
+            if not in_flood and self._spent_until > began and at_a_glance():
                 return True  # those before us have used the time up
-            with _turn(store, queue.name) as is_ours:
-                found = not is_ours or publisher.peek(queue, task_id, sent_at)
+            with nullcontext(enter_result=True) if publisher.shows_messages else _turn(store, queue.name) as is_ours:
+                found = peek(queue, task_id, sent_at) if is_ours else at_a_glance()
             self._pay(began, found=found)
             return found
         finally:

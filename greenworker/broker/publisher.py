@@ -17,6 +17,7 @@ from greenworker.records import record
 
 CLOCKS_DIFFER = 1.0  # seconds, at most, between two machines
 SEARCHED = 100  # messages, the oldest of a queue, among which ``may_wait`` looks for a task
+PEEKED = 1_000  # the same for ``peek``
 SEARCHED_BYTES = 4_194_304  # of these
 PEEK_TIMEOUT = 5.0  # seconds
 
@@ -61,9 +62,10 @@ class Replacement:
 
 class Peek(Protocol):
     def __call__(self, queue: QueueSpec, task_id: str, sent_at: float, /) -> bool:
-        """As ``Publisher.may_wait``, by taking messages off the queue and putting them back, if that cannot cost any.
+        """As ``Publisher.may_wait``, but it looks at more messages, and takes longer.
 
-        Meanwhile nobody else sees or counts them. Raises BrokerError, after PEEK_TIMEOUT or so at the latest.
+        A broker that shows none hands them over for a moment, about PEEK_TIMEOUT at most, if that cannot cost any.
+        Meanwhile nobody else sees or counts them.
         """
 
 
@@ -72,7 +74,10 @@ class Publisher(Protocol):
 
     can_park: bool  # whether the broker can hold a message back for Outgoing.delay seconds
     shows_messages: bool  # whether ``may_wait`` looks at them; otherwise it is False only while the queue is empty
-    peek: Peek | None  # where it does not, but they can be taken for a moment
+
+    @property
+    def peek(self) -> Peek | None:
+        """None if nothing knows more than ``may_wait``."""
 
     @property
     def blocked(self) -> str | None:

@@ -124,6 +124,17 @@ def test_celerys_workers_free_no_locks(open_scene: OpenScene, tmp_path: Path) ->
         assert again.get(timeout=10) == "let go"
 
 
+def test_hundreds_of_messages_since_a_purge_hide_nothing(scene: LimitScene) -> None:
+    """They are sent within the same second, so their times do not tell."""
+    once = scene.app.tasks["limits.once"]
+    once.delay("a")
+    purged_by_others(scene, 1)
+    scene.app.bulk(("limits.free", (0.0,), {}, {}) for _ in range(2 * SEARCHED))
+    again = once.delay("a")
+    assert not again.duplicate
+    assert once.delay("a").id == again.id
+
+
 # --- RabbitMQ, which shows a message only by delivering it -----------------------------------------------------------
 
 
@@ -144,16 +155,6 @@ def test_a_look_takes_no_more_than_it_needs_and_keeps_the_order(open_scene: Open
     ids = [sync.delay(number).id for number in range(3)]
     assert sync.delay(1).id == ids[1]
     assert taken_from(scene) == list(zip(ids, [True, True, False], strict=True))
-
-
-def test_what_celery_has_sent_since_a_purge_blocks_nothing(open_scene: OpenScene) -> None:
-    scene = open_scene("rabbitmq", results="redis")
-    sync = unique_task(scene)
-    sync.delay(1)
-    purged_by_others(scene, 1)
-    others = [scene.celery.send_task("other").id for _ in range(5)]  # these do not say when they were sent
-    again = sync.delay(1)
-    assert [task_id for task_id, _ in taken_from(scene)] == [*others, again.id]
 
 
 @pytest.mark.parametrize(("later", "is_sent"), [(-60, False), (60, True)])

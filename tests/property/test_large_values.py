@@ -157,7 +157,7 @@ def test_what_is_wrong_with_a_large_one_is_told() -> None:
         decode(f'["{large[0]}" 1]', JSON, "utf-8", ["json"])
     with pytest.raises(MalformedMessage, match="at most 3 levels"):
         decode(json.dumps([[[large]]]), JSON, "utf-8", ["json"], 3)
-    with pytest.raises(MalformedMessage, match="recursion"):
+    with pytest.raises(MalformedMessage, match=r"recursion|Stack overflow"):
         decode("[" * 2 * LARGE_CHARS, JSON, "utf-8", ["json"])
     large.append(large)
     for serializer in ("json", "msgpack"):

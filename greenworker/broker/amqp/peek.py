@@ -19,7 +19,7 @@ from greenworker.broker.amqp.channel import UNREADABLE
 from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import queue_arguments
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.publisher import SEARCHED, SEARCHED_BYTES, is_younger
+from greenworker.broker.publisher import PEEKED, SEARCHED, SEARCHED_BYTES, is_younger
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -68,15 +68,20 @@ def _messages(channel: Any, queue: QueueSpec) -> Iterator[Any]:
 
 
 def _may_wait(messages: Iterator[Any], queue: QueueSpec, waiting: int, task_id: str, sent_at: float) -> bool:
-    if waiting > SEARCHED and queue.max_priority is not None:
-        return True  # the next message need not be the oldest
+    is_in_order = queue.max_priority is None
+    if waiting >= PEEKED and not is_in_order:
+        return True
     size = 0
-    for number, message in enumerate(messages):
+    for number, message in enumerate(messages, 1):
         size += len(message.body)
         if (message.headers or {}).get("id") == task_id:
             return True
-        if waiting > SEARCHED:
-            return not is_younger(message.properties.get("timestamp"), sent_at)
-        if number == SEARCHED or size > SEARCHED_BYTES:
+        if waiting >= SEARCHED and is_in_order:  # too many to take them all, if their times can tell
+            timestamp = message.properties.get("timestamp")
+            if is_younger(timestamp, sent_at):
+                return False
+            if waiting >= PEEKED or (timestamp is not None and is_younger(sent_at - 1, timestamp)):  # whole seconds
+                return True
+        if number == PEEKED or size > SEARCHED_BYTES:
             return True
     return False

@@ -31,6 +31,7 @@ from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, 
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.links import Blockade, Links, not_published
 from greenworker.broker.publisher import (
+    PEEKED,
     SEARCHED,
     SEARCHED_BYTES,
     Outgoing,
@@ -128,7 +129,6 @@ class RedisPublisher:
 
     can_park = True
     shows_messages = True
-    peek: Peek | None = None
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = list(urls)  # the one that worked last comes first; replaced as a whole, never changed
@@ -136,6 +136,7 @@ class RedisPublisher:
         self._timeout = options.timeout
         self._links: Links[_Producer] = Links(options.connections)
         self._blockade = Blockade()
+        self.peek: Peek | None = lambda queue, task_id, sent_at: self.may_wait(queue.name, task_id, sent_at, PEEKED)
 
     @property
     def blocked(self) -> str | None:
@@ -159,14 +160,14 @@ class RedisPublisher:
             _origin(replacements),
         )
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+    def may_wait(self, queue: str, task_id: str, sent_at: float, among: int = SEARCHED) -> bool:
         batch = _Batch((), time.monotonic() + self._timeout, None)
         while True:
             idle = self._links.take(batch.deadline)
             producer = idle
             try:
                 producer = self._connected(idle, batch)
-                found = _may_wait(producer.link, queue, task_id, sent_at, batch.timeout)
+                found = _may_wait(producer.link, queue, task_id, sent_at, among=among, timeout=batch.timeout)
             except LINK_ERRORS as exc:
                 self._links.give_back(producer, usable=False)
                 if producer is not idle or idle is None:  # else it may have died while it was idle
@@ -300,7 +301,7 @@ def _settle(parcel: _Parcel, done: bool) -> None:
         delivery.ack()
 
 
-def _may_wait(link: Link, queue: str, task_id: str, sent_at: float, timeout: float) -> bool:
+def _may_wait(link: Link, queue: str, task_id: str, sent_at: float, *, among: int, timeout: float) -> bool:
     """See Publisher.may_wait. Raises LINK_ERRORS, BrokerError."""
     keys = queue_keys(queue, link.layout)
     due = ("ZRANGEBYSCORE", PARKED, "-inf", int(time.time() * 1000), "LIMIT", 0, 1)  # no worker has put it on its queue
@@ -314,7 +315,7 @@ def _may_wait(link: Link, queue: str, task_id: str, sent_at: float, timeout: flo
         if parked or not lists:
             return bool(parked)
         text = json.dumps(task_id)
-        return any(checked(link.call([HAS([key], text, SEARCHED, SEARCHED_BYTES) for key in lists], timeout)))
+        return any(checked(link.call([HAS([key], text, among, SEARCHED_BYTES) for key in lists], timeout)))
     except ResponseError as exc:
         raise BrokerError(f"queue {queue!r}: Redis refuses: {meaning_of(exc)}") from exc
 

@@ -349,6 +349,7 @@ return result
 # KEYS: a list. ARGV: a text, among how many messages and bytes to look for it at most, the oldest first.
 # Returns 0 if no message has the text, and 1 if one has, or if there are more messages.
 HAS = Script("""
+if redis.call('LLEN', KEYS[1]) >= tonumber(ARGV[2]) then return 1 end
 local bytes = 0
 for index = 1, tonumber(ARGV[2]) do
   local message = redis.call('LINDEX', KEYS[1], -index)

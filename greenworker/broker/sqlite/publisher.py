@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import (
+    PEEKED,
     SEARCHED,
     Outgoing,
     Peek,
@@ -39,7 +40,6 @@ class SqlitePublisher:
 
     can_park = True
     shows_messages = True
-    peek: Peek | None = None
     blocked: str | None = None  # the embedded broker always takes messages
 
     def __init__(self, path: Path, options: PublisherOptions | None = None) -> None:
@@ -81,11 +81,15 @@ class SqlitePublisher:
         if others:
             publish_then_ack(self.publish, others, timeout)
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+    @property
+    def peek(self) -> Peek:
+        return lambda queue, task_id, sent_at: self.may_wait(queue.name, task_id, sent_at, PEEKED)
+
+    def may_wait(self, queue: str, task_id: str, sent_at: float, among: int = SEARCHED) -> bool:
         store, _ = self._open()
         if all(is_younger(timestamp, sent_at) for timestamp in store.oldest(queue)):
             return False
-        return store.may_have(queue, json.dumps(task_id), SEARCHED)
+        return store.may_have(queue, json.dumps(task_id), among)
 
     def close(self) -> None:
         """Close the file. Harmless twice; a later ``publish`` opens it again."""
