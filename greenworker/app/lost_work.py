@@ -18,12 +18,12 @@ from itertools import groupby
 from typing import Protocol
 
 from greenworker.app.broadcast import Broadcast, ask, node_queue
-from greenworker.app.queue_looks import QueueLooks
+from greenworker.app.queue_looks import Looking, QueueLooks, Sought
 from greenworker.app.resources import Shared
 from greenworker.app.services import connection_options, limit_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import driver_over, open_any
-from greenworker.broker.publisher import CLOCKS_DIFFER, Publisher
+from greenworker.broker.publisher import CLOCKS_DIFFER
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
 from greenworker.limits.store import ON_ITS_WAY, RUNS, TAKEN, WAITS, Answer, Claim, LimitStore
 from greenworker.protocol.results import READY_STATES, ResultMeta
@@ -40,20 +40,14 @@ NODES_KNOWN = 10.0  # seconds for which it is remembered how many nodes there ar
 UNFINISHED = 20  # tasks without a result, the oldest first, after which the younger ones count as unfinished, too
 
 
-class Searched(Protocol):
+class Searched(Looking, Protocol):
     """What is asked of an App here."""
 
     @property
     def settings(self) -> Settings: ...
 
     @property
-    def publisher(self) -> Publisher: ...
-
-    @property
     def results(self) -> ResultStore: ...
-
-    @property
-    def limits(self) -> LimitStore: ...
 
 
 @record
@@ -90,7 +84,7 @@ class LostWork:
 
     def __init__(self, app: Searched) -> None:
         self._app = app
-        self._looks = Shared(QueueLooks)
+        self._looks = Shared(lambda: QueueLooks(app))
         self._nodes: tuple[int, float] | None = None  # how many there are, and until when that counts (monotonic)
 
     def among(self, met: Sequence[Met]) -> list[Met]:
@@ -142,13 +136,9 @@ class LostWork:
         """
         time.sleep(ON_ITS_WAY)  # so that this is true of those, too, that were sent right after it
         asked = {queue for each in missing if not each.answer.passed for queue in each.queues}
-        empty = [queue for queue in sorted(asked) if not self._has_any(queue)]
+        empty = [queue for queue in sorted(asked) if self._looks.get().is_empty(queue)]
         if empty:
             self._app.limits.seen_empty(empty)
-
-    def _has_any(self, queue: str) -> bool:
-        app = self._app
-        return self._looks.get().may_wait(app.publisher, app.limits, QueueSpec(queue, declare=False), "", 0.0)
 
     def _ended(self, doubtful: Sequence[Met]) -> set[str]:
         """The ids of tasks that have a final result."""
@@ -183,8 +173,8 @@ class LostWork:
         return missing
 
     def _may_wait(self, met: Met) -> bool:
-        app, looks, holder, sent_at = self._app, self._looks.get(), met.answer.holder, met.sent_at
-        return any(looks.may_wait(app.publisher, app.limits, met.spec_of(name), holder, sent_at) for name in met.queues)
+        looks, holder, sent_at = self._looks.get(), met.answer.holder, met.sent_at
+        return any(looks.may_wait(Sought(met.spec_of(queue), holder, sent_at)) for queue in met.queues)
 
     def _still_locked(self, met: Sequence[Met]) -> list[Met]:
         """Those whose lock the same task still has, without news of it."""

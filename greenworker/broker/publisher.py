@@ -60,9 +60,23 @@ class Replacement:
     moves: bool = False
 
 
+@record
+class Miss:
+    """A task is not on its queue. What that look tells of others: the ``ids`` of all that were there, or the
+    ``timestamp`` of the oldest message; None if that is not known.
+    """
+
+    ids: frozenset[str] | None = None
+    timestamp: float | None = None
+
+    def rules_out(self, task_id: str, sent_at: float) -> bool:
+        """Whether that task, which was sent at ``sent_at`` (Unix time), was not there either."""
+        return is_younger(self.timestamp, sent_at) if self.ids is None else task_id not in self.ids
+
+
 class Peek(Protocol):
-    def __call__(self, queue: QueueSpec, task_id: str, sent_at: float, /) -> bool:
-        """As ``Publisher.may_wait``, but it looks at more messages, and takes longer.
+    def __call__(self, queue: QueueSpec, task_id: str, sent_at: float, /) -> Miss | None:
+        """As ``Publisher.may_wait``, but it looks at more messages, and takes longer. None: it may wait.
 
         A broker that shows none hands them over for a moment, about PEEK_TIMEOUT at most, if that cannot cost any.
         Meanwhile nobody else sees or counts them.

@@ -144,7 +144,7 @@ class Execution:
             yield self._places
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # freed before the log or anybody else tells the end
-            if app.publisher.peek and not app.publisher.shows_messages:
+            if app.publisher.peek is not None and not app.publisher.shows_messages:
                 yield QueueProgress(self._limit_calls, worker.clock, worker.settings.broker.publish_timeout)
         yield TaskEvents(self.events)
         if worker.measures is not None:

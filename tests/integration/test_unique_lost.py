@@ -188,6 +188,22 @@ def test_senders_who_look_at_the_same_time_do_not_hide_it_from_each_other(open_s
         assert list(senders.map(call_often, range(6))) == [{first.id}] * 6
 
 
+def test_one_miss_speaks_for_those_who_get_no_turn(open_scene: OpenScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As when hundreds of tasks call at once."""
+    scene = open_scene("rabbitmq", results="redis")
+    sync = unique_task(scene)
+    sync.delay(1), sync.delay(2)
+    purged_by_others(scene, 2)
+    scene.celery.send_task("other")
+    wait_until(lambda: scene.waiting() == 1, 10.0)
+    assert not sync.delay(1).duplicate
+    monkeypatch.setattr(queue_looks, "TURN_TIMEOUT", 0.0)
+    monkeypatch.setattr(queue_looks, "MISS_KNOWN", 600.0)
+    scene.client.limits.take([Claim("look:celery", "another process", 600.0)])
+    assert not sync.delay(2).duplicate
+    assert sync.delay(1).duplicate
+
+
 def test_a_flood_of_equal_calls_only_counts(open_scene: OpenScene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_looks, "SHARE", 1e-9)
     monkeypatch.setattr(queue_looks, "MOST_SAVED", 0.0)

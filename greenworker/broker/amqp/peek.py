@@ -19,7 +19,7 @@ from greenworker.broker.amqp.channel import UNREADABLE
 from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import queue_arguments
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.publisher import PEEKED, SEARCHED, SEARCHED_BYTES, is_younger
+from greenworker.broker.publisher import PEEKED, SEARCHED, SEARCHED_BYTES, Miss, is_younger
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -40,22 +40,22 @@ class Peeker:
         except NotFound:  # py-amqp has opened the channel again
             return 0
 
-    def may_wait(self, queue: QueueSpec, task_id: str, sent_at: float) -> bool:
+    def look(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
         """See broker/publisher.Peek. Also raises BrokerError, after which the connection must be closed, too."""
         waiting = self.count(queue.name)
         if not waiting or queue.type != "classic" or not queue.declare or queue.private or queue.name in self._refused:
-            return waiting > 0
+            return None if waiting else Miss(frozenset())
         channel = self._connection.channel()
         try:
-            found = _may_wait(_messages(channel, queue), queue, waiting, task_id, sent_at)
+            miss = _search(_messages(channel, queue), queue, waiting, task_id, sent_at)
         except ChannelError as exc:  # it is of another type, has other arguments, or our user may not read it
             logger.info("Queue %s cannot be looked into for unique tasks that others have deleted: %s", queue.name, exc)
             self._refused.add(queue.name)
-            found = True
+            miss = None
         except UNREADABLE as exc:
             raise BrokerError(f"queue {queue.name!r} has a message whose properties cannot be read: {exc!r}") from exc
         channel.close()  # when RabbitMQ answers, the messages are back
-        return found
+        return miss
 
 
 def _messages(channel: Any, queue: QueueSpec) -> Iterator[Any]:
@@ -67,21 +67,22 @@ def _messages(channel: Any, queue: QueueSpec) -> Iterator[Any]:
         yield message
 
 
-def _may_wait(messages: Iterator[Any], queue: QueueSpec, waiting: int, task_id: str, sent_at: float) -> bool:
+def _search(messages: Iterator[Any], queue: QueueSpec, waiting: int, task_id: str, sent_at: float) -> Miss | None:
     is_in_order = queue.max_priority is None
     if waiting >= PEEKED and not is_in_order:
-        return True
-    size = 0
+        return None
+    size, ids = 0, set[str]()
     for number, message in enumerate(messages, 1):
         size += len(message.body)
-        if (message.headers or {}).get("id") == task_id:
-            return True
+        ids.add(str((message.headers or {}).get("id")))
+        if task_id in ids:
+            return None
         if waiting >= SEARCHED and is_in_order:  # too many to take them all, if their times can tell
             timestamp = message.properties.get("timestamp")
             if is_younger(timestamp, sent_at):
-                return False
+                return Miss(timestamp=timestamp if number == 1 else None)
             if waiting >= PEEKED or (timestamp is not None and is_younger(sent_at - 1, timestamp)):  # whole seconds
-                return True
+                return None
         if number == PEEKED or size > SEARCHED_BYTES:
-            return True
-    return False
+            return None
+    return Miss(frozenset(ids))

@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice, takewhile
-from typing import Any
+from typing import Any, TypeVar
 
 from amqp.exceptions import AMQPError, ChannelError, PreconditionFailed
 from amqp.spec import Basic
@@ -31,7 +31,7 @@ from greenworker.broker.amqp.round_trips import RoundTrips
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.links import Blockade, Links, not_published
-from greenworker.broker.publisher import PEEK_TIMEOUT, Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import PEEK_TIMEOUT, Miss, Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.clock import backoff
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import shown
@@ -46,6 +46,8 @@ WRITE_BYTES = 131_072  # written at once, once there are as many; the last messa
 LARGE_BYTES = 1_048_576
 ALARM_INTERVAL = 10.0  # seconds in one wait during an alarm; as many are left for the confirms after it
 NO_MORE: Iterator[list[Outgoing]] = iter(())
+
+Answer = TypeVar("Answer")
 
 
 class AmqpPublisher:
@@ -63,7 +65,6 @@ class AmqpPublisher:
         self._timeout = options.timeout
         self._links: Links[Link] = Links(options.connections)
         self._trips = RoundTrips(options.connections, self._publish)
-        self.peek: Peek | None = self._peek
 
     @property
     def blocked(self) -> str | None:
@@ -127,11 +128,11 @@ class AmqpPublisher:
     def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
         return self._ask(queue, lambda peeker: peeker.count(queue) > 0, self._timeout)
 
-    def _peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> bool:
+    def peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
         timeout = min(self._timeout, PEEK_TIMEOUT)
-        return self._ask(queue.name, lambda peeker: peeker.may_wait(queue, task_id, sent_at), timeout)
+        return self._ask(queue.name, lambda peeker: peeker.look(queue, task_id, sent_at), timeout)
 
-    def _ask(self, queue: str, question: Callable[[Peeker], bool], timeout: float) -> bool:
+    def _ask(self, queue: str, question: Callable[[Peeker], Answer], timeout: float) -> Answer:
         deadline = time.monotonic() + timeout
         while True:
             link = self._links.take(deadline)

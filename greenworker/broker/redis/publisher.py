@@ -28,14 +28,14 @@ from uuid import uuid4
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.links import Blockade, Links, not_published
 from greenworker.broker.publisher import (
     PEEKED,
     SEARCHED,
     SEARCHED_BYTES,
+    Miss,
     Outgoing,
-    Peek,
     PublisherOptions,
     Replacement,
     is_younger,
@@ -136,7 +136,6 @@ class RedisPublisher:
         self._timeout = options.timeout
         self._links: Links[_Producer] = Links(options.connections)
         self._blockade = Blockade()
-        self.peek: Peek | None = lambda queue, task_id, sent_at: self.may_wait(queue.name, task_id, sent_at, PEEKED)
 
     @property
     def blocked(self) -> str | None:
@@ -159,6 +158,9 @@ class RedisPublisher:
             timeout,
             _origin(replacements),
         )
+
+    def peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
+        return None if self.may_wait(queue.name, task_id, sent_at, PEEKED) else Miss()
 
     def may_wait(self, queue: str, task_id: str, sent_at: float, among: int = SEARCHED) -> bool:
         batch = _Batch((), time.monotonic() + self._timeout, None)

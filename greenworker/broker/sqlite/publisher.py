@@ -11,12 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import (
     PEEKED,
     SEARCHED,
+    Miss,
     Outgoing,
-    Peek,
     PublisherOptions,
     Replacement,
     is_younger,
@@ -81,9 +81,8 @@ class SqlitePublisher:
         if others:
             publish_then_ack(self.publish, others, timeout)
 
-    @property
-    def peek(self) -> Peek:
-        return lambda queue, task_id, sent_at: self.may_wait(queue.name, task_id, sent_at, PEEKED)
+    def peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
+        return None if self.may_wait(queue.name, task_id, sent_at, PEEKED) else Miss()
 
     def may_wait(self, queue: str, task_id: str, sent_at: float, among: int = SEARCHED) -> bool:
         store, _ = self._open()
