@@ -199,6 +199,7 @@ def test_one_miss_speaks_for_those_who_get_no_turn(open_scene: OpenScene, monkey
     assert not sync.delay(1).duplicate
     monkeypatch.setattr(queue_looks, "TURN_TIMEOUT", 0.0)
     monkeypatch.setattr(queue_looks, "MISS_KNOWN", 600.0)
+    monkeypatch.setattr(queue_looks, "ON_ITS_WAY", 0.0)  # else the second may have been too young for that miss
     scene.client.limits.take([Claim("look:celery", "another process", 600.0)])
     assert not sync.delay(2).duplicate
     assert sync.delay(1).duplicate
