@@ -10,38 +10,46 @@ from __future__ import annotations
 
 import logging
 import time
+import uuid
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import closing
-from dataclasses import replace
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import field, replace
+from functools import partial
 from itertools import groupby
 from typing import Protocol
 
 from greenworker.app.broadcast import Broadcast, ask, node_queue
-from greenworker.app.queue_looks import Looking, QueueLooks, Sought
-from greenworker.app.resources import Shared
 from greenworker.app.services import connection_options, limit_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import driver_over, open_any
-from greenworker.broker.publisher import CLOCKS_DIFFER
+from greenworker.broker.publisher import CLOCKS_DIFFER, PEEK_TIMEOUT, Publisher, Sought
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
-from greenworker.limits.store import ON_ITS_WAY, RUNS, TAKEN, WAITS, Answer, Claim, LimitStore
+from greenworker.limits.store import NEVER, ON_ITS_WAY, RUNS, TAKEN, WAITS, Answer, Claim, LimitStore, Work
 from greenworker.protocol.results import READY_STATES, ResultMeta
 from greenworker.records import record
 from greenworker.results.store import ResultStore
 from greenworker.settings.model import Settings
-from greenworker.settings.urls import is_rpc
+from greenworker.settings.urls import is_embedded, is_rpc
 
 logger = logging.getLogger(__name__)
 
+SENDING = "sending:"  # and a task's id: the name of its sender's mark
 LOOKS = 10  # into a queue while a message may be on its way there
+TURN_INTERVAL = 0.01  # seconds between two tries to get the turn at a queue
 ASK_TIMEOUT = 1.0  # seconds that nodes have to answer
 NODES_KNOWN = 10.0  # seconds for which it is remembered how many nodes there are, so as not to wait for more
 UNFINISHED = 20  # tasks without a result, the oldest first, after which the younger ones count as unfinished, too
 
 
-class Searched(Looking, Protocol):
+class Searched(Protocol):
     """What is asked of an App here."""
+
+    @property
+    def publisher(self) -> Publisher: ...
+
+    @property
+    def limits(self) -> LimitStore: ...
 
     @property
     def settings(self) -> Settings: ...
@@ -59,6 +67,7 @@ class Met:
     claim: Claim
     answer: Answer
     bound_for: QueueSpec | None
+    answered_at: float = field(default_factory=time.time)
 
     def spec_of(self, queue: str) -> QueueSpec:
         """What is known of one of its ``queues``."""
@@ -76,7 +85,7 @@ class Met:
     @property
     def sent_at(self) -> float:
         """Since when it may be on that queue (Unix time)."""
-        return time.time() - (0.0 if self.answer.work is None else self.answer.work.age)
+        return self.answered_at - (0.0 if self.answer.work is None else self.answer.work.age)
 
 
 class LostWork:
@@ -84,17 +93,28 @@ class LostWork:
 
     def __init__(self, app: Searched) -> None:
         self._app = app
-        self._looks = Shared(lambda: QueueLooks(app))
         self._nodes: tuple[int, float] | None = None  # how many there are, and until when that counts (monotonic)
+
+    def marks_for(self, claims: Sequence[Claim]) -> list[Claim]:
+        """Places to hold from taking these locks until their messages are published.
+
+        Where a message cannot always be searched for, only they tell of a sender that was killed in between.
+        """
+        return [
+            Claim(SENDING + claim.holder, claim.holder, claim.lease, work=Work(WAITS, ""))
+            for claim in claims
+            if self._is_out_of_sight(claim.work)
+        ]
 
     def among(self, met: Sequence[Met]) -> list[Met]:
         """Those of ``met`` whose task is gone. Takes up to two seconds if there are any."""
         gone = [each for each in met if _is_deleted(each.answer)]
-        doubtful = [each for each in met if not (_is_deleted(each.answer) or self._is_there(each.answer))]
-        if not doubtful:
-            return gone
+        left = [each for each in met if not _is_deleted(each.answer)]
         try:
-            return [*gone, *self._search(doubtful)]
+            unsent = self._never_sent(left)
+            gone += [each for each in left if each.answer.holder in unsent]
+            doubtful = [each for each in left if not (each.answer.holder in unsent or self._is_there(each.answer))]
+            return [*gone, *self._search(doubtful)] if doubtful else gone
         except GreenworkerError as exc:
             logger.warning("Unique tasks are not sent: whether an equal one still waits cannot be found out: %s", exc)
             return gone
@@ -106,12 +126,26 @@ class LostWork:
         except GreenworkerError as exc:
             logger.warning("Equal calls of revoked unique tasks may find their locks taken for a while: %s", exc)
 
+    def _is_out_of_sight(self, work: Work | None) -> bool:
+        return work is not None and work.state == WAITS and (work.age < 0 or not self._app.publisher.shows_messages)
+
+    def _never_sent(self, met: Sequence[Met]) -> set[str]:
+        """The ids of tasks whose sender still has its mark, and would have given up by now."""
+        timeout = self._app.settings.broker.publish_timeout
+        asked = [
+            Claim(SENDING + each.answer.holder, "", 1.0, places=0)
+            for each in met
+            if (work := each.answer.work) and self._is_out_of_sight(work) and not 0 <= work.age < timeout
+        ]
+        marks = self._app.limits.take(asked) if asked else []
+        return {mark.holder for mark in marks if mark.work is not None and mark.work.age > timeout}
+
     def _is_there(self, answer: Answer) -> bool:
         work = answer.work
         if work is None or work.state == RUNS:
             return work is not None
-        if answer.emptied:
-            return False
+        if answer.emptied or (work.age < 0 and is_embedded(self._app.settings.broker.url)):
+            return False  # only there can others delete what the broker holds back
         # A worker that was killed may have had it, and then it is on its queue again.
         return work.age < (self._app.settings.broker.lease_timeout if work.state == TAKEN else 0.0)
 
@@ -134,11 +168,14 @@ class LostWork:
         """Tell the store which queues are empty. Soon they will not be, since what is missing is sent again; then other
         tasks that were deleted with it could not be told from those that wait.
         """
-        time.sleep(ON_ITS_WAY)  # so that this is true of those, too, that were sent right after it
         asked = {queue for each in missing if not each.answer.passed for queue in each.queues}
-        empty = [queue for queue in sorted(asked) if self._looks.get().is_empty(queue)]
-        if empty:
-            self._app.limits.seen_empty(empty)
+        if empty := [queue for queue in sorted(asked) if self._is_empty(queue)]:
+            time.sleep(ON_ITS_WAY)  # so that this is true of those, too, that were sent right after it
+            self._app.limits.seen_empty([queue for queue in empty if self._is_empty(queue)])
+
+    def _is_empty(self, queue: str) -> bool:
+        with self._turn(queue, ASK_TIMEOUT) as is_ours:
+            return is_ours and not self._app.publisher.may_wait(queue, "", 0.0)
 
     def _ended(self, doubtful: Sequence[Met]) -> set[str]:
         """The ids of tasks that have a final result."""
@@ -173,14 +210,31 @@ class LostWork:
         return missing
 
     def _may_wait(self, met: Met) -> bool:
-        looks, holder, sent_at = self._looks.get(), met.answer.holder, met.sent_at
-        return any(looks.may_wait(Sought(met.spec_of(queue), holder, sent_at)) for queue in met.queues)
+        publisher, holder, sent_at = self._app.publisher, met.answer.holder, met.sent_at
+        if (peek := publisher.peek) is None:
+            return any(publisher.may_wait(queue, holder, sent_at) for queue in met.queues)
+        return any(peek(Sought(met.spec_of(each), holder, sent_at), partial(self._turn, each)) for each in met.queues)
+
+    @contextmanager
+    def _turn(self, queue: str, timeout: float) -> Iterator[bool]:
+        """See broker/publisher.Turn. That of a killed process ends by itself."""
+        store, claim = self._app.limits, Claim(f"look:{queue}", uuid.uuid4().hex, PEEK_TIMEOUT)
+        deadline = time.monotonic() + timeout
+        while store.take([claim])[0].holder != claim.holder:
+            if time.monotonic() >= deadline:
+                yield False
+                return
+            time.sleep(TURN_INTERVAL)
+        try:
+            yield True
+        finally:
+            store.give([(claim, NEVER)])
 
     def _still_locked(self, met: Sequence[Met]) -> list[Met]:
         """Those whose lock the same task still has, without news of it."""
         answers = self._app.limits.take([Claim(each.claim.name, "", 1.0, places=0) for each in met]) if met else []
         return [
-            replace(each, answer=answer)
+            Met(each.claim, answer, each.bound_for)
             for each, answer in zip(met, answers, strict=True)
             if answer.holder == each.answer.holder and not self._is_there(answer)
         ]

@@ -156,26 +156,31 @@ def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[st
         app.publisher.publish(prepared)
         return
     claims, queues = zip(*locking, strict=True)
+    limits, marks = app.limits, app.lost_work.marks_for(claims)
     try:
-        for claim, answer in zip(claims, _take(app, claims, queues), strict=True):
+        # If this fails, some may be taken all the same: the answer is what was lost.
+        answers = limits.take([*marks, *claims])[len(marks) :]
+        for claim, answer in zip(claims, _take_over(app, claims, queues, answers), strict=True):
             if answer.holder != claim.holder:
                 others[claim.holder] = answer.holder
         first = [outgoing for outgoing in prepared if id_of(outgoing) not in others]
         if first:
             app.publisher.publish(first)
     except BaseException as exc:
-        _free(app, [claim for claim in claims if claim.holder not in others], exc)
+        _give(app, [*_unsent([claim for claim in claims if claim.holder not in others], exc), *marks])
         raise
+    _drop_marks(limits, marks)
     for outgoing in prepared:
         if id_of(outgoing) in others:
             name, equal = outgoing.envelope.headers["task"], others[id_of(outgoing)]
             logger.info("Task %s[%s] is not sent, for an equal one waits or runs: %s", name, id_of(outgoing), equal)
 
 
-def _take(app: HasStores, claims: Sequence[Claim], queues: Sequence[QueueSpec | None]) -> list[Answer]:
-    """Claim the locks of calls that go to ``queues``, and those again whose task is gone. Returns the last answers."""
+def _take_over(
+    app: HasStores, claims: Sequence[Claim], queues: Sequence[QueueSpec | None], answers: list[Answer]
+) -> list[Answer]:
+    """Claim those locks of calls that go to ``queues`` again whose task is gone. Returns the last answers."""
     limits = app.limits
-    answers = limits.take(claims)  # if this fails, some may be taken all the same: the answer is what was lost
     ours = {claim.holder for claim in claims}
     met = {
         claim.name: Met(claim, answer, queue)
@@ -193,10 +198,18 @@ def _take(app: HasStores, claims: Sequence[Claim], queues: Sequence[QueueSpec | 
     return [next(again) if claim.name in names else answer for claim, answer in zip(claims, answers, strict=True)]
 
 
-def _free(app: HasStores, claims: Sequence[Claim], exc: BaseException) -> None:
+def _drop_marks(limits: LimitStore, marks: Sequence[Claim]) -> None:
+    try:
+        if marks:
+            limits.give([(mark, NEVER) for mark in marks])
+    except GreenworkerError as exc:
+        logger.warning("Equal tasks may be sent once more, for the store is not told that these were: %s", exc)
+
+
+def _unsent(claims: Sequence[Claim], exc: BaseException) -> list[Claim]:
     unpublished = exc.unpublished if isinstance(exc, PublishError) else None
     missing = None if unpublished is None else {id_of(outgoing) for outgoing in unpublished}
-    _give(app, [claim for claim in claims if missing is None or claim.holder in missing])
+    return [claim for claim in claims if missing is None or claim.holder in missing]
 
 
 def _give(app: HasStores, claims: Sequence[Claim]) -> None:

@@ -7,19 +7,23 @@ the loop's connection stays free for consuming, and a thousand tasks that publis
 from __future__ import annotations
 
 import dataclasses
+import logging
+import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Protocol
 
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.errors import PublishError
 from greenworker.records import record
 
+logger = logging.getLogger(__name__)
+
 CLOCKS_DIFFER = 1.0  # seconds, at most, between two machines
-SEARCHED = 100  # messages, the oldest of a queue, among which ``may_wait`` looks for a task
-PEEKED = 1_000  # the same for ``peek``
-SEARCHED_BYTES = 4_194_304  # of these
-PEEK_TIMEOUT = 5.0  # seconds
+LATE = 2.0  # seconds by which a message may reach its queue later than its lock says
+SEARCH_TIMEOUT = 2.0  # seconds for which a queue is searched for a task
+PEEK_TIMEOUT = 5.0  # seconds for that with all before and after it
 
 
 @dataclass(slots=True, eq=False)
@@ -61,26 +65,43 @@ class Replacement:
 
 
 @record
-class Miss:
-    """A task is not on its queue. What that look tells of others: the ``ids`` of all that were there, or the
-    ``timestamp`` of the oldest message; None if that is not known.
-    """
+class Sought:
+    """A task that was put on ``queue`` at ``sent_at`` (Unix time), and is asked for since ``asked_at`` (monotonic)."""
 
-    ids: frozenset[str] | None = None
-    timestamp: float | None = None
+    queue: QueueSpec
+    task_id: str
+    sent_at: float
+    asked_at: float = field(default_factory=time.monotonic)
 
-    def rules_out(self, task_id: str, sent_at: float) -> bool:
-        """Whether that task, which was sent at ``sent_at`` (Unix time), was not there either."""
-        return is_younger(self.timestamp, sent_at) if self.ids is None else task_id not in self.ids
+
+#: Waits so many seconds for the sole right to look into a queue. The block is told whether it has come.
+Turn = Callable[[float], AbstractContextManager[bool]]
 
 
 class Peek(Protocol):
-    def __call__(self, queue: QueueSpec, task_id: str, sent_at: float, /) -> Miss | None:
-        """As ``Publisher.may_wait``, but it looks at more messages, and takes longer. None: it may wait.
+    def __call__(self, sought: Sought, turn: Turn, /) -> bool:
+        """As ``Publisher.may_wait``, of a broker that shows messages only by handing them over.
 
-        A broker that shows none hands them over for a moment, about PEEK_TIMEOUT at most, if that cannot cost any.
-        Meanwhile nobody else sees or counts them.
+        It does so for a moment, about PEEK_TIMEOUT at most, if that cannot cost any. Meanwhile nobody else sees or
+        counts them.
         """
+
+
+class Doubts:
+    """Says once for each queue that it could not be searched for a task."""
+
+    def __init__(self) -> None:
+        self._told: set[str] = set()
+
+    def tell(self, queue: str, reason: str) -> None:
+        if queue not in self._told:
+            self._told.add(queue)
+            logger.warning(
+                "A unique task counts as waiting in queue %s, although that cannot be checked: %s. If others have "
+                "deleted it, equal calls are not sent until the queue is shorter: use `greenworker purge` to delete",
+                queue,
+                reason,
+            )
 
 
 class Publisher(Protocol):
@@ -117,17 +138,11 @@ class Publisher(Protocol):
     def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
         """Whether the message of a task that was put on ``queue`` at ``sent_at`` (Unix time) may still wait there.
 
-        Only False is sure: then no message waits there, or only other ones. RabbitMQ only counts them, and of many
-        messages others show the oldest. Raises BrokerError or StateFolderError.
+        Only False is sure: then no message waits there, or only other ones. Raises BrokerError or StateFolderError.
         """
 
     def close(self) -> None:
         """Close the connections."""
-
-
-def is_younger(timestamp: Any, sent_at: float) -> bool:
-    """Whether a message with this ``timestamp`` was surely sent after ``sent_at``. Clocks may differ by a second."""
-    return isinstance(timestamp, (int, float)) and timestamp > sent_at + CLOCKS_DIFFER
 
 
 def publish_then_ack(

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import math
+import random
 import time
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -11,15 +15,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 from amqp import Message
 
 from greenworker import App
-from greenworker.app import queue_looks
 from greenworker.app.broadcast import Broadcast, tell
 from greenworker.app.services import connection_options, limit_store
 from greenworker.app.unique import add_lock
+from greenworker.broker.amqp import search as amqp_search
+from greenworker.broker.amqp.search import FEW
 from greenworker.broker.drivers import open_any
-from greenworker.broker.publisher import SEARCHED
+from greenworker.broker.redis import search as redis_search
 from greenworker.limits.store import TAKEN, WAITS, Claim, LimitStore, Work
 from greenworker.protocol.locks import LOCK_HEADER
 from tests.support.limits import LimitScene, open_limit_scene
@@ -124,15 +130,117 @@ def test_celerys_workers_free_no_locks(open_scene: OpenScene, tmp_path: Path) ->
         assert again.get(timeout=10) == "let go"
 
 
-def test_hundreds_of_messages_since_a_purge_hide_nothing(scene: LimitScene) -> None:
-    """They are sent within the same second, so their times do not tell."""
+def others(scene: Scene, count: int, **options: Any) -> None:
+    scene.client.bulk(("limits.free", (0.0,), {}, options) for _ in range(count))
+
+
+def test_thousands_of_messages_hide_nothing(scene: LimitScene) -> None:
+    """They are sent within a second or two, so their times do not tell."""
     once = scene.app.tasks["limits.once"]
-    once.delay("a")
+    others(scene, 1_200)
+    first = [once.delay(what).id for what in "ab"]
+    assert [once.delay(what).id for what in "ba"] == first[::-1]
+    purged_by_others(scene, 1_202)
+    others(scene, 1_300)
+    again = [once.delay(what) for what in "ab"]
+    assert [each.duplicate for each in again] == [False, False]
+    assert [once.delay(what).id for what in "ab"] == [each.id for each in again]
+
+
+def test_a_flood_of_equal_calls_hides_no_purge(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Not even if the queue is as long as before."""
+    no_time_to_search(monkeypatch)
+    once = scene.app.tasks["limits.once"]
+    assert len({once.delay("a").id for _ in range(50)}) == 1
     purged_by_others(scene, 1)
-    scene.app.bulk(("limits.free", (0.0,), {}, {}) for _ in range(2 * SEARCHED))
-    again = once.delay("a")
-    assert not again.duplicate
-    assert once.delay("a").id == again.id
+    others(scene, 1)
+    assert not once.delay("a").duplicate
+
+
+def no_time_to_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"SHARE": 1e-9, "MOST_SAVED": 0.0, "LONGEST_PAUSE": 600.0, "TRUSTED": 1e9}.items():
+        monkeypatch.setattr(amqp_search, name, value)
+
+
+def test_a_sender_that_was_killed_blocks_nothing(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between its lock and its message, which the broker would have held back."""
+    once, store = scene.app.tasks["limits.once"], scene.app.limits
+    with monkeypatch.context() as killed:
+        killed.setattr(scene.app.publisher, "publish", lambda messages: None)
+        killed.setattr(store, "give", lambda places: None)
+        lost = once.apply_async(("a",), countdown=600)
+    sent = once.apply_async(("b",), countdown=600)
+    for each in (lost, sent):  # as if they had begun a minute ago
+        store.take([Claim(f"sending:{each.id}", each.id, 600.0, places=0, work=Work(WAITS, "", 60.0))])
+    assert not once.delay("a").duplicate
+    assert once.delay("b").id == sent.id
+
+
+# --- the embedded broker and Redis -----------------------------------------------------------------------------------
+
+embedded = pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
+on_redis = pytest.mark.parametrize("scene", ["redis"], indirect=True)
+
+
+@embedded
+def test_others_also_purge_what_the_embedded_broker_holds_back(scene: LimitScene) -> None:
+    once = scene.app.tasks["limits.once"]
+    first = once.apply_async(("a",), countdown=600, headers={"no JSON": math.nan})
+    assert once.delay("a").id == first.id
+    purged_by_others(scene, 1)
+    assert not once.delay("a").duplicate
+
+
+@on_redis
+def test_of_messages_that_are_due_only_its_own_counts(scene: LimitScene) -> None:
+    """Without a worker, nobody puts them on their queue."""
+    once, publisher = scene.app.tasks["limits.once"], scene.app.publisher
+    once.delay("a")
+    message = scene.app.message("limits.once", ("b",), None, {})
+    publisher.publish([replace(scene.app.outgoing(message), delay=0.001)])
+    purged_by_others(scene, 1)
+    assert not once.delay("a").duplicate
+    assert publisher.may_wait("celery", message.id, time.time())
+
+
+@on_redis
+def test_a_task_is_found_wherever_it_is_in_a_list(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While workers take messages and put them back, and whatever the times of the others say."""
+    monkeypatch.setattr(redis_search, "FEW", 5)
+    monkeypatch.setattr(redis_search, "STEP", 7)
+    monkeypatch.setattr(redis_search, "LATE", 60.0)  # all are sent after the last search
+    server, chance, now = redis.Redis.from_url(scene.url), random.Random(1), time.time()
+    waiting: deque[str] = deque()
+    taken: list[tuple[str, Any]] = []
+    for number in range(400):
+        if waiting and chance.random() < 0.3:
+            taken.append((waiting.popleft(), server.rpop("celery")))
+        elif taken and chance.random() < 0.1:
+            waiting.appendleft(taken[-1][0])
+            server.rpush("celery", taken.pop()[1])
+        else:
+            waiting.append(f'ä"{number}')
+            headers = {"parent_id": f'ä"{number - 1}', "id": waiting[-1], LOCK_HEADER: ["lock", 1]}
+            properties = {"timestamp": chance.choice([None, "text", int(now) - 60, int(now) + 60])}
+            body = chance.choice(["", "e30=", 'not "base64"'])
+            server.lpush("celery", json.dumps({"body": body, "headers": headers, "properties": properties}))
+        task_id = f'ä"{chance.randint(0, number)}'
+        assert scene.app.publisher.may_wait("celery", task_id, now) is (task_id in waiting)
+    server.close()
+
+
+@pytest.mark.parametrize("scene", ["redis", "rabbitmq"], indirect=True)
+def test_of_a_queue_that_is_too_long_the_sender_is_told(
+    scene: LimitScene, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(redis_search, "MOST", FEW)
+    monkeypatch.setattr(amqp_search, "MOST", FEW)
+    once = scene.app.tasks["limits.once"]
+    for _ in range(FEW + 1):
+        scene.celery.send_task("other")
+    wait_until(lambda: scene.waiting() > FEW, 10.0, "they are there")
+    assert len({once.delay("a").id for _ in range(3)}) == 1
+    assert caplog.text.count("counts as waiting in queue celery, although that cannot be checked") == 1
 
 
 # --- RabbitMQ, which shows a message only by delivering it -----------------------------------------------------------
@@ -164,10 +272,10 @@ def test_of_a_long_queue_the_first_message_tells(open_scene: OpenScene, later: i
     sync.delay(1)
     purged_by_others(scene, 1)
     with amqp_channel(scene.url) as channel:
-        for _ in range(SEARCHED + 1):
+        for _ in range(FEW + 1):
             other = Message("", application_headers={"id": "other"}, timestamp=int(time.time()) + later)
             channel.basic_publish(other, routing_key="celery")
-    wait_until(lambda: scene.waiting() > SEARCHED, 10.0, "they are there")
+    wait_until(lambda: scene.waiting() > FEW, 10.0, "they are there")
     assert sync.delay(1).duplicate is not is_sent
     assert sum(redelivered for _, redelivered in taken_from(scene)) == 1
 
@@ -197,24 +305,43 @@ def test_one_miss_speaks_for_those_who_get_no_turn(open_scene: OpenScene, monkey
     scene.celery.send_task("other")
     wait_until(lambda: scene.waiting() == 1, 10.0)
     assert not sync.delay(1).duplicate
-    monkeypatch.setattr(queue_looks, "TURN_TIMEOUT", 0.0)
-    monkeypatch.setattr(queue_looks, "MISS_KNOWN", 600.0)
-    monkeypatch.setattr(queue_looks, "ON_ITS_WAY", 0.0)  # else the second may have been too young for that miss
+    monkeypatch.setattr(amqp_search, "TURN_TIMEOUT", 0.0)
+    monkeypatch.setattr(amqp_search, "STILL_KNOWN", 600.0)
+    monkeypatch.setattr(amqp_search, "ON_ITS_WAY", 0.0)  # else the second may have been too young for that miss
     scene.client.limits.take([Claim("look:celery", "another process", 600.0)])
     assert not sync.delay(2).duplicate
     assert sync.delay(1).duplicate
 
 
-def test_a_flood_of_equal_calls_only_counts(open_scene: OpenScene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_looks, "SHARE", 1e-9)
-    monkeypatch.setattr(queue_looks, "MOST_SAVED", 0.0)
-    monkeypatch.setattr(queue_looks, "LONGEST_PAUSE", 600.0)
+def test_what_was_put_back_after_a_purge_says_nothing_of_others(open_scene: OpenScene) -> None:
+    """A worker had it meanwhile. It is older than the task, and the first of a long queue."""
     scene = open_scene("rabbitmq", results="redis")
     sync = unique_task(scene)
-    ids = [sync.delay(number).id for number in range(2)]
-    assert [sync.delay(number).id for number in range(2)] == ids
-    assert taken_from(scene) == [(ids[0], True), (ids[1], False)]
-    assert not sync.delay(1).duplicate  # an empty queue is still noticed
+    with amqp_channel(scene.url) as channel:
+        channel.queue_declare("celery", durable=True, auto_delete=False)
+        old = Message("", application_headers={"id": "old"}, timestamp=int(time.time()) - 60)
+        channel.basic_publish(old, routing_key="celery")
+        wait_until(lambda: channel.basic_get("celery") is not None, 10.0, "the worker has it")
+        sync.delay(1)
+        purged_by_others(scene, 1)
+        others(scene, FEW)
+    wait_until(lambda: scene.waiting() > FEW, 10.0, "it is back")
+    assert not sync.delay(1).duplicate
+
+
+def test_a_flood_takes_few_messages_from_busy_workers(open_scene: OpenScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    no_time_to_search(monkeypatch)
+    scene = open_scene("rabbitmq", results="redis")
+    sync = unique_task(scene)
+    ids = [sync.delay(number).id for number in range(5)]
+    with amqp_channel(scene.url) as worker:
+        worker.basic_qos(0, 1, False)
+        worker.basic_consume("celery", callback=lambda message: None)
+        wait_until(lambda: scene.waiting() == 4, 10.0, "the worker has one")
+        assert [sync.delay(number).id for number in range(1, 5)] == ids[1:]
+        assert taken_from(scene) == list(zip(ids[1:], [True, False, False, False], strict=True))
+        others(scene, 2)
+        assert not sync.delay(1).duplicate  # that the queue has shrunk is still noticed
 
 
 @pytest.mark.parametrize("is_told", [True, False])

@@ -28,10 +28,10 @@ from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.peek import Peeker
 from greenworker.broker.amqp.round_trips import RoundTrips
+from greenworker.broker.amqp.search import Searches
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.links import Blockade, Links, not_published
-from greenworker.broker.publisher import PEEK_TIMEOUT, Miss, Outgoing, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import PEEK_TIMEOUT, Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.clock import backoff
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import shown
@@ -65,6 +65,7 @@ class AmqpPublisher:
         self._timeout = options.timeout
         self._links: Links[Link] = Links(options.connections)
         self._trips = RoundTrips(options.connections, self._publish)
+        self.peek = Searches(self._ask).may_wait
 
     @property
     def blocked(self) -> str | None:
@@ -126,14 +127,10 @@ class AmqpPublisher:
         self._publish(messages, deadline, patient=True)
 
     def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return self._ask(queue, lambda peeker: peeker.count(queue) > 0, self._timeout)
+        return self._ask(queue, lambda peeker: peeker.waiting(queue).messages > 0)
 
-    def peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
-        timeout = min(self._timeout, PEEK_TIMEOUT)
-        return self._ask(queue.name, lambda peeker: peeker.look(queue, task_id, sent_at), timeout)
-
-    def _ask(self, queue: str, question: Callable[[Peeker], Answer], timeout: float) -> Answer:
-        deadline = time.monotonic() + timeout
+    def _ask(self, queue: str, question: Callable[[Peeker], Answer]) -> Answer:
+        deadline = time.monotonic() + min(self._timeout, PEEK_TIMEOUT)
         while True:
             link = self._links.take(deadline)
             was_open = link is not None

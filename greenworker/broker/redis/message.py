@@ -83,14 +83,6 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
     return _with_body(frame, map(_to_base64, slices(body)))
 
 
-def sent_at_of(raw: bytes) -> Any:
-    """When a message from a list says that it was sent (Unix time); None if it does not."""
-    try:
-        return json.loads(_apart(raw)[0])["properties"].get("timestamp")
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        return None
-
-
 def unpack(raw: bytes, queue: str) -> Received:
     """Decode a message from a list of ``queue``.
 

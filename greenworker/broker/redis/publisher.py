@@ -17,7 +17,6 @@ other one knows their tags.
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import time
@@ -28,18 +27,9 @@ from uuid import uuid4
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.links import Blockade, Links, not_published
-from greenworker.broker.publisher import (
-    PEEKED,
-    SEARCHED,
-    SEARCHED_BYTES,
-    Miss,
-    Outgoing,
-    PublisherOptions,
-    Replacement,
-    is_younger,
-)
+from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement
 from greenworker.broker.redis.keys import (
     PARKED,
     UNACKED,
@@ -48,7 +38,6 @@ from greenworker.broker.redis.keys import (
     fanout_channel,
     published_key,
     queue_key,
-    queue_keys,
 )
 from greenworker.broker.redis.link import (
     LINK_ERRORS,
@@ -61,9 +50,10 @@ from greenworker.broker.redis.link import (
     meaning_of,
     open_link,
 )
-from greenworker.broker.redis.message import pack, priority_of, sent_at_of
+from greenworker.broker.redis.message import pack, priority_of
 from greenworker.broker.redis.routing import FANOUT, bind_calls, matching_queues
-from greenworker.broker.redis.scripts import HAS, PUBLISH, Argument
+from greenworker.broker.redis.scripts import PUBLISH, Argument
+from greenworker.broker.redis.search import Searches
 from greenworker.broker.redis.source import RedisSource
 from greenworker.clock import backoff
 from greenworker.errors import BrokerError, PublishError
@@ -129,6 +119,7 @@ class RedisPublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = list(urls)  # the one that worked last comes first; replaced as a whole, never changed
@@ -136,6 +127,7 @@ class RedisPublisher:
         self._timeout = options.timeout
         self._links: Links[_Producer] = Links(options.connections)
         self._blockade = Blockade()
+        self._searches = Searches()
 
     @property
     def blocked(self) -> str | None:
@@ -159,17 +151,14 @@ class RedisPublisher:
             _origin(replacements),
         )
 
-    def peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
-        return None if self.may_wait(queue.name, task_id, sent_at, PEEKED) else Miss()
-
-    def may_wait(self, queue: str, task_id: str, sent_at: float, among: int = SEARCHED) -> bool:
+    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
         batch = _Batch((), time.monotonic() + self._timeout, None)
         while True:
             idle = self._links.take(batch.deadline)
             producer = idle
             try:
                 producer = self._connected(idle, batch)
-                found = _may_wait(producer.link, queue, task_id, sent_at, among=among, timeout=batch.timeout)
+                found = self._searches.may_wait(producer.link, queue, task_id, sent_at, batch.timeout)
             except LINK_ERRORS as exc:
                 self._links.give_back(producer, usable=False)
                 if producer is not idle or idle is None:  # else it may have died while it was idle
@@ -301,25 +290,6 @@ def _settle(parcel: _Parcel, done: bool) -> None:
         delivery.channel.forget(delivery)
     else:
         delivery.ack()
-
-
-def _may_wait(link: Link, queue: str, task_id: str, sent_at: float, *, among: int, timeout: float) -> bool:
-    """See Publisher.may_wait. Raises LINK_ERRORS, BrokerError."""
-    keys = queue_keys(queue, link.layout)
-    due = ("ZRANGEBYSCORE", PARKED, "-inf", int(time.time() * 1000), "LIMIT", 0, 1)  # no worker has put it on its queue
-    try:
-        parked, *oldest = checked(link.call([due, *(("LINDEX", key, -1) for key in keys)], timeout))
-        lists = [
-            key
-            for key, raw in zip(keys, oldest, strict=True)
-            if raw is not None and not is_younger(sent_at_of(raw), sent_at)
-        ]
-        if parked or not lists:
-            return bool(parked)
-        text = json.dumps(task_id)
-        return any(checked(link.call([HAS([key], text, among, SEARCHED_BYTES) for key in lists], timeout)))
-    except ResponseError as exc:
-        raise BrokerError(f"queue {queue!r}: Redis refuses: {meaning_of(exc)}") from exc
 
 
 # --- one batch over one connection

@@ -346,20 +346,6 @@ return result
 """
 )
 
-# KEYS: a list. ARGV: a text, among how many messages and bytes to look for it at most, the oldest first.
-# Returns 0 if no message has the text, and 1 if one has, or if there are more messages.
-HAS = Script("""
-if redis.call('LLEN', KEYS[1]) >= tonumber(ARGV[2]) then return 1 end
-local bytes = 0
-for index = 1, tonumber(ARGV[2]) do
-  local message = redis.call('LINDEX', KEYS[1], -index)
-  if not message then return 0 end
-  bytes = bytes + #message
-  if bytes > tonumber(ARGV[3]) or string.find(message, ARGV[1], 1, true) then return 1 end
-end
-return 1
-""")
-
 # KEYS: two lists. ARGV: a message of the first list, and the message to put on the second list instead.
 # Returns 0, and does nothing, if the first list does not have the message any more.
 MOVE = Script(

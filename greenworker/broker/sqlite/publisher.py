@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,17 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
-from greenworker.broker.publisher import (
-    PEEKED,
-    SEARCHED,
-    Miss,
-    Outgoing,
-    PublisherOptions,
-    Replacement,
-    is_younger,
-    publish_then_ack,
-)
+from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.sqlite.bell import Ringer
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
 from greenworker.broker.sqlite.database import FILES_CLOSED
@@ -40,6 +30,7 @@ class SqlitePublisher:
 
     can_park = True
     shows_messages = True
+    peek: Peek | None = None
     blocked: str | None = None  # the embedded broker always takes messages
 
     def __init__(self, path: Path, options: PublisherOptions | None = None) -> None:
@@ -81,14 +72,8 @@ class SqlitePublisher:
         if others:
             publish_then_ack(self.publish, others, timeout)
 
-    def peek(self, queue: QueueSpec, task_id: str, sent_at: float) -> Miss | None:
-        return None if self.may_wait(queue.name, task_id, sent_at, PEEKED) else Miss()
-
-    def may_wait(self, queue: str, task_id: str, sent_at: float, among: int = SEARCHED) -> bool:
-        store, _ = self._open()
-        if all(is_younger(timestamp, sent_at) for timestamp in store.oldest(queue)):
-            return False
-        return store.may_have(queue, json.dumps(task_id), among)
+    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+        return self._open()[0].has_unique_task(queue, task_id)
 
     def close(self) -> None:
         """Close the file. Harmless twice; a later ``publish`` opens it again."""

@@ -24,6 +24,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Column, Database, Opening, TransactionBlock
 from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.errors import BrokerError
+from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.records import record
 from greenworker.settings.state_files import BROKER_FILE
 from greenworker.threads import let_others_run
@@ -37,6 +38,8 @@ READY, PARKED = "owner IS NULL AND visible_at IS NULL", "visible_at IS NOT NULL"
 # No index has owned messages by queue, but they are few: what consumers have prefetched. Left to itself, SQLite might
 # read all messages instead.
 OWNED = "messages INDEXED BY messages_owned WHERE owner IS NOT NULL"
+IS_UNIQUE = f"head GLOB '*{LOCK_HEADER}*'"
+TASK_ID = "iif(json_valid(head), json_extract(head, '$.headers.id'), NULL)"  # Python's JSON may have a NaN
 BODIES = Column("contents", "body")
 
 Transaction = sqlite3.Connection
@@ -143,6 +146,7 @@ class QueueStore:
             ),
         )
         self.read, self.write = self._database.read, self._database.write
+        self._has_index = False
 
     def transaction(self, timeout: float | None = None) -> TransactionBlock:
         """See Database.transaction."""
@@ -265,44 +269,22 @@ class QueueStore:
             )[0][0]
         )
 
-    def oldest(self, queue: str) -> Iterator[Any]:
-        """When the oldest ready message of each priority was sent, as it says itself; None if it does not, and for
-        messages that wait elsewhere.
-        """
-        below = sys.maxsize
-        while found := self.read(
-            "SELECT m.priority, json_extract(c.head, '$.properties.timestamp') FROM messages m"
-            " JOIN contents c ON c.id = m.id WHERE m.queue = ? AND m.owner IS NULL AND m.visible_at IS NULL"
-            " AND m.priority < ? ORDER BY m.priority DESC, m.id LIMIT 1",
-            (queue, below),
-        ):
-            [(below, timestamp)] = found
-            yield timestamp
-        if self._has_elsewhere(queue):
-            yield None
+    def index_unique_tasks(self) -> None:
+        """Only once there are any, since the index costs every message 2 microseconds."""
+        if not self._has_index and not self.read("SELECT 1 FROM sqlite_schema WHERE name = 'contents_unique'"):
+            create = f"CREATE INDEX IF NOT EXISTS contents_unique ON contents ({TASK_ID}) WHERE {IS_UNIQUE}"
+            self.write(lambda tx: tx.execute(create), sys.maxsize)  # it reads all messages
+        self._has_index = True
 
-    def may_have(self, queue: str, text: str, at_most: int) -> bool:
-        """Whether one of the next ``at_most`` ready messages has ``text`` in its head. True also if there are more
-        messages, or some elsewhere.
-        """
-        count, found = self.read(
-            "SELECT count(*), total(instr(c.head, ?2)) FROM (SELECT id FROM messages WHERE queue = ?1"
-            " AND owner IS NULL AND visible_at IS NULL ORDER BY priority DESC, id LIMIT ?3) m"
-            " JOIN contents c ON c.id = m.id",
-            (queue, text, at_most),
-        )[0]
-        return bool(found) or count == at_most or self._has_elsewhere(queue)
-
-    def _has_elsewhere(self, queue: str) -> bool:
-        """Whether messages of ``queue`` are ready in a side queue, or parked and due, but not on the queue yet."""
-        return bool(
-            self.read(
-                "SELECT EXISTS (SELECT 1 FROM messages WHERE queue = ?1 AND visible_at <= ?2)"
-                " OR EXISTS (SELECT 1 FROM messages WHERE queue > ?3 AND queue < ?4"
-                " AND owner IS NULL AND visible_at IS NULL)",
-                (queue, time.time(), queue + SIDE, queue + AFTER_SIDE),
-            )[0][0]
+    def has_unique_task(self, queue: str, task_id: str) -> bool:
+        """Whether its message is ready or parked in ``queue``, or in a side queue of it."""
+        self.index_unique_tasks()
+        found = (
+            "EXISTS (SELECT 1 FROM contents c INDEXED BY contents_unique CROSS JOIN messages m ON m.id = c.id"
+            f" WHERE {IS_UNIQUE} AND owner IS NULL AND (queue = ?2 OR queue > ?3 AND queue < ?4) AND {TASK_ID}"
         )
+        question = f"SELECT {found} = ?1) OR {found} IS NULL AND instr(head, ?5))"
+        return bool(self.read(question, (task_id, queue, queue + SIDE, queue + AFTER_SIDE, json.dumps(task_id)))[0][0])
 
     def purge(self, queue: str) -> int:
         """Delete all ready and parked messages of ``queue`` and its side queues, in several transactions; returns how
