@@ -75,10 +75,25 @@ static PyObject *is_shallow(PyObject *Py_UNUSED(module), PyObject *args)
     return PyBool_FromLong(has_levels(value, (int)Py_MAX(0, Py_MIN(levels, MAX_LEVELS)), &steps));
 }
 
+static traverseproc traverse_instance; /* of all classes that are written in Python */
+
+/* One of a class that is written in Python. Those written in C may rely on the collector's seeing them. */
+static int is_plain_instance(PyObject *value)
+{
+    PyTypeObject *base = Py_TYPE(value);
+
+    if (base->tp_traverse != traverse_instance || !PyObject_IS_GC(value))
+        return 0;
+    while (base->tp_traverse == traverse_instance)
+        base = base->tp_base;
+    return base->tp_traverse == NULL || base == &PyDict_Type || base == &PyList_Type || base == &PyTuple_Type;
+}
+
 /* Not a tuple: the collector takes a hidden one for free of containers, and stops looking at whatever has it. */
 static int can_hide(PyObject *value)
 {
-    return PyDict_CheckExact(value) || PyList_CheckExact(value);
+    return PyDict_CheckExact(value) || PyList_CheckExact(value) || PyAnySet_CheckExact(value)
+        || is_plain_instance(value);
 }
 
 static int is_container(PyObject *value)
@@ -129,12 +144,10 @@ static PyObject *let_go(PyObject *Py_UNUSED(module), PyObject *args)
         return NULL;
     for (; count > 0 && PyList_GET_SIZE(held) > 0; count--) {
         PyObject *last = PyList_GET_ITEM(held, PyList_GET_SIZE(held) - 1);
-        if (Py_REFCNT(last) > 1) {
-            if (most && add_size(last, 0, most, MAX_LEVELS) > most)
-                Py_RETURN_TRUE;
-            if (can_hide(last) && !PyObject_GC_IsTracked(last))
-                PyObject_GC_Track(last);
-        }
+        if (Py_REFCNT(last) > 1 && most && add_size(last, 0, most, MAX_LEVELS) > most)
+            Py_RETURN_TRUE;
+        if (can_hide(last) && !PyObject_GC_IsTracked(last))
+            PyObject_GC_Track(last); /* also one that is freed now, since its __del__ may keep it */
         Py_SET_SIZE(held, PyList_GET_SIZE(held) - 1);
         Py_DECREF(last);
     }
@@ -153,5 +166,11 @@ static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_values", NULL, -1, 
 
 PyMODINIT_FUNC PyInit__values(void)
 {
+    PyObject *any = PyObject_CallFunction((PyObject *)&PyType_Type, "s(){}", "any");
+
+    if (any == NULL)
+        return NULL;
+    traverse_instance = ((PyTypeObject *)any)->tp_traverse;
+    Py_DECREF(any);
     return PyModule_Create(&MODULE);
 }

@@ -215,7 +215,8 @@ def decode_sheltered(
     with without_full_collections():
         message = decode_task(envelope, accept, limits)
         message.shelter = shelter or Shelter()
-        message.shelter.add(message.args)
+        # The size of a value says nothing of what is in its instances, as a pickle may have them.
+        message.shelter.add(message.args, 0 if message.content_type == JSON else len(envelope.body))
         message.shelter.add(message.kwargs)
     return message
 

@@ -1,4 +1,4 @@
-"""Keeps the lists and dicts of large messages from the garbage collector, and frees them bit by bit.
+"""Keeps the containers and instances in large messages from the garbage collector, and frees them bit by bit.
 
 A full collection looks at all containers in one step, and a value is freed in one step, too: 0.33 s and 0.13 s for two
 million, in which no task runs. ``gc.freeze`` is no way out, since it would also keep the garbage of all other tasks.
@@ -44,11 +44,11 @@ class Shelter:
         self._chars = 0
         self._held: list[list[Any]] | None = []  # for each value its containers, the outermost last; None: it has ended
 
-    def add(self, value: Any) -> None:
-        """Take in a value that was just decoded. Other green threads run meanwhile."""
+    def add(self, value: Any, at_least: int = 0) -> None:
+        """Take in a value that was just decoded, and is ``at_least`` so large. Other green threads run meanwhile."""
         if compiled is None or self._held is None:
             return
-        chars = size_of(value, CROWD_CHARS)
+        chars = max(at_least, size_of(value, CROWD_CHARS))
         self._chars += chars
         _process.chars += chars
         if _process.chars <= CROWD_CHARS:

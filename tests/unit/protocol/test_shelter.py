@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
+from collections import deque
 from typing import Any
 
 import pytest
@@ -53,6 +54,35 @@ def test_arguments_are_hidden_until_the_end_also_those_of_a_retry(serializer: st
     assert message.shelter is not None
     message.shelter.end()
     assert all(map(gc.is_tracked, inner))
+
+
+class Row:
+    def __init__(self, number: int) -> None:
+        self.tags = {number}
+
+
+class Table(list[Any]):
+    pass
+
+
+def test_so_are_the_instances_of_a_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if the arguments are just one of them."""
+    monkeypatch.setattr(shelters, "CROWD_CHARS", shelters._process.chars + 1_000)
+    whole = Row(0)
+    whole.tags = Table([*map(Row, range(200)), deque([[]])])
+    envelope = Envelope(*encode([[whole], {}, {}], "pickle"), {"id": "1", "task": "t"}, {})
+    message = decode_sheltered(envelope, ["pickle"], DEFAULT_LIMITS)
+    table = message.args[0].tags
+    inner = [table, table[5], table[5].tags]
+    assert not any(map(gc.is_tracked, inner))
+    assert gc.is_tracked(table[-1])  # its class is written in C
+    table[6].tags = table[6]
+    in_a_cycle = weakref.ref(table.pop(6))
+    assert message.shelter is not None
+    message.shelter.end()
+    assert all(map(gc.is_tracked, inner))
+    gc.collect()
+    assert in_a_cycle() is None
 
 
 @pytest.mark.usefixtures("crowded")
