@@ -11,12 +11,10 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import field, replace
-from functools import partial
-from itertools import groupby
+from functools import cache, partial
 from typing import Protocol
 
 from greenworker.app.broadcast import Broadcast, ask, node_queue
@@ -31,6 +29,7 @@ from greenworker.records import record
 from greenworker.results.store import ResultStore
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import is_embedded, is_rpc
+from greenworker.threads import Pacer
 
 logger = logging.getLogger(__name__)
 
@@ -198,22 +197,24 @@ class LostWork:
         return ended
 
     def _not_waiting(self, doubtful: Sequence[Met]) -> list[Met]:
-        """Those that are not on their queue, of tasks in the order in which they were sent. Where one of them may wait,
-        all younger ones may.
-        """
-        missing = [each for each in doubtful if each.answer.passed]
-        doubtful = [each for each in doubtful if not each.answer.passed]
-        for queues, group in groupby(sorted(doubtful, key=_queues_of), key=_queues_of):
-            sent = list(group)
-            if queues:
-                missing += sent[: bisect_left(sent, True, key=self._may_wait)]
-        return missing
+        """Those that are not on their queue."""
+        publisher, asked_at, pacer = self._app.publisher, time.monotonic(), Pacer()
+        has_any = cache(lambda queue: publisher.may_wait(queue, "", 0.0))
 
-    def _may_wait(self, met: Met) -> bool:
-        publisher, holder, sent_at = self._app.publisher, met.answer.holder, met.sent_at
-        if (peek := publisher.peek) is None:
-            return any(publisher.may_wait(queue, holder, sent_at) for queue in met.queues)
-        return any(peek(Sought(met.spec_of(each), holder, sent_at), partial(self._turn, each)) for each in met.queues)
+        def may_wait(met: Met, queue: str) -> bool:
+            pacer.step()
+            if publisher.peek is not None:
+                sought = Sought(met.spec_of(queue), met.answer.holder, met.sent_at, asked_at)
+                return publisher.peek(sought, partial(self._turn, queue))
+            if publisher.shows_messages:
+                return publisher.may_wait(queue, met.answer.holder, met.sent_at)
+            return has_any(queue)
+
+        return [
+            each
+            for each in doubtful
+            if each.answer.passed or (each.queues and not any(may_wait(each, queue) for queue in each.queues))
+        ]
 
     @contextmanager
     def _turn(self, queue: str, timeout: float) -> Iterator[bool]:
@@ -284,10 +285,6 @@ class LostWork:
             raise BrokerError(f"the nodes cannot be asked: {exc}") from exc
         finally:
             connection.release()
-
-
-def _queues_of(met: Met) -> tuple[str, ...]:
-    return met.queues
 
 
 def _is_older(found: ResultMeta, met: Met) -> bool:

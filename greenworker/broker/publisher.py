@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol
 
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
@@ -71,7 +70,7 @@ class Sought:
     queue: QueueSpec
     task_id: str
     sent_at: float
-    asked_at: float = field(default_factory=time.monotonic)
+    asked_at: float
 
 
 #: Waits so many seconds for the sole right to look into a queue. The block is told whether it has come.
@@ -98,7 +97,7 @@ class Doubts:
             self._told.add(queue)
             logger.warning(
                 "A unique task counts as waiting in queue %s, although that cannot be checked: %s. If others have "
-                "deleted it, equal calls are not sent until the queue is shorter: use `greenworker purge` to delete",
+                "deleted it, equal calls are not sent all the same. Delete by `greenworker purge`, which tells senders",
                 queue,
                 reason,
             )

@@ -147,6 +147,17 @@ def test_thousands_of_messages_hide_nothing(scene: LimitScene) -> None:
     assert [once.delay(what).id for what in "ab"] == [each.id for each in again]
 
 
+def test_each_call_of_a_bulk_is_judged_by_itself(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That a task waits, or is gone, says nothing of those that were sent before and after it."""
+    once = scene.app.tasks["limits.once"]
+    for what in "abcde":
+        with monkeypatch.context() as lost:
+            if what in "ce":
+                lost.setattr(scene.app.publisher, "publish", lambda messages: None)
+            once.delay(what)
+    assert [each.duplicate for each in once.bulk([(what,) for what in "abcde"])] == [True, True, False, True, False]
+
+
 def test_a_flood_of_equal_calls_hides_no_purge(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
     """Not even if the queue is as long as before."""
     no_time_to_search(monkeypatch)

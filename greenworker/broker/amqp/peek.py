@@ -8,9 +8,8 @@ delivery, and from RabbitMQ 4 on drops a message at the 21st, so equal calls cou
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from itertools import chain, islice
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import closing, contextmanager
 from typing import Any
 
 from amqp.exceptions import ChannelError, NotFound
@@ -25,6 +24,7 @@ from greenworker.records import record
 from greenworker.threads import Pacer
 
 ONE_BY_ONE = 100  # messages, after which the others may be consumed: that is ten times as fast, and takes thousands
+SMALL_BYTES = 16_384  # what the first ones may have on average for that
 
 
 @record
@@ -76,10 +76,10 @@ class Peeker:
         channel.auto_decode = False
         # AMQP tells nobody a queue's type, but a declaration with another is refused.
         arguments = {**queue_arguments(queue), "x-queue-type": "classic"}
-        fetched = _fetched(channel, queue.name)
         try:
             channel.queue_declare(queue.name, durable=queue.durable, auto_delete=queue.auto_delete, arguments=arguments)
-            yield chain(islice(fetched, ONE_BY_ONE), self._consumed(queue.name)) if may_consume else fetched
+            with closing(self._messages(channel, queue.name, may_consume)) as messages:
+                yield messages
         except ChannelError:  # py-amqp has opened the channel again
             self._put_back(channel)
             raise
@@ -88,6 +88,15 @@ class Peeker:
     def _put_back(self, channel: Any) -> None:
         self._browser.put_back()
         channel.close()  # when RabbitMQ answers, the messages are back
+
+    def _messages(self, channel: Any, queue: str, may_consume: bool) -> Generator[Shown, None, None]:
+        size = 0
+        for count, shown in enumerate(_fetched(channel, queue), 1):
+            yield shown
+            size += shown.size
+            if may_consume and count == ONE_BY_ONE and size <= count * SMALL_BYTES:
+                yield from self._consumed(queue)
+                return
 
     def _consumed(self, queue: str) -> Iterator[Shown]:
         pacer = Pacer()

@@ -94,7 +94,7 @@ class Sight:
 
 
 class Searches:
-    """Of one publisher. Any greenlet or thread may call it; the fields are written under the lock."""
+    """Of one publisher. Any greenlet or thread may call it. Sights and the time spent are written under the lock."""
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
@@ -102,13 +102,14 @@ class Searches:
         self._sights: dict[str, Sight] = {}  # by queue
         self._refused: set[str] = set()  # queues; RabbitMQ logs an error each time
         self._spent_until = -math.inf  # monotonic: when the searches so far will be paid for
+        self._last_count = "", -math.inf, False  # a queue, when it was counted (monotonic), whether it had messages
         self._doubts = Doubts()
 
     def may_wait(self, sought: Sought, turn: Turn) -> bool:
         """See broker/publisher.Peek."""
         queue = sought.queue
         if queue.type != "classic" or not queue.declare or queue.private or queue.name in self._refused:
-            return self._has_any(queue.name)
+            return self._has_any(sought)
         if not self._lock.acquire(timeout=TURN_TIMEOUT):
             return self._without_turn(sought)
         try:
@@ -124,8 +125,13 @@ class Searches:
         finally:
             self._lock.release()
 
-    def _has_any(self, queue: str) -> bool:
-        return self._ask(queue, lambda peeker: peeker.waiting(queue).messages > 0)
+    def _has_any(self, sought: Sought) -> bool:
+        queue, counted_at, has_any = self._last_count
+        if queue != sought.queue.name or counted_at < sought.asked_at:
+            queue, counted_at = sought.queue.name, time.monotonic()
+            has_any = self._ask(queue, lambda peeker: peeker.waiting(queue).messages > 0)
+            self._last_count = queue, counted_at, has_any
+        return has_any
 
     def _without_turn(self, sought: Sought) -> bool:
         queue = sought.queue.name
@@ -134,7 +140,7 @@ class Searches:
         if known is not None and (known or sought.sent_at < last.searched_at - ON_ITS_WAY):
             return known
         self._doubts.tell(queue, f"other senders have looked into it for {TURN_TIMEOUT:g} s")
-        return self._has_any(queue)
+        return self._has_any(sought)
 
     def _look(self, sought: Sought, last: Sight, peeker: Peeker) -> bool:
         queue, sight = sought.queue, Sight(searched_at=time.time(), seen_at=time.monotonic())
