@@ -143,10 +143,12 @@ class LostWork:
         work = answer.work
         if work is None or work.state == RUNS:
             return work is not None
-        if answer.emptied or (work.age < 0 and is_embedded(self._app.settings.broker.url)):
-            return False  # only there can others delete what the broker holds back
+        if answer.emptied:
+            return False
+        if work.age < 0:  # the broker holds it back, and only of the embedded one can others delete that
+            return not is_embedded(self._app.settings.broker.url)
         # A worker that was killed may have had it, and then it is on its queue again.
-        return work.age < (self._app.settings.broker.lease_timeout if work.state == TAKEN else 0.0)
+        return work.state == TAKEN and work.age < self._app.settings.broker.lease_timeout
 
     def _search(self, doubtful: Sequence[Met]) -> list[Met]:
         doubtful = sorted(doubtful, key=lambda each: each.sent_at)

@@ -181,8 +181,8 @@ def test_a_sender_that_was_killed_blocks_nothing(scene: LimitScene, monkeypatch:
         killed.setattr(store, "give", lambda places: None)
         lost = once.apply_async(("a",), countdown=600)
     sent = once.apply_async(("b",), countdown=600)
-    for each in (lost, sent):  # as if they had begun a minute ago
-        store.take([Claim(f"sending:{each.id}", each.id, 600.0, places=0, work=Work(WAITS, "", 60.0))])
+    long_ago = Work(WAITS, "", 2 * scene.app.settings.broker.publish_timeout)
+    store.take([Claim(f"sending:{each.id}", each.id, 600.0, places=0, work=long_ago) for each in (lost, sent)])
     assert not once.delay("a").duplicate
     assert once.delay("b").id == sent.id
 
