@@ -1,11 +1,12 @@
 /* Walks over decoded values, compiled: a tenth of the time that it takes to write them as JSON.
  *
- * large_values.py and shelter.py say what for. No function here runs Python code, except where it frees an object.
+ * large_values.py and shelter.py say what for. No Python code runs here but a `pause`, and that of a freed object.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
 #define VALUE_CHARS 10 /* as in large_values.py */
+#define STEPS_AT_ONCE (1 << 20) /* members, which take 30 ms */
 #define MAX_LEVELS 1000 /* what is deeper counts for nothing, and no encoder writes it */
 
 /* `size` and that of `value`, or anything above `most`. */
@@ -41,38 +42,48 @@ static PyObject *size_of(PyObject *Py_UNUSED(module), PyObject *args)
     return PyLong_FromSsize_t(add_size(value, 0, most, MAX_LEVELS));
 }
 
-/* Whether `value` has at most that many levels, and takes no more steps than are `left`. */
-static int has_levels(PyObject *value, int levels, Py_ssize_t *left)
+/* Whether `value` has at most that many levels, and takes no more steps than are `left`; -1 if `pause` raises.
+ * The caller holds a reference to it, since others may change the containers during a pause.
+ */
+static int has_levels(PyObject *value, int levels, Py_ssize_t *left, PyObject *pause)
 {
+    int is_dict = PyDict_Check(value), has = levels > 0;
     PyObject *member;
     Py_ssize_t at = 0;
 
     if (--*left < 0)
         return 0;
-    if (PyDict_Check(value)) {
-        while (levels > 0 && PyDict_Next(value, &at, NULL, &member))
-            if (!has_levels(member, levels - 1, left))
-                return 0;
-        return levels > 0;
+    if (*left % STEPS_AT_ONCE == STEPS_AT_ONCE - 1) {
+        PyObject *nothing = PyObject_CallNoArgs(pause);
+        if (nothing == NULL)
+            return -1;
+        Py_DECREF(nothing);
     }
-    if (PyList_Check(value) || PyTuple_Check(value)) {
-        for (; levels > 0 && at < PySequence_Fast_GET_SIZE(value); at++)
-            if (!has_levels(PySequence_Fast_GET_ITEM(value, at), levels - 1, left))
-                return 0;
-        return levels > 0;
+    if (!(is_dict || PyList_Check(value) || PyTuple_Check(value)))
+        return 1;
+    while (has > 0 && (is_dict ? PyDict_Next(value, &at, NULL, &member) : at < PySequence_Fast_GET_SIZE(value))) {
+        if (!is_dict)
+            member = PySequence_Fast_GET_ITEM(value, at), at++;
+        Py_INCREF(member);
+        has = has_levels(member, levels - 1, left, pause);
+        Py_DECREF(member);
     }
-    return 1;
+    return has;
 }
 
-/* is_shallow(value, levels, steps): True is sure. False may also mean that it has more members than `steps`. */
+/* is_shallow(value, levels, steps, pause): True is sure. False may also mean that it has more members than `steps`.
+ * Calls `pause` now and then.
+ */
 static PyObject *is_shallow(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *value;
+    PyObject *value, *pause;
     Py_ssize_t levels, steps;
+    int has;
 
-    if (!PyArg_ParseTuple(args, "Onn", &value, &levels, &steps))
+    if (!PyArg_ParseTuple(args, "OnnO", &value, &levels, &steps, &pause))
         return NULL;
-    return PyBool_FromLong(has_levels(value, (int)Py_MAX(0, Py_MIN(levels, MAX_LEVELS)), &steps));
+    has = has_levels(value, (int)Py_MAX(0, Py_MIN(levels, MAX_LEVELS)), &steps, pause);
+    return has < 0 ? NULL : PyBool_FromLong(has);
 }
 
 static traverseproc traverse_instance; /* of all classes that are written in Python */

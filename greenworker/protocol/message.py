@@ -10,6 +10,7 @@ as celery.app.amqp of Celery 5.7 writes them.
 
 from __future__ import annotations
 
+import operator
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -35,7 +36,16 @@ from greenworker.protocol.fields import (
     wrong,
 )
 from greenworker.protocol.large_values import LARGE_CHARS
-from greenworker.protocol.serialization import JSON, MAX_DEPTH, QUICK_REFUSALS, check_depth, decode, encode, quick_json
+from greenworker.protocol.serialization import (
+    JSON,
+    MAX_DEPTH,
+    QUICK_REFUSALS,
+    check_depth,
+    content_type_of,
+    decode,
+    encode,
+    quick_json,
+)
 from greenworker.protocol.shelter import Shelter, without_full_collections
 from greenworker.records import record
 
@@ -180,6 +190,8 @@ class TaskMessage:
     # The property ``timestamp`` as it came, if any: it tells a message that comes again from another one of its id.
     sent_at: Any = field(default=None, compare=False)
     shelter: Shelter | None = field(default=None, compare=False, repr=False)  # of a large one that a worker has got
+    # Of a large one that no task has had: its envelope, and what was decoded from the body of that.
+    untouched: tuple[Envelope, tuple[Any, ...]] | None = field(default=None, compare=False, repr=False)
 
     @property
     def linked(self) -> bool:
@@ -226,7 +238,32 @@ def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
     accept = {JSON, message.content_type or JSON}
     if message.shelter is None:
         return decode_task(envelope, accept, _ANY_SIZE)
-    return decode_sheltered(envelope, accept, _ANY_SIZE, message.shelter)
+    again = decode_sheltered(envelope, accept, _ANY_SIZE, message.shelter)
+    if again.protocol == 2:
+        again.untouched = envelope, _in_body(again)
+    return again
+
+
+def _in_body(message: TaskMessage) -> tuple[Any, ...]:
+    return message.args, message.kwargs, *embed(message).values()
+
+
+def _body_as_it_came(message: TaskMessage, serializer: str) -> tuple[bytes, str, str] | None:
+    """As ``encode_body``, for a large retry that changes nothing in it; else None.
+
+    To pickle it again could stop the loop: pickle grows its table of objects in one step.
+    """
+    if message.untouched is None:
+        return None
+    envelope, members = message.untouched
+    body, content_type, encoding = envelope.body, envelope.content_type, envelope.content_encoding
+    if not (content_type and encoding and content_type == content_type_of(serializer)):
+        return None
+    if not all(map(operator.is_, members, _in_body(message))):
+        return None
+    if packed := envelope.headers.get("compression"):
+        body = compressions.decompress(body, packed, _ANY_SIZE.max_body_bytes)
+    return body.encode() if isinstance(body, str) else body, content_type, encoding
 
 
 def readable_part(envelope: Envelope) -> TaskMessage | None:
@@ -269,7 +306,8 @@ def encode_task(
         value = _body_of_protocol_1(message)
     else:
         raise EncodeError(f"task protocol: expected 1 or 2, got {shown(protocol)}")
-    body, content_type, content_encoding = encode_body(message, value, serializer, limits or _ANY_SIZE)
+    same = _body_as_it_came(message, serializer) if protocol == 2 else None
+    body, content_type, content_encoding = same or encode_body(message, value, serializer, limits or _ANY_SIZE)
     if compression:
         body, headers["compression"] = compressions.compress(body, compression)
     properties = {

@@ -40,7 +40,6 @@ except ImportError:  # the extra is not installed
 JSON = "application/json"
 MAX_DEPTH = 200
 MOST_AT_ONCE = 50_000  # values that are looked at between two turns of the other green threads
-MOST_COMPILED = 30_000_000  # the same in C
 _CONTAINERS = (dict, list, tuple)
 
 _dumps: Callable[..., Any] = dumps
@@ -206,6 +205,12 @@ def check_accepted(content_type: Any, accept: Collection[str]) -> None:
         raise MalformedMessage(f"content_type {bounded_text(content_type, 80)!r}: no decoder for it is installed")
 
 
+def content_type_of(serializer: str) -> str | None:
+    """What it writes; None if there is no such serializer."""
+    content_type: str | None = registry.name_to_type.get(serializer)
+    return content_type
+
+
 def serializer_names() -> list[str]:
     """The names of the serializers that can encode here."""
     return sorted(name for name in registry.name_to_type if registry._encoders.get(name))
@@ -249,10 +254,8 @@ def check_depth(value: Any, max_depth: int, encoded_size: int, *, is_tree: bool 
     Level by level, each container once, since YAML's may contain themselves. ``is_tree``: it is or was JSON, which
     cannot do that, so nothing need be remembered.
     """
-    if encoded_size > MOST_COMPILED // 10:
-        let_others_run()
     # A value has more members than bytes only if it has some of them several times, perhaps billions of times.
-    if compiled is not None and compiled.is_shallow(value, max_depth, min(encoded_size, MOST_COMPILED)):
+    if compiled is not None and compiled.is_shallow(value, max_depth, encoded_size, let_others_run):
         return
     level = [value] if isinstance(value, _CONTAINERS) else []
     seen = {id(value)}

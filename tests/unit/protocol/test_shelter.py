@@ -5,12 +5,22 @@ from __future__ import annotations
 import gc
 import weakref
 from collections import deque
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from greenworker.errors import EncodeError
 from greenworker.protocol import shelter as shelters
-from greenworker.protocol.message import DEFAULT_LIMITS, Envelope, decode_again, decode_sheltered
+from greenworker.protocol.message import (
+    DEFAULT_LIMITS,
+    Envelope,
+    TaskMessage,
+    decode_again,
+    decode_sheltered,
+    decode_task,
+    encode_task,
+)
 from greenworker.protocol.serialization import encode
 from greenworker.protocol.shelter import Shelter, without_full_collections
 from tests.support.worker import wait_until
@@ -54,6 +64,31 @@ def test_arguments_are_hidden_until_the_end_also_those_of_a_retry(serializer: st
     assert message.shelter is not None
     message.shelter.end()
     assert all(map(gc.is_tracked, inner))
+
+
+@pytest.mark.parametrize("compression", [None, "zlib"])
+def test_a_large_retry_is_encoded_again_only_if_its_body_changes(compression: str | None) -> None:
+    sent = encode_task(TaskMessage("1", "t", [Pickled()]), serializer="pickle", compression=compression)
+    message = decode_sheltered(sent, ["pickle"], DEFAULT_LIMITS)
+    again = replace(decode_again(sent, message), retries=1)
+
+    def arrives(**changes: Any) -> TaskMessage:
+        return decode_task(encode_task(replace(again, **changes), serializer="pickle"), ["pickle"])
+
+    assert (arrives().retries, arrives().args[0].times) == (1, 1)
+    assert arrives(kwargs={"more": 1}).args[0].times == 2
+    assert arrives(errbacks=[{"task": "other"}]).args[0].times == 2
+    with pytest.raises(EncodeError, match="json"):
+        encode_task(again, serializer="json")
+
+
+class Pickled:
+    """Counts how often."""
+
+    times = 0
+
+    def __getstate__(self) -> dict[str, int]:
+        return {"times": self.times + 1}
 
 
 class Row:
