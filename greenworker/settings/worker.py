@@ -140,8 +140,8 @@ class WorkerSettings:
     )
     prefetch_bytes: int | None = optional(
         Size(units.KIB, 1_024 * units.GIB),
-        "Messages taken from the broker are no more than this in all, but always one. Tasks with large arguments "
-        "therefore run fewer at a time.",
+        "Messages taken from the broker are no more than this in all (on RabbitMQ up to twice as much), but always "
+        "one. Tasks with large arguments therefore run fewer at a time.",
         default_note="a twelfth of the memory that is left for the process when it starts",
     )
     deferred_limit: int = setting(

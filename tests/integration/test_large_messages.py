@@ -46,7 +46,8 @@ def test_only_as_many_are_taken_as_have_room_also_if_they_come_suddenly(
     with scene.worker():
         scene.wait_notes(2 * 145, *small, *large, timeout=40)
         assert sorted(scene.ids("end")) == sorted([*small, *large]), "lost, or run twice"
-        assert most_at_once(scene, large) <= FIT + 1
+        # RabbitMQ limits their number, which is changed only once it is twice too high.
+        assert most_at_once(scene, large) <= (2 * FIT if broker in ("rabbitmq", "quorum") else FIT + 1)
         assert scene.waiting() == 0
         if pool != "solo":
             assert most_at_once(scene, large) > 1

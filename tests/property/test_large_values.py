@@ -163,3 +163,17 @@ def test_what_is_wrong_with_a_large_one_is_told() -> None:
     for serializer in ("json", "msgpack"):
         with pytest.raises(EncodeError, match="Circular reference"):
             encode(large, serializer)
+
+
+def test_others_run_while_the_depth_is_checked_and_may_change_the_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    deep: Any = {"rows": [[0] * 1_500_000, [[[]]]]}
+    monkeypatch.setattr(serialization, "let_others_run", deep["rows"].clear)
+    check_depth(deep, 3, 3_000_000)
+    assert deep == {"rows": []}
+
+    def time_is_up() -> None:
+        raise TimeoutError
+
+    monkeypatch.setattr(serialization, "let_others_run", time_is_up)
+    with pytest.raises(TimeoutError):
+        check_depth([0] * 1_500_000, 3, 3_000_000)
