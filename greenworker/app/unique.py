@@ -155,7 +155,9 @@ def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[st
     if not locking:
         app.publisher.publish(prepared)
         return
-    claims, queues = zip(*locking, strict=True)
+    others.update(_of_no_project(app, locking))
+    claims = [claim for claim, _ in locking if claim.holder not in others]
+    queues = [queue for claim, queue in locking if claim.holder not in others]
     limits, marks = app.limits, app.lost_work.marks_for(claims)
     try:
         # If this fails, some may be taken all the same: the answer is what was lost.
@@ -174,6 +176,24 @@ def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[st
         if id_of(outgoing) in others:
             name, equal = outgoing.envelope.headers["task"], others[id_of(outgoing)]
             logger.info("Task %s[%s] is not sent, for an equal one waits or runs: %s", name, id_of(outgoing), equal)
+
+
+def _of_no_project(app: HasStores, locking: Sequence[tuple[Claim, QueueSpec | None]]) -> dict[str, str]:
+    """For calls of a project, the ids of equal tasks whose lock names none, as those of earlier versions do not.
+
+    Any project's worker runs these.
+    """
+    plain = [
+        (replace(claim, name=name, places=0), queue)
+        for claim, queue in locking
+        if (name := ":".join(claim.name.split(":")[:2])) != claim.name
+    ]
+    answers = app.limits.take([replace(claim, holder="") for claim, _ in plain]) if plain else []
+    met = [Met(claim, answer, queue) for (claim, queue), answer in zip(plain, answers, strict=True) if answer.holder]
+    lost = app.lost_work.among(met) if met else []
+    _give(app, [replace(each.claim, holder=each.answer.holder) for each in lost])
+    gone = {each.answer.holder for each in lost}
+    return {each.claim.holder: each.answer.holder for each in met if each.answer.holder not in gone}
 
 
 def _take_over(

@@ -20,6 +20,7 @@ from amqp import Message
 
 from greenworker import App
 from greenworker.app.broadcast import Broadcast, tell
+from greenworker.app.project import Project
 from greenworker.app.services import connection_options, limit_store
 from greenworker.app.unique import add_lock
 from greenworker.broker.amqp import search as amqp_search
@@ -200,6 +201,19 @@ def test_others_also_purge_what_the_embedded_broker_holds_back(scene: LimitScene
     assert once.delay("a").id == first.id
     purged_by_others(scene, 1)
     assert not once.delay("a").duplicate
+
+
+@embedded
+def test_a_lock_that_names_no_project_counts_for_all(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Earlier versions took such locks on the broker that the projects of a machine share."""
+    once = scene.app.tasks["limits.once"]
+    first = once.delay("a")
+    monkeypatch.setattr(App, "project", Project(__file__, scene.app.tasks))
+    assert once.delay("a").id == first.id
+    purged_by_others(scene, 1)
+    again = once.delay("a")
+    assert not again.duplicate
+    assert once.delay("a").id == again.id
 
 
 @on_redis
