@@ -1,0 +1,26 @@
+"""Tests that fail on purpose, which tests/unit/test_reruns.py runs in a pytest of its own."""
+
+import pytest
+
+
+@pytest.fixture
+def broken() -> None:
+    pytest.fail("on purpose")
+
+
+def test_passes() -> None:
+    pass
+
+
+def test_unmarked() -> None:
+    pytest.fail("on purpose")
+
+
+@pytest.mark.timing
+def test_marked() -> None:
+    pytest.fail("on purpose")
+
+
+@pytest.mark.timing
+def test_marked_with_a_broken_fixture(broken: None) -> None:
+    pass
