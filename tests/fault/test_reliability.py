@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 
@@ -49,14 +50,15 @@ class Cell:
         return f"{self.promise}-{self.broker}-{self.pool}-{'long' if self.long else 'short'}"
 
 
-def cells() -> Iterator[object]:
+def cells() -> Iterator[Any]:
     """Long ones for each promise's first pool, short ones for the others; and short ones that run with every change."""
     for promise in PROMISES:
         for broker in promise.brokers:
             first, *others = promise.pools
-            yield pytest.param(Cell(promise.name, broker, first, True), marks=(full, pytest.mark.timeout(600)))
+            marks = (full, pytest.mark.timing, pytest.mark.timeout(600))  # only these enforce the promised durations
+            yield pytest.param(Cell(promise.name, broker, first, True), marks=marks)
             if broker in promise.quick:
-                yield Cell(promise.name, broker, first, False)
+                yield pytest.param(Cell(promise.name, broker, first, False), marks=pytest.mark.timeout(120))
             for pool in others:
                 yield pytest.param(Cell(promise.name, broker, pool, False), marks=(full, pytest.mark.timeout(180)))
 
@@ -81,3 +83,8 @@ def test_promise(cell: Cell, trial: Trial, record_property: Callable[[str, objec
 
 def test_every_promise_has_a_test_and_every_test_a_promise() -> None:
     assert set(SCENARIOS) == {promise.name for promise in PROMISES}
+
+
+def test_every_promise_has_a_case_in_the_quick_tier() -> None:
+    quick = {case.values[0].promise for case in cells() if full not in case.marks}
+    assert {promise.name for promise in PROMISES} - quick == set(), "name a broker in `quick` in docs/reliability.toml"

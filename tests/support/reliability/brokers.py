@@ -158,10 +158,13 @@ def memory_alarm(trial: Trial) -> Figures:
     server = trial.server
     assert isinstance(server, RabbitMQ)
     with trial.worker() as worker:
-        plain = trial.send(0.05, count)
+        released = scene.folder / "released"
+        plain = scene.send("held", str(released), count=20)  # in all slots, so that no retry comes before the alarm
+        trial.wait_for_count("begun", 20)
+        plain += trial.send(0.05, count)
         retried = scene.send("once_more", count=count)
-        trial.wait_for_count("ended", 10)
         with _alarm(server):
+            released.touch()
             trial.wait_for_ends(plain)
             wait_until(lambda: len(scene.ids("retry")) >= 20, what="tasks that are to be retried")
             assert not trial.tally.look().ended.keys() & set(retried), "a retry was published during the alarm"

@@ -41,9 +41,9 @@ def cut_connection_of_one(trial: Trial) -> Figures:
     count, slots, cuts = trial.pick((600, 20, 2), (6_000, 50, 5))
     trial.begin(worker={"concurrency": slots})
     proxy = trial.proxy()
-    ids = trial.send(0.1, count)
     in_hand: set[str] = set()
     with trial.worker("one", proxy) as one, trial.worker("two"):
+        ids = trial.send(0.1, count)
         for number in range(1, cuts + 1):
             trial.wait_for_count("ended", number * count // (cuts + 2))
             cut_at = now()

@@ -45,14 +45,18 @@ def ended_worker(trial: Trial) -> Figures:
 
 
 def ended_without_broker(trial: Trial) -> Figures:
-    trial.begin(worker={"concurrency": 20, "shutdown_timeout": "10s"}, broker={"lease_timeout": "2s"})
+    scene = trial.begin(worker={"concurrency": 20, "shutdown_timeout": "10s"}, broker={"lease_timeout": "2s"})
     proxy = trial.proxy()
     with trial.worker(proxy=proxy) as worker:
-        ids = trial.send(2.0, 20)
+        released = scene.folder / "released"
+        ids = scene.send("held", str(released), count=20)
         trial.wait_for_count("begun", 20)
         proxy.freeze()
         asked_at = now()
-        assert worker.stop(timeout=60.0) == EXIT_OK
+        worker.send(signal.SIGTERM)
+        worker.wait_for_line("Warm shutdown")
+        released.touch()
+        assert worker.wait(60.0) == EXIT_OK
         took = now() - asked_at
     assert trial.tally.look().ended.keys() == set(ids), "running tasks end"
     assert took < trial.promised(30.0)

@@ -30,24 +30,21 @@ def killed_worker(trial: Trial) -> Figures:
 
 def inherited_tasks(trial: Trial) -> Figures:
     lease, slots = trial.pick((2.0, 10), (10.0, 50))
-    trial.begin(worker={"concurrency": slots}, broker={"lease_timeout": f"{lease}s"})
+    scene = trial.begin(worker={"concurrency": slots}, broker={"lease_timeout": f"{lease}s"})
     slowest = {}
-    for state in ("idle", "busy"):
-        with trial.worker(f"{state}-heir"), trial.worker(f"{state}-victim") as victim:
-            load = trial.send(0.2, 0 if state == "idle" else int(slots * 2 * lease * 5))
-            held = trial.send(0.5, slots * 4)
-            wait_until(lambda pid=victim.pid: trial.tally.look().in_flight(now(), pid), what="tasks on the victim")  # type: ignore[misc]
-            killed_at = now()
-            pid = victim.pid
-            victim.kill()
-            missing = trial.tally.look().in_flight(now(), pid) - trial.tally.ended.keys()
-            assert missing, "the tasks of the victim had ended"
-            wait_until(
-                lambda wanted=missing: all(trial.tally.look().begun[each] > 1 for each in wanted),
-                trial.promised(lease * 3),
-            )  # type: ignore[misc]
-            slowest[state] = now() - killed_at
-            trial.wait_for_ends([*load, *held])
+    for state in trial.pick(("busy",), ("idle", "busy")):
+        released = scene.folder / f"released-{state}"
+        with trial.worker(f"{state}-victim") as victim:
+            held = scene.send("held", str(released), count=slots)
+            _wait_for_runs(trial, held, 1, 30.0)
+            with trial.worker(f"{state}-heir"):
+                load = trial.send(0.2, 0 if state == "idle" else int(slots * 2 * lease * 5))
+                killed_at = now()
+                victim.kill()
+                released.touch()
+                _wait_for_runs(trial, held, 2, trial.promised(lease * 3))
+                slowest[state] = now() - killed_at
+                trial.wait_for_ends([*load, *held])
     trial.nothing_left()
     assert max(slowest.values()) < trial.promised(lease * 1.5)
     return {f"s until they ran, other worker {state}": seconds for state, seconds in slowest.items()}
@@ -55,10 +52,10 @@ def inherited_tasks(trial: Trial) -> Figures:
 
 def outlasted_lease(trial: Trial) -> Figures:
     lease, seconds = trial.pick((1.0, 3.0), (10.0, 60.0))
-    count = 4 if trial.pool == "solo" else 30  # one after another
+    count = 4 if trial.pool == "solo" else trial.pick(10, 30)  # solo runs them one after another
     timeouts = {"lease_timeout": f"{lease}s", "visibility_timeout": f"{lease}s"}
     scene = trial.begin(
-        worker={"concurrency": 10, "deferred_limit": 5}, broker=timeouts
+        worker={"concurrency": 10, "deferred_limit": trial.pick(2, 5)}, broker=timeouts
     )  # most ETAs wait on the broker
     with trial.worker("one") as one, trial.worker("two") as two:
         ids = trial.send(seconds, count) + scene.send("work", 0.0, count=count, countdown=seconds)
@@ -67,3 +64,8 @@ def outlasted_lease(trial: Trial) -> Figures:
     trial.nothing_left()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0, "leases that a task lasted": seconds / lease}
+
+
+def _wait_for_runs(trial: Trial, ids: list[str], runs: int, timeout: float) -> None:
+    """Wait until each of ``ids`` has started ``runs`` times."""
+    wait_until(lambda: all(trial.tally.look().begun[each] >= runs for each in ids), timeout, f"{runs} runs of each")
