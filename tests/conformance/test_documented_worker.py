@@ -419,6 +419,8 @@ def test_methods_of_control(
     project: Any, node: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
     with project.app.control.connected() as control:
+        if method in {"pause", "resume", "cancel_consumer"}:
+            control.add_consumer("mail", destination=[node], reply=True)
         (answer,) = getattr(control, method)(*args, **kwargs, destination=[node], reply=True)
     assert "error" not in (answer[node] or {})
 
