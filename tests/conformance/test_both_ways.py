@@ -150,7 +150,9 @@ def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             cell.forget()
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, id=case.name, marks=pytest.mark.timing if case.timed else ()) for case in CASES]
+)
 def test_both_ways(cell: Cell, case: Case) -> None:
     case.check(cell.see(case))
 

@@ -142,6 +142,7 @@ def test_the_rest_of_the_record(pair: Pair) -> None:
     assert result.traceback is None
 
 
+@pytest.mark.timing
 def test_a_task_that_never_ran_is_pending_and_times_out(pair: Pair) -> None:
     result = pair.client.AsyncResult("nobody-sent-this")
     assert result.state == "PENDING" and not result.ready() and result.result is None

@@ -44,6 +44,7 @@ def sent_by(node: BeatNode) -> int:
     return node.output.count("sent tick:")
 
 
+@pytest.mark.timing
 def test_another_takes_over_within_two_leases_of_a_kill(make_node: MakeNode, url: str) -> None:
     nodes = [make_node("first"), make_node("second")]
     for node in nodes:

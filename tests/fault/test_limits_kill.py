@@ -17,6 +17,7 @@ LEASE = 3.0  # seconds
 SLACK = 1.0  # for a machine that is busy
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "broker", ["sqlite", *(pytest.param(name, marks=pytest.mark.full) for name in ("redis", "rabbitmq"))]
 )

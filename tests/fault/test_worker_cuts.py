@@ -54,6 +54,7 @@ def test_a_task_that_ends_without_a_connection_sends_its_link_later_and_does_not
     assert len(scene.ids("link")) == 10
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("pool", "kind"),
     [

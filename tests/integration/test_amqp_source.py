@@ -43,6 +43,7 @@ again.close()
     )
 
 
+@pytest.mark.timing
 @each_pool
 def test_a_settlement_never_waits_for_the_next_delivery(pool: str, rabbitmq_url: str) -> None:
     """Prefetch 1: the next message comes only after the ack. With any poll interval in between it would show."""

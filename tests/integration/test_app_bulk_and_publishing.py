@@ -99,6 +99,7 @@ def test_tasks_that_publish_wait_for_the_broker_and_the_loop_goes_on(
                 assert proxy.accepted <= own + late + CONNECTIONS
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_bulk_is_faster_than_a_loop(request: pytest.FixtureRequest, broker: str) -> None:
     """Three to five times where both were measured; the bound is what a busy machine leaves of that."""

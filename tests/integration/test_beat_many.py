@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from greenworker.app.app import App
 from greenworker.beat.scheduler import MOST_BATCHES, Scheduler, beat_store
 from greenworker.broker.amqp.beat import AmqpBeatStore
@@ -34,6 +36,7 @@ def test_the_progress_of_all_is_sent_a_few_times_and_not_with_every_hundred(rabb
         store.close()
 
 
+@pytest.mark.timing
 def test_others_run_while_thousands_are_due(redis_url: str) -> None:
     program = """
 from greenworker import App

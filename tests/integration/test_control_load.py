@@ -32,6 +32,7 @@ def busy_worker(broker: str, open_scene: OpenScene) -> Iterator[Control]:
         worker.kill()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
 def test_ping_while_every_slot_is_busy(broker: str, open_scene: OpenScene) -> None:
     with busy_worker(broker, open_scene) as control:

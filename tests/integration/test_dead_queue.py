@@ -125,6 +125,7 @@ def test_letters_that_were_put_back_are_found_again(place: tuple[str, QueueSpec]
     assert "id-7" not in ids(place, opened().letters())
 
 
+@pytest.mark.timing
 @pytest.mark.full
 def test_a_letter_is_found_at_once_among_many(rabbitmq_url: str) -> None:
     """And the others are there again, whoever reads them next."""

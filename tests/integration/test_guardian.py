@@ -49,6 +49,7 @@ def worker(scene: Scene) -> Iterator[Worker]:
         yield worker
 
 
+@pytest.mark.timing
 def test_limits_reach_who_never_yields_and_nobody_else(scene: Scene, worker: Worker) -> None:
     neighbours = scene.send("work", 3.0, count=200)
     wait_until(lambda: len(scene.ids("begin")) == 200, what="the neighbours run")

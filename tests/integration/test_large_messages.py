@@ -123,6 +123,7 @@ print(same, min(turns.count("pack"), turns.count("unpack")) >= 8)
     assert said == "True True\n"
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_others_run_while_a_large_message_comes_from_redis_and_goes_back(pool: str, redis_url: str) -> None:
     program = """
@@ -146,6 +147,7 @@ with took("restore"):
     assert found["restore"] < 0.4
 
 
+@pytest.mark.timing
 def test_others_run_while_the_embedded_broker_writes_reads_and_deletes_a_large_one(tmp_path: Path) -> None:
     program = """
 from pathlib import Path
@@ -198,6 +200,7 @@ writer.join(10)
     assert run_patched("gevent", program, str(tmp_path / "broker.db")) == "1\n"
 
 
+@pytest.mark.timing
 def test_others_run_while_the_embedded_broker_purges_or_expires_a_large_one_or_keeps_its_result(tmp_path: Path) -> None:
     program = """
 from pathlib import Path
@@ -249,6 +252,7 @@ results.stop()
     assert max(found.values()) < 0.5, found
 
 
+@pytest.mark.timing
 def test_others_run_while_a_large_value_is_encoded_packed_signed_or_read() -> None:
     program = """
 import gc, json, random

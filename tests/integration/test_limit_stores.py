@@ -202,6 +202,7 @@ def test_a_place_that_is_held_keeps_its_side_queue_on_the_list(
     assert not store.forget(SIDE, answer.mark)
 
 
+@pytest.mark.timing
 def test_starts_are_given_ahead_and_once(store: LimitStore) -> None:
     rate = 100.0
     began = time.monotonic()

@@ -34,6 +34,7 @@ def percentile(values: list[float], part: float) -> float:
     return sorted(values)[int(len(values) * part)]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
 def test_four_workers_keep_one_rate(broker: str, request: pytest.FixtureRequest, tmp_path: Path, told: Told) -> None:
     """100 ± 2 % of it together, while other tasks start as soon as before."""
@@ -65,6 +66,7 @@ def waits_of_free_tasks(scene: LimitScene, count: int) -> list[float]:
     return [line["waited"] for line in scene.lines(task="limits.free")][before:]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("broker", "workers"), [*((broker, 4) for broker in BROKERS), ("redis", 1)])
 def test_a_tenants_backlog_is_in_nobodys_way(
     broker: str, workers: int, request: pytest.FixtureRequest, tmp_path: Path, told: Told

@@ -43,6 +43,7 @@ def test_running_tasks_with_their_age_and_stack(scene: Scene, worker: Worker) ->
     waiting.get(timeout=20)
 
 
+@pytest.mark.timing
 def test_the_task_that_held_up_the_loop(scene: Scene, pool: str, worker: Worker) -> None:
     for task in ("compute", "compute_late", "async_compute"):
         scene.run(task, BLOCK)

@@ -123,6 +123,7 @@ def test_bad_orders_are_refused_with_a_reason(visitor: httpx.Client, operator: h
     assert operator.get("/running?limit=many").status_code == 400
 
 
+@pytest.mark.timing
 def test_it_answers_and_names_the_task_while_every_worker_is_blocked(
     scene: Scene, visitor: httpx.Client, operator: httpx.Client
 ) -> None:

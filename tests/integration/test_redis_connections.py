@@ -200,6 +200,7 @@ def test_what_cannot_be_reached_is_told(url: str, told: str) -> None:
         open_link(url, ConnectionOptions(connect_timeout=2.0))
 
 
+@pytest.mark.timing
 def test_a_silent_port_is_given_up_in_time() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()
@@ -260,6 +261,7 @@ def test_who_is_interrupted_leaves_no_reply_to_the_next_caller(redis_url: str) -
         link.call([("ECHO", "for the second")], DEADLINE)
 
 
+@pytest.mark.timing
 def test_an_idle_source_notices_a_cut_and_wakes_as_before(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     with consuming(url) as consumer:
@@ -304,6 +306,7 @@ def test_what_is_taken_after_its_line_was_given_up_is_delivered_all_the_same(red
         assert not consumer.got
 
 
+@pytest.mark.timing
 def test_a_line_that_cannot_be_mended_is_a_lost_connection(redis_url: str, proxied: tuple[Proxy, str]) -> None:
     proxy, url = proxied
     publish(redis_url, [1])

@@ -46,6 +46,7 @@ def test_a_dead_sources_messages_go_to_others_after_its_lease_in_order(redis_url
     assert Keys(redis_url).left() == set()
 
 
+@pytest.mark.timing
 def test_a_lease_is_kept_while_messages_are_held_and_for_celerys_eyes_too(redis_url: str) -> None:
     publish(redis_url, [1, 2])
     keys = Keys(redis_url)
@@ -61,6 +62,7 @@ def test_a_lease_is_kept_while_messages_are_held_and_for_celerys_eyes_too(redis_
         assert renewed - first >= 2.0
 
 
+@pytest.mark.timing
 def test_a_solo_task_keeps_its_message_however_long_it_takes_also_if_the_connection_breaks(redis_url: str) -> None:
     """The task runs in the loop's thread, so the source is not pumped; the pool calls ``keep_alive`` meanwhile."""
     publish(redis_url, [1])

@@ -58,6 +58,7 @@ def test_unacked_has_the_message_untouched(redis_url: str) -> None:
         assert abs(score - time.time()) < 5
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", POOLS)
 def test_a_settlement_never_waits_for_the_next_delivery(pool: str, redis_url: str) -> None:
     """Prefetch 1: the next message comes only after the ack. With any poll interval in between it would show."""
@@ -96,6 +97,7 @@ source.close()
     assert json.loads(printed) / 300 < 0.02
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", POOLS)
 def test_an_idle_source_wakes_for_a_message_of_any_priority_and_asks_for_none(pool: str, redis_url: str) -> None:
     printed = run_patched(
@@ -287,6 +289,7 @@ def test_acks_are_written_at_the_end_although_redis_has_just_refused_something(r
     assert Keys(redis_url).left() == set()
 
 
+@pytest.mark.timing
 def test_parked_messages_come_when_they_are_due(redis_url: str) -> None:
     publisher = open_publisher(redis_url)
     keys = Keys(redis_url)

@@ -91,6 +91,7 @@ def test_whatever_else_was_stored_is_not_taken_for_success(serializer: str, make
             assert found is not None and found.result == "good", (value, status)
 
 
+@pytest.mark.timing
 def test_a_wait_ends_with_the_message_and_states_on_the_way_do_not_end_it(make: Make) -> None:
     results, reader = make(), make()
     got: list[Any] = []
@@ -115,6 +116,7 @@ def test_a_wait_that_is_over_says_what_it_has_seen(make: Make) -> None:
     assert not results._channels._listeners, "nobody listens any more"
 
 
+@pytest.mark.timing
 def test_no_result_falls_between_the_look_and_the_subscription(make: Make) -> None:
     """1,000 times a result is stored just as its wait begins; one that was missed would take a poll's time."""
     results, reader = make(buffer_limit=10_000), make()

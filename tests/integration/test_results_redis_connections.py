@@ -104,6 +104,7 @@ def test_a_connection_that_hangs_is_given_up(own: RedisServer, make: Make, monke
         assert called.wait(10)
 
 
+@pytest.mark.timing
 def test_a_wait_ends_in_time_where_redis_hangs(own: RedisServer, make: Make) -> None:
     """Whoever waits for a second holds up a web request for little more, whatever is wrong."""
     with Proxy(own.port) as proxy:

@@ -58,6 +58,7 @@ def spawn(pool: str, code: str, *args: object) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", list(PATCH))
 def test_an_idle_worker_is_woken_within_milliseconds_and_its_greenlets_run_on(pool: str, tmp_path: Path) -> None:
     path, count = tmp_path / "queue.db", 40
@@ -77,6 +78,7 @@ def test_an_idle_worker_is_woken_within_milliseconds_and_its_greenlets_run_on(po
     assert found["ticks"] > elapsed / 0.01 / 10
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_a_lock_held_elsewhere_stops_no_green_thread(pool: str, tmp_path: Path) -> None:
     code = """

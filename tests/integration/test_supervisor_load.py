@@ -55,6 +55,7 @@ def processes(marks: Marks) -> set[str]:
     return {line.split()[2] for line in marks.lines()}
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "rabbitmq"])
 def test_recycled_and_reloaded_workers_lose_delay_and_repeat_no_task(
     open_scene: OpenScene, kind: str, capsys: pytest.CaptureFixture[str]

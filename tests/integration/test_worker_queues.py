@@ -138,6 +138,7 @@ def check_taken(scene: Scene, arguments: list[str], taken: set[str]) -> None:
     }
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "threads"])
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
 def test_an_idle_worker_is_woken_and_otherwise_sleeps(
@@ -160,6 +161,7 @@ def test_an_idle_worker_is_woken_and_otherwise_sleeps(
     assert load < 0.15
 
 
+@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.parametrize("pool", POOLS)
 def test_an_idle_worker_costs_nothing(pool: str, scene: Scene, marks: Marks, broker: str, told: Told) -> None:

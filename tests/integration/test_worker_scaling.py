@@ -58,6 +58,7 @@ def test_a_burst_brings_slots_and_is_seen_as_a_backlog(broker: str, open_scene: 
     assert states[-1]["pressure"] == max(gauge["pressure"] for gauge in gauges) > 1.0
 
 
+@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("broker", BROKERS)
@@ -83,6 +84,7 @@ def test_from_10_to_500_slots_within_two_seconds_and_back_without_cutting_a_task
     assert grown_after < 2.0
 
 
+@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.timeout(400)
 def test_throttle_keeps_the_loop_punctual_at_little_cost(

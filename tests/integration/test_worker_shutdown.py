@@ -97,6 +97,7 @@ def test_what_comes_in_the_last_turn_is_not_parked_twice(open_scene: OpenScene, 
     assert there.waiting() + there.waiting("celery_delayed_12") == 21
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("pool", "broker"), GREEN_CELLS)
 def test_what_outlives_the_timeout_is_cancelled_and_put_back(pool: str, broker: str, open_scene: OpenScene) -> None:
     there = open_scene(broker, worker=worker_settings(pool, shutdown_timeout="0.5s"))
@@ -141,6 +142,7 @@ def test_signals(signals: tuple[signal.Signals, ...], cold: bool, open_scene: Op
     assert (len(there.ids("end")), there.waiting()) == ((0, 1) if cold else (1, 0))
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), "threads"])
 def test_task_that_swallows_its_interruption(pool: str, open_scene: OpenScene) -> None:
     """threads: row ``put_back=False`` of the capability table: not interrupted, but its message goes back."""
@@ -153,6 +155,7 @@ def test_task_that_swallows_its_interruption(pool: str, open_scene: OpenScene) -
     assert took < 0.5 + 5.0
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads", pytest.param("solo", marks=full)])
 def test_task_that_never_yields(pool: str, open_scene: OpenScene) -> None:
     """solo: nothing but the guardian's native thread can run."""
@@ -213,6 +216,7 @@ def test_quiet_that_is_over_when_the_loop_hears_of_it(open_scene: OpenScene, tmp
     assert "Quiet" not in worker.output
 
 
+@pytest.mark.timing
 def test_thread_left_by_a_task_does_not_keep_the_process(open_scene: OpenScene) -> None:
     there = open_scene("sqlite", worker=worker_settings("threads"))
     with there.worker() as worker:
@@ -240,6 +244,7 @@ def test_early_acked_task_that_is_interrupted_is_said_to_be_lost(pool: str, open
 # --- no connection ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "threads"])
 def test_while_connecting_to_a_dead_broker(pool: str, open_scene: OpenScene) -> None:
     url = f"amqp://guest:guest@127.0.0.1:{free_port()}//"
@@ -269,6 +274,7 @@ def test_while_reconnecting_running_tasks_still_end(pool: str, open_scene: OpenS
     wait_until(lambda: there.waiting() == 1, what="its ack was lost with the connection")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", FULL_BUT_GEVENT)
 def test_on_a_frozen_connection(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("rabbitmq", worker=worker_settings(pool, shutdown_timeout="1s"))
@@ -285,6 +291,7 @@ def test_on_a_frozen_connection(pool: str, open_scene: OpenScene) -> None:
 # --- at any moment of the start -----------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, pytest.param(signal.SIGQUIT, marks=full)])
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full)])
 def test_signal_while_it_starts(pool: str, signum: signal.Signals, open_scene: OpenScene) -> None:

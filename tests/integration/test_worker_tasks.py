@@ -127,6 +127,7 @@ def test_retries_used_up_without_a_reason(cell: Scene) -> None:
     assert [note["retries"] for note in cell.notes(result)] == [0, 1, 2]
 
 
+@pytest.mark.timing
 def test_backoff_doubles_and_jitter_shortens(cell: Scene) -> None:
     doubling, jittered = cell.call("backoff"), [cell.call("jitter") for _ in range(3)]
     with pytest.raises(ConnectionError, match="again"):
@@ -262,6 +263,7 @@ def test_started_and_states_of_the_tasks_own(cell: Scene) -> None:
     gate.unlink()
 
 
+@pytest.mark.timing
 def test_rate_limit_holds_up_nobody_else(cell: Scene) -> None:
     limited = [cell.call("limited") for _ in range(15)]
     others = [cell.call("add", number) for number in range(10)]

@@ -22,6 +22,7 @@ def lateness(notes: list[dict[str, Any]], limit: float) -> float:
     return statistics.median(late)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("task", ["soft", "async_soft"])
 def test_soft_limit(cell: Scene, task: str) -> None:
     caught = [cell.call(task) for _ in range(ROUNDS)]
@@ -31,6 +32,7 @@ def test_soft_limit(cell: Scene, task: str) -> None:
         cell.run(task, False)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("swallow", [False, True])
 def test_hard_limit(cell: Scene, swallow: bool) -> None:
     results = [cell.call("hard", swallow) for _ in range(ROUNDS)]
@@ -43,6 +45,7 @@ def test_hard_limit(cell: Scene, swallow: bool) -> None:
     assert {note["raised"] for note in notes} == {"StopTask"}
 
 
+@pytest.mark.timing
 def test_hard_limit_of_a_coroutine(cell: Scene) -> None:
     results = [cell.call("async_hard") for _ in range(ROUNDS)]
     for result in results:
@@ -59,6 +62,7 @@ def test_hard_limit_after_the_soft_one(cell: Scene) -> None:
     assert [note["raised"] for note in cell.notes(result)] == ["SoftTimeLimitExceeded"]
 
 
+@pytest.mark.timing
 def test_limits_reach_every_way_to_wait(cell: Scene) -> None:
     """A limit ends whatever the task waits in, and the task is told of it as such."""
     for options, raised in (

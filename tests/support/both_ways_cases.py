@@ -61,6 +61,7 @@ class Case:
     is_stored: bool = True
     passes: str = ""  # the state in which it must be seen before it ends
     gated: bool = False  # it is held until it was seen so
+    timed: bool = False  # ``check`` allows it to be at most LATE seconds late
 
 
 # --- what must come back ----------------------------------------------------------------------------------------------
@@ -215,13 +216,13 @@ CASES = [
     Case("1 MB args", "echo", [LONG], check=returns([[LONG], {}])),
     Case("the types of JSON", "echo", OF_JSON, check=returns([OF_JSON, {}])),
 
-    Case("eta", "told", when=eta(1.5, UTC), check=due_in(1.5)),
-    Case("eta, naive", "told", when=eta(1.5, None), check=due_in(1.5)),
-    Case("eta in another zone", "told", when=eta(1.5, TOKYO), check=due_in(1.5)),
-    Case("eta west of the worker", "told", when=eta(1.5, WEST), check=due_in(1.5)),
-    Case("countdown", "told", options={"countdown": 1.5}, check=due_in(1.5)),
-    Case("expires", "told", options={"expires": 600}, check=expires_in(600)),
-    Case("expires in another zone", "told", when=expires(600, TOKYO), check=expires_in(600)),
+    Case("eta", "told", when=eta(1.5, UTC), check=due_in(1.5), timed=True),
+    Case("eta, naive", "told", when=eta(1.5, None), check=due_in(1.5), timed=True),
+    Case("eta in another zone", "told", when=eta(1.5, TOKYO), check=due_in(1.5), timed=True),
+    Case("eta west of the worker", "told", when=eta(1.5, WEST), check=due_in(1.5), timed=True),
+    Case("countdown", "told", options={"countdown": 1.5}, check=due_in(1.5), timed=True),
+    Case("expires", "told", options={"expires": 600}, check=expires_in(600), timed=True),
+    Case("expires in another zone", "told", when=expires(600, TOKYO), check=expires_in(600), timed=True),
     Case("expired", "told", options={"expires": 2, "countdown": 3}, notes=0,
          check=raises("TaskRevokedError", "expired", runs=0)),
 
@@ -230,13 +231,13 @@ CASES = [
     Case("date in another zone", "echo", [IN_WEST], check=returns([[IN_WEST], {}])),
 
     Case("retry with countdown", "retries", [2], {"countdown": 0.2}, notes=3,
-         check=is_tried_again((0.2, 0.2), (0.2, 0.2))),
-    Case("retry after the task's delay", "retries", [1], notes=2, check=is_tried_again((1, 1))),
-    Case("retry_backoff", "retries_doubling", [2], notes=3, check=is_tried_again((1, 1), (2, 2))),
-    Case("retry_backoff=2", "retries_from_two", [1], notes=2, check=is_tried_again((2, 2))),
-    Case("retry_backoff_max", "retries_capped", [2], notes=3, check=is_tried_again((1, 1), (1, 1))),
-    Case("retry_jitter", "retries_jittered", [2], notes=3, check=is_tried_again((0, 1), (0, 2))),
-    Case("retry_kwargs", "retries_constant", [2], notes=3, check=is_tried_again((0.5, 0.5), (0.5, 0.5))),
+         check=is_tried_again((0.2, 0.2), (0.2, 0.2)), timed=True),
+    Case("retry after the task's delay", "retries", [1], notes=2, check=is_tried_again((1, 1)), timed=True),
+    Case("retry_backoff", "retries_doubling", [2], notes=3, check=is_tried_again((1, 1), (2, 2)), timed=True),
+    Case("retry_backoff=2", "retries_from_two", [1], notes=2, check=is_tried_again((2, 2)), timed=True),
+    Case("retry_backoff_max", "retries_capped", [2], notes=3, check=is_tried_again((1, 1), (1, 1)), timed=True),
+    Case("retry_jitter", "retries_jittered", [2], notes=3, check=is_tried_again((0, 1), (0, 2)), timed=True),
+    Case("retry_kwargs", "retries_constant", [2], notes=3, check=is_tried_again((0.5, 0.5), (0.5, 0.5)), timed=True),
     Case("retry exhausted", "retries", [9], {"countdown": 0, "max_retries": 2}, notes=3,
          check=raises("ShopError", "try 2", runs=3)),
     Case("retry exhausted, no reason given", "gives_up", notes=2, check=raises("MaxRetriesExceededError", runs=2)),

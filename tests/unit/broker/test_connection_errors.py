@@ -52,6 +52,7 @@ def test_port_of_something_else(http_port: int) -> None:
         open_connection(f"amqp://127.0.0.1:{http_port}//", ConnectionOptions())
 
 
+@pytest.mark.timing
 def test_silent_brokers_share_the_time(silent_port: int) -> None:
     url = f"amqp://127.0.0.1:{silent_port}//"
     began = time.monotonic()

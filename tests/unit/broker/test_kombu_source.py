@@ -190,6 +190,7 @@ def test_a_missing_driver_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         open_connection("mongodb://user:secret@host", CONNECTING)
 
 
+@pytest.mark.timing
 def test_a_broker_that_is_not_there_ends_a_publish_in_time() -> None:
     publisher = publisher_at("kombu+redis://127.0.0.1:1/0", ConnectionOptions(connect_timeout=0.2))
     began = time.monotonic()

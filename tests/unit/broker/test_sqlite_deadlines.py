@@ -18,6 +18,7 @@ from tests.support.worker import wait_until
 # --- parked messages ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_a_parked_message_is_not_seen_before_it_is_due_and_wakes_the_consumer_then(path: Path) -> None:
     consumer = Consumer(path)
     publish(path, outgoing("later", delay=0.4), outgoing("now"))

@@ -177,6 +177,7 @@ def test_a_disk_that_is_too_full_to_open_the_file_is_told_as_such(path: Path) ->
     store.close()
 
 
+@pytest.mark.timing
 def test_a_lock_that_another_process_keeps_ends_in_an_error(path: Path) -> None:
     create(path).close()
     holder = sqlite3.connect(path, isolation_level=None)

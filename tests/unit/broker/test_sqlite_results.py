@@ -122,6 +122,7 @@ def test_what_cannot_be_encoded_is_the_callers_error_and_queues_nothing(results:
     assert results.get("1") is None
 
 
+@pytest.mark.timing
 def test_waiting_ends_with_a_final_state_alone(results: SqliteResults, path: Path) -> None:
     reader = SqliteResults(path)
     reader.start()

@@ -290,6 +290,7 @@ def test_both_paths_serve_one_queue(path: Path) -> None:
         assert received.drain(1)[0].payload == {"from": "us"}
 
 
+@pytest.mark.timing
 def test_parked_messages_reach_kombu_consumers_when_due(path: Path, connection: kombu.Connection) -> None:
     received = Received(connection, QUEUE)
     publish(path, outgoing('"late"', QueueSpec("work"), delay=0.3))

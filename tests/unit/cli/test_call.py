@@ -147,6 +147,7 @@ class Terminal(io.StringIO):
         return True
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("stream", "told"), [(Terminal, 1), (io.StringIO, 0)])
 def test_a_wait_for_the_broker_is_told_on_a_terminal(
     state: Path, monkeypatch: pytest.MonkeyPatch, stream: type[io.StringIO], told: int
@@ -172,6 +173,7 @@ def test_a_broker_that_answers_at_once_is_no_wait(embedded: Any, monkeypatch: py
     assert sys.stderr.getvalue() == ""  # type: ignore[attr-defined]
 
 
+@pytest.mark.timing
 def test_wait_without_a_results_store_is_told_before_anything_is_sent(state: Path, call: Call) -> None:
     began = time.monotonic()
     code, _, err = call("shop.add", "--wait", "-b", "amqp://127.0.0.1:1//", "--broker-publish-timeout", "20s")

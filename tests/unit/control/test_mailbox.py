@@ -15,6 +15,7 @@ from greenworker.protocol.pidbox import Command
 from tests.support.worker import wait_until
 
 
+@pytest.mark.timing
 def test_they_run_in_their_order_past_one_that_hangs() -> None:
     turns, done, gate = Turns(), list[int](), threading.Event()
     assert turns.take("hang", lambda: gate.wait(10) and None)
@@ -29,6 +30,7 @@ def test_they_run_in_their_order_past_one_that_hangs() -> None:
     assert turns.wait(10) == []
 
 
+@pytest.mark.timing
 def test_there_is_a_bound_and_room_again(caplog: pytest.LogCaptureFixture) -> None:
     turns, gate = Turns(), threading.Event()
     for _ in range(LIMIT):

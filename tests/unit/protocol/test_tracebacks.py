@@ -78,6 +78,7 @@ ENDLESS: dict[str, tuple[Callable[[], BaseException], list[str]]] = {
 }
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", ENDLESS)
 def test_an_endless_exception_is_told_in_short_and_soon(kind: str) -> None:
     make, words = ENDLESS[kind]
@@ -116,6 +117,7 @@ class Order:
     secret: str = field(default="key", repr=False)
 
 
+@pytest.mark.timing
 def test_reprs_of_containers_with_names_are_bounded_too() -> None:
     rows = [*range(1_000_000)]
     for value, start in (
