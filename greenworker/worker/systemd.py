@@ -7,7 +7,6 @@ being watched, for that watch finds what hangs, and ends it (execution/hangs.py)
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -60,16 +59,17 @@ class Service:
         said = [f"STATUS={self._status(report)}"]
         if alive:
             said.append("WATCHDOG=1")
+        self._before = report
         if report.ending:
             said += ["STOPPING=1", f"EXTEND_TIMEOUT_USEC={MORE_TIME * 1e6:.0f}"]
         elif report.reloading:
+            self._ready = False
             # Each time anew: systemd waits for one that is younger than its own request.
             said += ["RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}"]
-        elif report.ready and (self._before.reloading or not self._ready):
-            self._ready = True
+        elif report.ready and not self._ready:
             said.append("READY=1")
-        self._before = report
-        self._send("\n".join(said))
+        if self._send("\n".join(said)) and "READY=1" in said:
+            self._ready = True
 
     def _status(self, report: Report) -> str:
         if not report.ready and not report.ending:
@@ -78,9 +78,14 @@ class Service:
         lag = f"{report.late * 1e3:.0f} ms" if report.late < 1 else f"{report.late:,.0f} s"
         return f"{report.running:,} running, {rate:,.0f}/s, lag {lag}"
 
-    def _send(self, text: str) -> None:
+    def _send(self, text: str) -> bool:
+        """Return whether the socket accepted the message."""
         # A name that begins with @ is in the abstract namespace, whose names begin with a zero byte.
         address = "\0" + self.address[1:] if self.address.startswith("@") else self.address
-        with contextlib.suppress(OSError), self._make_socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-            systemd.setblocking(False)  # if systemd does not read, it will hear the next one
-            systemd.sendto(text.encode(), address)
+        try:
+            with self._make_socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+                systemd.setblocking(False)
+                systemd.sendto(text.encode(), address)
+        except OSError:  # the socket is full or gone; the next message repeats the state
+            return False
+        return True

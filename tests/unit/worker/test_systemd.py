@@ -1,6 +1,10 @@
 """What systemd is told (worker/systemd.py)."""
 
+import contextlib
 import socket
+from pathlib import Path
+
+import pytest
 
 from greenworker.worker.place import Report
 from greenworker.worker.systemd import Service
@@ -35,3 +39,20 @@ def test_systemd_is_told_of_each_change(tmp_path):
 
 def test_without_systemd_nothing_is_said():
     Service.of_this_process({}).tell(Report(ready=True))
+
+
+@pytest.mark.parametrize("before", [Report(), Report(ready=True, reloading=True)], ids=["start", "reload"])
+def test_ready_is_sent_again_if_the_socket_was_full(tmp_path, before):
+    address = str(tmp_path / "notify")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(address)
+        systemd.setblocking(False)
+        service = Service(address)
+        for _ in range(int(Path("/proc/sys/net/unix/max_dgram_qlen").read_text()) + 2):
+            service.tell(before)
+        service.tell(Report(ready=True))
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                assert b"READY=1" not in systemd.recv(4096), "the socket was not full"
+        service.tell(Report(ready=True))
+        assert b"READY=1" in systemd.recv(4096)
