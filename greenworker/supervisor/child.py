@@ -143,6 +143,11 @@ class Child:
         self.send(signal.SIGTSTP)
 
     @property
+    def draining(self) -> bool:
+        """Whether it is retired and may still be running tasks."""
+        return self.retired_at < math.inf
+
+    @property
     def done(self) -> bool:
         """Whether no task has run for a second since it was retired."""
         return self.reported_at > self.retired_at + REPORT_INTERVAL and not self.report.running

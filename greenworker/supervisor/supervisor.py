@@ -40,6 +40,7 @@ STEADY_AFTER = 60.0  # seconds; a worker that ends sooner may be one of many tha
 LONGEST_DELAY = 30.0  # seconds before such a one is replaced
 MARGIN = 30.0  # seconds that a worker has to notice by itself that it hangs, or does not end
 LAST_WORDS = 5.0  # seconds between asking a hanging worker for its stacks, and its end
+MEMORY_HEADROOM = 4 * 1024 * 1024  # bytes by which a fresh worker may grow even while it is idle
 PASSED_ON = (signal.SIGTSTP, signal.SIGCONT, signal.SIGUSR1)
 
 
@@ -92,6 +93,8 @@ class Supervisor:
     _outdated: tuple[Child, ...] = ()  # workers from before it
     _hangup_ends: bool = False  # a HUP tells that the terminal is gone
     _told_at: float = 0.0  # when the workers were told to end
+    _postponed: bool = False  # the next recycle waits for a draining worker, and this was logged
+    _ignored_max_memory: int | None = None  # the limit that was logged as too low
 
     def run(self) -> int:
         """Work until a signal ends it; returns the exit code."""
@@ -234,14 +237,15 @@ class Supervisor:
         elif self._ending or child.told:
             if code == EXIT_PUT_BACK or (self._alone and code > 0):
                 self._exit_code = code
+        elif child.report.remote_shutdown and code in (EXIT_OK, EXIT_PUT_BACK):
+            if not self._alone:
+                logger.warning("The %s was shut down by remote control: the others end, too", child)
+            self._exit_code = code
+            self._end(signal.SIGTERM)
         elif not self._ready and not child.report.ready and code > 0:
             if not self._alone:
                 logger.error("The %s cannot start (%s): all end", child, _how(code))
             self._exit_code = code
-            self._end(signal.SIGTERM)
-        elif code == EXIT_OK:
-            if not self._alone:
-                logger.warning("The %s was shut down by remote control: the others end, too", child)
             self._end(signal.SIGTERM)
         else:
             self._replace(seat, child, code)
@@ -262,10 +266,8 @@ class Supervisor:
             self._look_for_hang(child, now)
         if self._ending:
             return
-        retired = [child for child in self._children if child.retired_at < now]
-        for place, child in enumerate(retired):
-            # Only so many may take their time, or those of many reloads would need more and more memory.
-            if child.done or place < len(retired) - self._count:
+        for child in self._children:
+            if child.done:
                 child.end()
         for number, seat in enumerate(self._seats):
             if seat.child is None and now >= seat.start_at:
@@ -284,8 +286,23 @@ class Supervisor:
             self._ready = True
             self._tell_at = now  # somebody may wait for it
             self.on_ready()
-        if self._renewals and self._ready and not any(seat.successor for seat in self._seats):
+        if self._renewals and self._ready and not any(seat.successor for seat in self._seats) and self._may_recycle():
             self._renew(self._renewals.popleft())
+
+    def _may_recycle(self) -> bool:
+        """Whether the next worker may be replaced now. Draining workers use memory, so their number is limited."""
+        draining = [child for child in self._children if child.draining]
+        if len(draining) < self._count or self._renewals[0] >= self._count:  # removing a worker starts no process
+            self._postponed = False
+            return True
+        if not self._postponed:
+            self._postponed = True
+            logger.log(
+                logging.WARNING if self._reloads else logging.INFO,
+                "Replacing the next worker process is postponed until an older one has finished its tasks: %s",
+                ", ".join(f"{child} ({child.report.running} running)" for child in draining),
+            )
+        return False
 
     def _start(self, number: int, seat: Seat) -> Child | None:
         try:
@@ -330,9 +347,23 @@ class Supervisor:
             return f"has run {child.report.started:,} tasks"
         if worker.max_age is not None and age >= worker.max_age:
             return f"is {format_duration(round(age))} old"
-        if worker.max_memory is not None and child.report.ready and child.memory() > worker.max_memory:
+        if worker.max_memory is not None and child.report.ready and self._has_outgrown(child, worker.max_memory):
             return f"uses more than {format_size(worker.max_memory)}"
         return ""
+
+    def _has_outgrown(self, child: Child, max_memory: int) -> bool:
+        """Whether it uses more than ``max_memory``, and a fresh process would not."""
+        fresh = child.report.fresh_memory
+        if fresh + MEMORY_HEADROOM <= max_memory:
+            return child.memory() > max_memory
+        if self._ignored_max_memory != max_memory:
+            self._ignored_max_memory = max_memory
+            logger.warning(
+                "[worker] max_memory is %s, but a fresh worker process uses %.0f MiB already, so it is ignored. "
+                "Set it well above that",
+                *(format_size(max_memory), fresh / 2**20),
+            )
+        return False
 
     def _look_for_hang(self, child: Child, now: float) -> None:
         """End a worker that hangs so badly that it cannot even notice it."""

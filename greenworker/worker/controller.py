@@ -27,7 +27,7 @@ from greenworker.execution.engine import Engine
 from greenworker.execution.ledger import FORGOTTEN_ACKS, UNPROVEN_AGE, Ledger
 from greenworker.execution.loop_watch import LoopWatch
 from greenworker.execution.measures import Measures
-from greenworker.execution.memory import bytes_left
+from greenworker.execution.memory import bytes_left, resident_bytes
 from greenworker.execution.pool import CAPABILITIES, Pool
 from greenworker.execution.pool_size import PoolSize
 from greenworker.execution.preemption import Occupant, preemption
@@ -116,6 +116,8 @@ class WorkController:
         self.consumer_steps = user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
         self._announce = on_ready
         self._was_ready = False  # written by the consumer's loop
+        self._fresh_memory = 0  # resident bytes when the worker began to consume
+        self._remote_shutdown = False
         self._gave_way = False  # ended because C code had held the interpreter for too long
         self.restart_wanted = False  # whether another worker is to be started when this one has ended
         self.try_anew = try_anew
@@ -174,7 +176,8 @@ class WorkController:
         self._restarts.ask()
 
     def end(self) -> None:
-        """Shut down as after a SIGTERM. Does not wait."""
+        """Shut down as after a SIGTERM, together with the supervisor and its other workers, if any. Does not wait."""
+        self._remote_shutdown = True
         self._act(signal.SIGTERM)
 
     @property
@@ -194,6 +197,8 @@ class WorkController:
             running=running,
             started=sum(self.dispatcher.started.values()),
             late=late,
+            remote_shutdown=self._remote_shutdown,
+            fresh_memory=self._fresh_memory,
         )
 
     def info(self) -> Mapping[str, Any]:
@@ -260,6 +265,7 @@ class WorkController:
         if self._was_ready:
             logger.info("Connected again, consuming")
             return
+        self._fresh_memory = resident_bytes()
         self._was_ready = True
         worker_ready.send(consumer)
         if self._announce is not None:

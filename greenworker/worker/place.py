@@ -46,7 +46,8 @@ MOST_ANSWERS = 20  # questions that are answered at once
 class Report:
     """What a worker tells each second. ``started``: tasks so far. ``late``: seconds by which its loop was late.
 
-    ``reloading``: it ends to start again, or others are about to take its place.
+    ``reloading``: it ends to start again, or others are about to take its place. ``remote_shutdown``: remote
+    control asked it to shut down. ``fresh_memory``: its resident bytes when it began to consume.
     """
 
     ready: bool = False
@@ -55,6 +56,8 @@ class Report:
     running: int = 0
     started: int = 0
     late: float = 0.0
+    remote_shutdown: bool = False
+    fresh_memory: int = 0
 
     @property
     def interval(self) -> float:

@@ -71,10 +71,22 @@ def test_workers_share_slots_and_names_and_are_renewed_without_losing_a_task(sce
     assert supervisor.stop() == EXIT_OK
 
 
-def test_remote_control_ends_them_all(scene: Scene, supervisor: Worker) -> None:
+def test_remote_control_ends_them_all_and_a_signal_to_one_does_not(scene: Scene, supervisor: Worker) -> None:
+    os.kill(children(supervisor)[0], signal.SIGTERM)
+    supervisor.wait_for_line(r"has ended \(exit code 0\). Another one starts", 30.0)
+    supervisor.wait_for_line(r"@\S+ ready$", 30.0, count=3)
     first = next(iter(scene.client.control.inspect().ping()))
     scene.client.control.shutdown(destination=[first])
     assert supervisor.wait() == EXIT_OK
+
+
+def test_max_memory_below_a_fresh_process_recycles_nothing(scene: Scene) -> None:
+    with scene.worker(worker={"processes": 1, "max_memory": "10MB"}) as supervisor:
+        supervisor.wait_for_line("max_memory is .* but a fresh worker process uses", 30.0)
+        scene.wait_notes(2, *scene.send("work", 1.5))
+        assert len(children(supervisor)) == 1
+        assert "takes its place" not in supervisor.output
+        assert supervisor.output.count("a fresh worker process uses") == 1
 
 
 def test_workers_that_cannot_start_end_the_supervisor(tmp_path: Path) -> None:

@@ -174,3 +174,53 @@ def test_a_single_worker_that_is_only_watched_gets_the_hangup_itself_and_gives_i
     supervisor.act(signal.SIGTERM)
     turn_until(supervisor, heard, lambda: not supervisor.workers)
     assert supervisor.run() == EXIT_SOFTWARE
+
+
+@pytest.mark.parametrize("processes", [1, None])
+def test_a_worker_that_exits_with_0_is_replaced(workers, heard, processes) -> None:
+    ready: list[str] = []
+    supervisor = supervisor_of(workers, ready, processes=processes)
+    turn_until(supervisor, heard, lambda: ready)
+    workers.started[0].terminate()
+    turn_until(supervisor, heard, lambda: len(workers.started) == 2 or supervisor.report().ending)
+    assert workers.started[0].poll() == EXIT_OK
+    assert not supervisor.report().ending
+
+
+@pytest.mark.parametrize("cause", ["max_tasks", "reload"])
+def test_a_recycle_is_postponed_while_an_older_worker_drains(workers, heard, caplog, cause) -> None:
+    caplog.set_level("INFO")
+    ready: list[str] = []
+    workers.report = '{"ready": true, "started": 1, "running": 1}'
+    supervisor = supervisor_of(workers, ready, processes=1, max_tasks=1 if cause == "max_tasks" else None)
+    turn_until(supervisor, heard, lambda: ready)
+    if cause == "reload":
+        supervisor.act(signal.SIGHUP)
+        turn_until(supervisor, heard, lambda: "has taken the place" in caplog.text)
+        supervisor.act(signal.SIGHUP)
+    turn_until(supervisor, heard, lambda: "is postponed" in caplog.text or len(workers.started) > 2)
+    supervisor.turn(heard)
+    assert [each.poll() for each in workers.started] == [None, None]
+    assert caplog.text.count("is postponed") == 1
+    workers.started[0].terminate()
+    turn_until(supervisor, heard, lambda: len(workers.started) == 3)
+
+
+def test_a_reload_with_fewer_workers_lets_all_of_them_drain(workers, heard) -> None:
+    ready: list[str] = []
+    workers.report = '{"ready": true, "running": 1}'
+    supervisor = supervisor_of(workers, ready, processes=3)
+    turn_until(supervisor, heard, lambda: ready)
+    old = supervisor.workers
+    supervisor.read_settings = lambda: settings(processes=1)
+    supervisor.act(signal.SIGHUP)
+    turn_until(supervisor, heard, lambda: all(each.told for each in old))
+    supervisor.turn(heard)
+    assert all(each.draining for each in old)
+
+
+def test_a_worker_that_has_grown_beyond_max_memory_is_recycled(workers, heard) -> None:
+    workers.code = "ballast = b'x' * 30_000_000"
+    workers.report = '{"ready": true, "fresh_memory": 10000000}'
+    supervisor = supervisor_of(workers, [], processes=1, max_memory=25_000_000)
+    turn_until(supervisor, heard, lambda: len(workers.started) == 2)
