@@ -32,6 +32,7 @@ from greenworker.clock import Clock
 from greenworker.execution.interruption import NEVER
 from greenworker.execution.load import BEAT_INTERVAL, IDLE_INTERVAL, Lag
 from greenworker.execution.preemption import SIGNAL, body_on
+from greenworker.execution.request import Request
 from greenworker.execution.stacks import (
     STANDARD_ERROR,
     describe,
@@ -63,7 +64,8 @@ class BlockPolicy:
     """What is done about blocks."""
 
     block_after: float  # seconds until a block is logged
-    ending: Callable[[], bool]  # whether the worker is about to end; then a task that blocks has to let others run
+    # Whether a shutdown waits no longer for the task that blocks (None: for any task), which is then interrupted.
+    expire: Callable[[Request | None], bool]
     keep_alive: Callable[[], None]  # called a few times a second during a block, in the native thread
     # If C code computes for more than ``held_limit`` seconds and holds the GIL, ``on_held`` is called afterwards, in a
     # greenlet, with the number of seconds. C code that sleeps with the GIL is not told from a process that was stopped.
@@ -197,7 +199,7 @@ class BlockWatch:
                 if late < TOLERANCE:
                     pause = min(TOLERANCE - late, LONGEST_PAUSE)
                 else:
-                    self._look(home, now, preempt=late > LONG and self._policy.ending())
+                    self._look(home, now, long=late > LONG)
                     if LONG < late < LONGEST_BLOCK and now >= self._keep_alive_at:
                         self._keep_alive_at = now + LONG
                         self._policy.keep_alive()
@@ -210,9 +212,11 @@ class BlockWatch:
         finally:
             self._running = False
 
-    def _look(self, home: int, now: float, *, preempt: bool) -> None:
-        task, id, started_at, place, limit_at = self._what_runs(stack_of(home))
-        if now >= self._signal_at and (preempt or now >= limit_at):
+    def _look(self, home: int, now: float, *, long: bool) -> None:
+        task, id, started_at, place, limit_at, expired = self._what_runs(stack_of(home), long=long)
+        # A signal makes system calls fail with EINTR, so none is sent before a deadline. At the end of a shutdown one
+        # is sent at every look, because each of many CPU-bound tasks needs its own.
+        if expired or now >= max(self._signal_at, limit_at):
             self._signal_at = now + SIGNAL_INTERVAL
             signal.pthread_kill(home, SIGNAL)
         sighting = self._sighting
@@ -227,9 +231,9 @@ class BlockWatch:
             began = started_at if since - BEAT_INTERVAL < started_at < now else since
             self._sighting = Sighting(task, id, place, began, now)
 
-    def _what_runs(self, stack: Sequence[FrameType]) -> tuple[str, str, float, str, float]:
-        """Name and id of the task on ``stack``, when it started, where it is, and when its next limit is due
-        (monotonic).
+    def _what_runs(self, stack: Sequence[FrameType], *, long: bool) -> tuple[str, str, float, str, float, bool]:
+        """Name and id of the task on ``stack``, when it started, where it is, when its next limit is due (monotonic),
+        and, in a ``long`` block, whether its shutdown timeout has passed.
 
         The name is empty if the loop itself runs or waits.
         """
@@ -238,10 +242,11 @@ class BlockWatch:
             request, executor = body
             limits = request.limits
             limit_at = NEVER if limits is None else limits.due_at
-            return request.task.name, request.id, request.started_at, place_of(stack[: executor + 1]), limit_at
+            place, expired = place_of(stack[: executor + 1]), long and self._policy.expire(request)
+            return request.task.name, request.id, request.started_at, place, limit_at, expired
         if not stack or str(stack[0].f_globals.get("__name__")).partition(".")[0] == self._library.name:
-            return "", "", 0.0, "", NEVER
-        return NO_TASK, "", 0.0, describe(stack[0]), NEVER
+            return "", "", 0.0, "", NEVER, False
+        return NO_TASK, "", 0.0, describe(stack[0]), NEVER, long and self._policy.expire(None)
 
     def _name(self, sighting: Sighting) -> None:
         """Log a long block while it goes on, for it may never end."""

@@ -141,6 +141,9 @@ class Pool(Protocol):
         it.
         """
 
+    def drain(self) -> None:
+        """Start no more jobs that have a subject: they wait until they are cancelled. Any thread may call it."""
+
     def close(self) -> None:
         """Take no more jobs; waiting ones still run. Harmless twice."""
 

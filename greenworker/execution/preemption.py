@@ -1,4 +1,4 @@
-"""A signal that interrupts a task that blocks the loop, to raise its time limits there, or to let other tasks run.
+"""A signal that interrupts a task that blocks the loop, to raise its time limit or the end of a shutdown there.
 
 Python runs signal handlers in the main thread, between two bytecodes or after an interrupted system call, on the stack
 of the greenlet that runs at that moment. So the handler finds the blocking task on its own stack, and an exception that
@@ -7,8 +7,8 @@ it raises hits that task and no other. If it finds the loop or a settlement ther
 The task may be inside code that holds a lock which everybody needs: a transaction, a log handler. Such code has to get
 to its end, and the next signal may find the task outside.
 
-The handler lets other greenlets run only if the task, or the whole worker, is about to end: code for green threads
-relies on not being interrupted between two waits.
+The handler never switches out a task that may still finish: code for green threads relies on nothing else running
+between two waits. Only a task in which StopTask was raised, and whose outcome is thereby fixed, is made to yield.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from greenworker.app.context import CURRENT
+from greenworker.errors import StopTask
 from greenworker.execution import executor as executing
 from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.outcome import PutBack
+from greenworker.execution.pool import Run
 from greenworker.execution.request import Request, Stage
 
 SIGNAL = signal.SIGURG  # hardly used by anybody, and ignored where it has no handler
@@ -53,9 +56,12 @@ class TaskRun(NamedTuple):
 class Occupant:
     """Whose code keeps the loop from turning: ``run``, or None if that is not known. See hangs.py, which sets
     ``unwanted`` to have the greenlet that this task has started, and that is in the way, stopped for good.
+
+    ``expired``: the shutdown timeout has passed for all running tasks. Written by the watchdog thread.
     """
 
     def __init__(self) -> None:
+        self.expired = False
         self.forget()
 
     def forget(self) -> None:
@@ -77,16 +83,19 @@ def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> 
         found = body_on(stack)
         if found is None:
             if occupant is not None:
-                _interrupt_started(stack, occupant, ending)
+                _interrupt_started(stack, occupant)
             return
         request, executor = found
         locking = any(map(_is_locking, stack[:executor]))
         if request.limits is not None:
             request.limits.raise_due(locking=locking)
-        if locking or request.run is None or not request.run.interruptible:
+        run = request.run
+        if locking or run is None or not run.interruptible:
             return
-        if ending() or request.stopping is not None:
-            time.sleep(TURN)  # while it sleeps, the shutdown can end it like any task that waits
+        if isinstance(run.interrupted, StopTask):
+            _yield_to_others(request, run)
+        elif ending() and isinstance(request.stopping, PutBack):  # see Shutdown.expire
+            run.raise_here(StopTask(request.stopping))
 
     old = signal.signal(SIGNAL, interrupt)
     try:
@@ -95,19 +104,30 @@ def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> 
         signal.signal(SIGNAL, old)
 
 
-def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant, ending: Callable[[], bool]) -> None:
-    """Called in a greenlet that is no task's own, or in the loop."""
+def _yield_to_others(request: Request, run: Run) -> None:
+    """Suspend a task that keeps computing after StopTask: briefly, or for good once a shutdown has abandoned it."""
+    run.interruptible = False  # another StopTask would only wake it up
+    try:
+        time.sleep(TURN)
+        while isinstance(request.stopping, PutBack) and request.stage is not Stage.RUNNING:
+            time.sleep(STUCK_INTERVAL)
+    finally:
+        run.interruptible = True
+
+
+def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant) -> None:
+    """Called in a greenlet that is no task's own, or in the loop.
+
+    It may be working for any task, as the threads of a shared executor do, so a shutdown stops it only when no task may
+    still finish.
+    """
     request = CURRENT.get()  # inherited from the task
     if not isinstance(request, Request) or any(map(_is_ours, stack)):
         return
     occupant.run = run = TaskRun.of(request)
-    if occupant.unwanted == run:
+    if occupant.unwanted == run or occupant.expired:
         while True:
             time.sleep(STUCK_INTERVAL)
-    while ending():
-        time.sleep(TURN)
-        if request.stage is Stage.RUNNING:  # else nobody needs it any more, and soon nobody would interrupt it again
-            return
 
 
 def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:

@@ -71,14 +71,18 @@ class RunningTasks:
         told = with_place(outcome, run.interrupted)
         threading.Thread(target=self._settle, args=(request, told), name="overdue", daemon=True).start()
 
+    def drain(self) -> None:
+        """Let no more tasks start. Takes no lock."""
+        self._pool.drain()
+
     def put_back(self, *, acked: bool = True) -> int:
         """Put back the message of every running task; returns how many there were.
 
         A body that can be interrupted is, and its message follows when it has cleaned up. In pools that cannot do it
         the message goes at once: waiting would not change anything. ``acked``: also end tasks whose messages were acked
-        when they started, so that they are lost.
+        when they started, so that they are lost. Those that the watchdog has interrupted already are left to clean up.
         """
-        running = self._all(acked)
+        running = [request for request in self._all(acked) if not isinstance(request.stopping, PutBack)]
         for request in running:
             if request.run is None or not interrupt(request, request.run, PutBack()):
                 self._settle(request, PutBack())

@@ -17,6 +17,7 @@ from greenworker.execution.loop_watch import LoopWatch
 from greenworker.execution.pool import CAPABILITIES
 from greenworker.execution.pool import Pool as PoolProtocol
 from greenworker.execution.pool_size import PoolSize
+from greenworker.execution.request import Request
 from greenworker.green.base import Library
 from greenworker.worker.pool_slots import SlotPool, ThreadPool
 from greenworker.worker.pool_solo import SoloPool
@@ -75,9 +76,14 @@ class Pool(Step["WorkController"]):
             parent.on_block(thread, now, due)
             hangs.look(thread, now, due)  # may end the process
 
+        def expire(request: Request | None) -> bool:
+            expired = parent.shutdown.expire(request)
+            parent.occupant.expired = expired and request is None
+            return expired
+
         block_policy = BlockPolicy(
             block_after=parent.settings.guardian.block_after,
-            ending=parent.is_ending,
+            expire=expire,
             keep_alive=parent.keep_alive,
             held_limit=2 * (parent.settings.broker.heartbeat or HEARTBEAT),  # by then the broker has closed on us
             on_held=parent.interpreter_was_held,

@@ -100,6 +100,7 @@ class SlotPool:
         self._size = size
         self._reuse = reuse
         self._open = False
+        self._draining = False
         self._slots: set[SlotHandle] = set()
         self._given_up: set[SlotHandle] = set()
         self._parked: list[SlotHandle] = []
@@ -170,6 +171,9 @@ class SlotPool:
         self._tell_if_drained()
         return True
 
+    def drain(self) -> None:
+        self._draining = True
+
     def close(self) -> None:
         self._open = False
         self._end_parked(len(self._parked))
@@ -200,8 +204,8 @@ class SlotPool:
                 return
 
     def _begin(self, run: JobRun, slot: SlotHandle) -> bool:
-        """False if it was cancelled since it was handed over."""
-        if run.state is not WAITING:
+        """False if it was cancelled since it was handed over, or is about to be."""
+        if run.state is not WAITING or (self._draining and run.subject is not None):
             return False
         run.state = RUNNING
         run.handle = slot

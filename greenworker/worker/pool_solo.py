@@ -121,6 +121,9 @@ class SoloPool:
         run.state = RunState.CANCELLED
         return True
 
+    def drain(self) -> None:
+        """Does nothing: the consumer's loop, which runs the jobs, closes before it runs the next one."""
+
     def close(self) -> None:
         self._open = False
 

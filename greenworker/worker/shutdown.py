@@ -1,20 +1,24 @@
 """Shutdown: close, drain, put back, stop, in this order. Each part has a time limit, so that a shutdown always ends.
 
 Consuming stops first, so that other workers get the prefetched messages at once. The connection stays open until the
-last settlement is written, and only then does the loop end. If even that hangs (a task computes without yielding, or
-the loop does not come back), the guardian ends the process.
+last settlement is written, and only then does the loop end. If even that hangs, the guardian ends the process.
+
+Timeouts count from the signal, which a native thread receives. A CPU-bound task may keep the shutdown's own thread from
+running until then; the watchdog thread interrupts it when its time is up (``expire``).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
 
 from greenworker.consumer.consumer import Consumer
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.request import Stage
+from greenworker.execution.outcome import PutBack
+from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.worker.signals import End
 
@@ -58,16 +62,40 @@ class Shutdown:
         self._lock = threading.Lock()
         self._begun = False
         self._cold = threading.Event()
+        # Monotonic; when each kind of shutdown was first asked for. Written by the guardian's thread, too.
+        self._asked_at: dict[End, float] = {}
 
     @property
     def begun(self) -> bool:
-        """Whether any shutdown was asked for."""
-        return self._begun
+        """Whether any shutdown was asked for, even if a CPU-bound task keeps it from starting."""
+        return bool(self._asked_at)
 
     def patience(self, end: End) -> float:
-        """How many seconds a process that is asked for ``end`` now may still take. Takes no lock."""
+        """Start the timeouts for ``end``; returns how many seconds the process may still take. Takes no lock."""
+        self._asked_at.setdefault(end, time.monotonic())
+        self._running.drain()  # the consumer needs several loop iterations to close, and each could start a task
         timeout = self._acked_timeout if self._acked() else self._timeout
         return HANG_TIMEOUT + (timeout if end is End.WARM else 0.0)
+
+    def expire(self, request: Request | None) -> bool:
+        """Whether the time is up for ``request``, which blocks the loop; with None, whether it is up for all tasks.
+
+        If so, the request is marked for the signal handler to interrupt it. Called by the watchdog: takes no lock.
+        """
+        now = time.monotonic()
+        if now < self._deadline(acked=False):
+            return False
+        if now < self._deadline(acked=self._acked() > 0 if request is None else request.delivery.settled is not None):
+            return False
+        if request is not None and not isinstance(request.stopping, PutBack):
+            request.stopping = PutBack()
+            self.put_back += 1
+        return True
+
+    def _deadline(self, *, acked: bool) -> float:
+        """When tasks are interrupted whose messages were acked when they started, or the others."""
+        warm = self._asked_at.get(End.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
+        return min(warm, self._asked_at.get(End.COLD, math.inf))
 
     def _acked(self) -> int:
         """How many tasks would be lost: they run, or their results are not stored yet."""
@@ -110,22 +138,22 @@ class Shutdown:
         self._consumer.close()  # not left to its step, which may not have started yet
         try:
             self._close_steps()
-            drained = self._drained(self._timeout)
+            drained = self._drained(self._deadline(acked=False))
             if not drained and self._acked_timeout > self._timeout and self._acked() and not self._cold.is_set():
                 self._put_back(acked=False)
-                drained = self._drained(self._acked_timeout - self._timeout)
+                drained = self._drained(self._deadline(acked=True))
             if not drained:
                 self._put_back(acked=True)
             self._let_the_loop_close()
         finally:
             self._consumer.stop()
 
-    def _drained(self, timeout: float) -> bool:
-        """Wait for running tasks; False if some still run after ``timeout``, or when a cold shutdown is asked for.
+    def _drained(self, deadline: float) -> bool:
+        """Wait for running tasks; False if some still run at ``deadline``, or when a cold shutdown is asked for.
 
         Also waits for the consumer's loop to close: see ``_let_the_loop_close``.
         """
-        closed, deadline = self._consumer.closed, time.monotonic() + timeout
+        closed = self._consumer.closed
         while not self._cold.is_set() and (left := deadline - time.monotonic()) > 0:
             turn = min(left, TURN)
             if closed.wait(turn) and self._ledger.wait_empty(turn):

@@ -9,6 +9,7 @@ from tests.support.greenproc import run_patched
 in_both = pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 
 
+@pytest.mark.timing
 @in_both
 def test_a_look_at_ten_thousand_greenlets_takes_under_ten_milliseconds(pool: str) -> None:
     """Processor time of the watching thread, for all of a block of a second, looks and the line in the log included."""
@@ -30,7 +31,7 @@ lag = Lag(timer, clock)
 def keep_alive():
     alive.append(time.thread_time())
 block_policy = BlockPolicy(
-    block_after=0.3, ending=lambda: False, keep_alive=keep_alive, held_limit=60.0, on_held=lambda seconds: None
+    block_after=0.3, expire=lambda _: False, keep_alive=keep_alive, held_limit=60.0, on_held=lambda seconds: None
 )
 watch = BlockWatch(green, lag, clock, block_policy)
 for _ in range(10_000):
@@ -67,7 +68,7 @@ timer = HeapTimer(clock)
 lag = Lag(timer, clock)
 block_policy = blocks.BlockPolicy(
     block_after=60.0,
-    ending=lambda: False,
+    expire=lambda _: False,
     keep_alive=lambda: alive.append(True),
     held_limit=60.0,
     on_held=lambda seconds: None,

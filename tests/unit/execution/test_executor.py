@@ -25,6 +25,7 @@ from greenworker.execution.outcome import (
     PutBack,
     Rejected,
     Retried,
+    Revoked,
     Succeeded,
     TimedOut,
 )
@@ -261,6 +262,23 @@ def test_a_body_is_neither_interrupted_nor_put_to_sleep_while_it_holds_a_lock_of
     with preemption(lambda: True):
         bench.execute(body, time_limit=1)
     assert steps == ["not interrupted", "not asleep", "held"]
+
+
+@pytest.mark.parametrize("ending", [False, True])
+def test_a_task_is_not_switched_out_before_it_was_interrupted(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, ending: bool
+) -> None:
+    """A terminate is on its way, but the task may still finish first, and then its result counts."""
+    monkeypatch.setattr(time, "sleep", fall_asleep)
+
+    def body() -> str:
+        bench.request.run = bench.run
+        interrupt(bench.request, bench.run, Revoked("terminated"))
+        signal.raise_signal(SIGNAL)
+        return "finished"
+
+    with preemption(lambda: ending):
+        assert bench.execute(body) == Succeeded("finished")
 
 
 def test_a_limit_is_not_put_off_for_ever_by_a_lock(bench: Bench) -> None:

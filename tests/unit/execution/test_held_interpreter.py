@@ -21,7 +21,7 @@ timer = HeapTimer(clock)
 lag = Lag(timer, clock)
 block_policy = BlockPolicy(
     block_after=0.1,
-    ending=lambda: False,
+    expire=lambda _: False,
     keep_alive=lambda: None,
     held_limit=0.2,
     on_held=lambda seconds: print("it was held", flush=True),

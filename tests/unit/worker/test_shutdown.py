@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.outcome import PutBack
 from greenworker.execution.request import Request, Stage
 from greenworker.worker import shutdown as module
 from greenworker.worker.shutdown import HANG_TIMEOUT, Shutdown
@@ -64,6 +65,9 @@ class Bench:
         self.stopped.set()
 
     # --- the dispatcher
+
+    def drain(self) -> None:
+        pass
 
     def put_back(self, *, acked: bool = True) -> int:
         self.calls.append("put back" if acked else "put back those not acked")
@@ -142,6 +146,22 @@ def test_tasks_that_would_be_lost_get_more_time(caplog: pytest.LogCaptureFixture
     assert not bench.stopped.wait(0.05), "it stopped under the task that would be lost"
     bench.ledger.remove(acked)
     assert bench.wait() == ["close", "put back those not acked", "abandon those not acked", "stop"]
+
+
+def test_a_task_that_blocks_the_loop_expires_by_its_own_timeout() -> None:
+    """Only the guardian has received the signals: the shutdown's own thread never runs."""
+    bench = Bench(0.0, acked_timeout=3_600.0)
+    shutdown, acked, other = bench.shutdown, bench.receive("acked"), bench.receive("other")
+    acked.stage = other.stage = Stage.RUNNING
+    acked.delivery.ack()
+    assert [shutdown.expire(each) for each in (other, acked, None)] == [False, False, False]
+    shutdown.patience(End.WARM)
+    assert shutdown.begun
+    assert [shutdown.expire(each) for each in (other, acked, None)] == [True, False, False]
+    assert (other.stopping, acked.stopping, shutdown.put_back) == (PutBack(), None, 1)
+    shutdown.patience(End.COLD)
+    assert [shutdown.expire(each) for each in (other, acked, None)] == [True, True, True]
+    assert shutdown.put_back == 2
 
 
 def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
