@@ -8,23 +8,32 @@ The start/stop contract, which ``tests/support/stress.py`` checks:
 * ``start`` works again after ``stop``. There is never more than one thread: if the old one still hangs, it goes on.
 * Whatever is raised is logged, and does not end the thread, since others wait for what it does.
 * The thread begins without the contextvars of the task that happened to start it.
+
+Long-lived threads that need no such start and stop run their loop in ``keep_running``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
+import gc
 import logging
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from functools import partial
+from itertools import compress
+from operator import call
+from typing import Any, Generic, TypeVar
 
 from greenworker.clock import backoff
 
 logger = logging.getLogger(__name__)
 
 Job = TypeVar("Job")
+Returned = TypeVar("Returned")
 
 RESTART_DELAY = 1.0  # seconds before a loop that has failed begins anew
 # Seconds that one wait for jobs lasts at most. A job ends it, except one that a native thread has put into the queue of
@@ -40,6 +49,47 @@ def let_others_run() -> None:
     For work in pieces. After ``sleep(0)``, gevent looks at timers and sockets only every 50th time.
     """
     time.sleep(1e-6)
+
+
+def keep_running(
+    name: str,
+    loop: Callable[[], object],
+    pause: Callable[[float], object] | None = None,
+    log: Callable[..., object] = logger.error,
+) -> None:
+    """Call ``loop`` until it returns. Whatever it raises is logged, and it is restarted after RESTART_DELAY.
+
+    ``pause`` is ``time.sleep`` by default; if it returns True, there is no restart.
+    """
+    while True:
+        try:
+            loop()
+            return
+        except BaseException:  # also SystemExit: others rely on this thread
+            with contextlib.suppress(Exception):  # logging may be what has failed
+                log("Thread %r failed; restarting it in %g s", name, RESTART_DELAY, exc_info=sys.exc_info())
+        if (pause or time.sleep)(RESTART_DELAY):
+            return
+
+
+def without_gc(function: Callable[..., Returned], *args: Any) -> Returned:
+    """Call ``function``, which must be written in C, while neither the garbage collector nor another thread can run.
+
+    This is the only safe way to read another thread's frames on Python 3.11: creating a frame object can start a
+    collection, a finalizer can release the GIL, and the other thread then frees the frames that are being read.
+
+    All steps are made in one call into C. With Python code between them, two threads could leave the collector
+    disabled, or enable it in the middle of each other's call.
+    """
+    enabled: list[bool] = []
+    save = partial(enabled.extend, map(call, [gc.isenabled]))
+    restore: Callable[[], Any] = partial(list, map(call, compress([gc.enable], enabled)))
+    steps: Sequence[Callable[[], Any]] = save, gc.disable, partial(function, *args), restore
+    try:
+        returned: Returned = list(map(call, steps))[2]
+    finally:
+        restore()  # does nothing the second time
+    return returned
 
 
 class Pacer:
@@ -119,14 +169,9 @@ class LoopThread:
     def _run(self) -> None:
         goes_on = True
         while goes_on:
-            failed = False
-            try:
-                self._loop()
-            except BaseException:  # also SystemExit: see the contract
-                logger.exception("The thread %r has failed, and begins anew in %g s", self.name, RESTART_DELAY)
-                failed = not self.pause(RESTART_DELAY)
+            keep_running(self.name, self._loop, self.pause)
             with self._lock:
-                goes_on, self._start_again = self._start_again or failed, False
+                goes_on, self._start_again = self._start_again, False
                 if not goes_on:
                     self._thread = None
 

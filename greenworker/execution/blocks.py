@@ -37,6 +37,7 @@ from greenworker.execution.stacks import (
     STANDARD_ERROR,
     describe,
     describe_task,
+    keep_running_natively,
     log_without_locks,
     place_of,
     remedy,
@@ -44,6 +45,7 @@ from greenworker.execution.stacks import (
 )
 from greenworker.green.base import Library
 from greenworker.records import record
+from greenworker.threads import RESTART_DELAY
 
 logger = logging.getLogger(__name__)
 
@@ -182,6 +184,10 @@ class BlockWatch:
     # --- in the native thread -----------------------------------------------------------------------------------
 
     def _serve(self, home: int) -> None:
+        keep_running_natively(self._library, "watchdog", lambda: self._watch(home))
+        self._running = False
+
+    def _watch(self, home: int) -> None:
         try:
             cpu_clock = time.pthread_getcpuclockid(home)
             used = 0.0  # seconds of CPU time that the loop's thread had used before the pause
@@ -210,7 +216,7 @@ class BlockWatch:
                 used = time.clock_gettime(cpu_clock)
                 self._bell.acquire(timeout=pause)
         finally:
-            self._running = False
+            self._interpreter.expect(time.monotonic() + RESTART_DELAY)  # the GIL is not held while it waits to restart
 
     def _look(self, home: int, now: float, *, long: bool) -> None:
         task, id, started_at, place, limit_at, expired = self._what_runs(stack_of(home), long=long)

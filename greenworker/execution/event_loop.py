@@ -24,7 +24,7 @@ from typing import Any, NoReturn
 
 from greenworker.app.context import CURRENT
 from greenworker.clock import Ticker, Timer
-from greenworker.execution.stacks import describe, describe_task, place_of, stack_of
+from greenworker.execution.stacks import describe, describe_task, local_of, place_of, stack_of
 from greenworker.green.base import Library
 from greenworker.green.hosts import CoroutineWrapper, Host, SharedLoop
 
@@ -163,7 +163,7 @@ class CoroutineWatch:
         stack = stack_of(self._thread)
         for depth, frame in enumerate(stack):
             if frame.f_code in STEPS:
-                current = frame.f_locals["self"].context.get(CURRENT)
+                current = local_of(frame, "self").context.get(CURRENT)
                 task = None if current is None else current.task_context()
                 who = describe_task(task.task or "", task.id or "") if task is not None else "a coroutine"
                 return f"{who} is at {place_of(stack[: depth + 1])}"

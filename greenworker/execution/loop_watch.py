@@ -16,7 +16,9 @@ from greenworker.execution.executor import AROUND_BODIES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.load import WINDOW, Lag, percentile
 from greenworker.execution.request import Request, Stage
+from greenworker.execution.stacks import local_of, stack_from
 from greenworker.green.base import Library
+from greenworker.threads import without_gc
 
 logger = logging.getLogger(__name__)
 
@@ -130,18 +132,21 @@ class LoopWatch:
 
 def _stack(request: Request) -> list[tuple[FrameType, int]]:
     """The frames of a running task's own code and their lines, the innermost first."""
-    frame = None if request.run is None else request.run.frame()
-    if frame is None:
-        return []
-    stack = list(takewhile(lambda each: each[0].f_code.co_filename not in AROUND_BODIES, traceback.walk_stack(frame)))
+    frames = stack_from(None if request.run is None else request.run.frame())
+    own = takewhile(lambda frame: frame.f_code.co_filename not in AROUND_BODIES, frames)
+    stack = [(frame, frame.f_lineno) for frame in own]
     runner = next((each for each, _ in stack if each.f_code is CoroutineRunner.run.__code__), None)
-    return stack if runner is None else _awaited(runner.f_locals["body"]) or stack
+    return stack if runner is None else _awaited(local_of(runner, "body")) or stack
 
 
 def _awaited(coroutine: Any) -> list[tuple[FrameType, int]]:
     """The same of a coroutine, which awaits another one, and so on."""
     stack: list[tuple[FrameType, int]] = []
-    while (frame := getattr(coroutine, "cr_frame", getattr(coroutine, "gi_frame", None))) is not None:
+    while (frame := _frame_of(coroutine, "cr_frame") or _frame_of(coroutine, "gi_frame")) is not None:
         stack.insert(0, (frame, frame.f_lineno))
         coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
     return stack
+
+
+def _frame_of(coroutine: Any, attribute: str) -> Any:
+    return without_gc(getattr, coroutine, attribute, None)

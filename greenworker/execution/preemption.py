@@ -19,7 +19,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from greenworker.app.context import CURRENT
 from greenworker.errors import StopTask
@@ -28,6 +28,7 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.outcome import PutBack
 from greenworker.execution.pool import Run
 from greenworker.execution.request import Request, Stage
+from greenworker.execution.stacks import local_of
 
 SIGNAL = signal.SIGURG  # hardly used by anybody, and ignored where it has no handler
 TURN = 0.05  # seconds for which other greenlets may run
@@ -133,10 +134,15 @@ def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant) -> None:
 def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
     """The request whose task is on ``stack`` (innermost frame first), and the index of the executor's frame there."""
     for place, frame in enumerate(stack):
-        if frame.f_code.co_name == "execute" and isinstance(frame.f_locals.get("self"), TaskExecutor):
-            request: Any = frame.f_locals["request"]
-            return request, place
+        if frame.f_code.co_name == "execute" and _is_executor(frame):
+            return local_of(frame, "request"), place
     return None
+
+
+def _is_executor(frame: FrameType) -> bool:
+    """Decided by its code, because database cursors have an ``execute`` too, and their locals must not be read."""
+    kinds: list[type[TaskExecutor]] = [TaskExecutor, *TaskExecutor.__subclasses__()]
+    return any(frame.f_code is kind.execute.__code__ for kind in kinds)
 
 
 def is_interruptible(request: Request, frame: FrameType | None) -> bool:

@@ -1,6 +1,8 @@
 """Where another thread, or a greenlet in one, is at the moment: reads its stack, and logs that without taking a lock.
 
 Native threads that watch the others use this. They must never wait for a lock, and logging's own handlers take some.
+Frames of other threads are read through this module alone: ``f_back``, ``f_locals`` and ``cr_frame`` can crash the
+process otherwise (see ``without_gc``). ``f_code``, ``f_lineno`` and ``f_globals`` are safe.
 """
 
 from __future__ import annotations
@@ -12,10 +14,16 @@ import select
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import accumulate, chain, islice, repeat, takewhile
-from operator import attrgetter, methodcaller
+from operator import methodcaller
 from types import FrameType
 from typing import Any
+
+from greenworker.green.base import Library
+from greenworker.threads import keep_running, without_gc
+
+logger = logging.getLogger(__name__)
 
 STANDARD_ERROR = 2
 FULL_TIMEOUT = 0.5  # seconds to wait for a reader of standard error that does not keep up
@@ -24,20 +32,26 @@ FULL_TIMEOUT = 0.5  # seconds to wait for a reader of standard error that does n
 def stack_of(thread: int) -> list[FrameType]:
     """The frames of the thread with this identity, the innermost first; empty if there is no such thread.
 
-    The whole stack is read by a single call into C code, during which no other thread can run. When it was read frame
-    by frame in Python, the other thread could go on and switch greenlets in between, and ``f_back`` has once returned
-    an object that was not a frame.
+    The whole stack is read in a single call into C, so the thread can neither return nor switch greenlets meanwhile.
     """
-    return _walked(map(methodcaller("get", thread), islice(iter(sys._current_frames, None), 1)))
+    return _walk(map(methodcaller("get", thread), islice(iter(sys._current_frames, None), 1)))
 
 
-def stack_of_waiting(greenlet: Any) -> list[FrameType]:
-    """The same of a greenlet of any thread while it waits; none if it runs just now, or is None."""
-    return [] if greenlet is None else _walked(map(attrgetter("gr_frame"), (greenlet,)))
+def stack_from(frame: FrameType | None) -> list[FrameType]:
+    """``frame`` and its callers, the innermost first. It may belong to any thread or greenlet."""
+    return _walk([frame])
 
 
-def _walked(innermost: Iterable[Any]) -> list[FrameType]:
-    return list(takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr)))
+def _walk(innermost: Iterable[Any]) -> list[FrameType]:
+    return without_gc(list, takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr)))
+
+
+def local_of(frame: FrameType, name: str) -> Any:
+    """A local variable of one of greenworker's own frames, in any thread; None if it is not set.
+
+    Never for a task's frames: reading ``f_locals`` keeps their values alive, and finalizes those of the last reading.
+    """
+    return without_gc(getattr, frame, "f_locals").get(name)
 
 
 def describe_task(name: str, id: str) -> str:
@@ -78,6 +92,12 @@ def describe(frame: FrameType) -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno} ({frame.f_code.co_name})"
 
 
+def keep_running_natively(library: Library, name: str, loop: Callable[[], object]) -> None:
+    """``keep_running`` for a native thread: takes no lock, and waits in no patched function."""
+    log = partial(log_without_locks, library.original("select", "poll"), logger, logging.ERROR)
+    keep_running(name, loop, library.original("time", "sleep"), log)
+
+
 def log_without_locks(
     poll: Callable[[], Any],
     logger: logging.Logger,
@@ -85,6 +105,7 @@ def log_without_locks(
     message: str,
     *args: object,
     extra: Mapping[str, object] | None = None,
+    exc_info: Any = None,
 ) -> None:
     """Write a line directly to the file of the root logger's first handler, in its format, or to systemd's journal.
 
@@ -93,7 +114,7 @@ def log_without_locks(
     """
     if level < logger.getEffectiveLevel():
         return
-    record = logger.makeRecord(logger.name, level, __file__, 0, message, args, None, extra=extra)
+    record = logger.makeRecord(logger.name, level, __file__, 0, message, args, exc_info, extra=extra)
     handler = next(iter(logging.getLogger().handlers), logging.lastResort)  # the app may have taken them all away
     to_journal = getattr(handler, "to_journal", None)  # see worker/logs.py
     if to_journal is not None and to_journal(record, may_lose=False):

@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.threads import without_gc
 
 
 class NativeWaiter:
@@ -86,7 +87,7 @@ class NativeSlot:
         return False
 
     def frame(self) -> FrameType | None:
-        return sys._current_frames().get(self._thread.ident or 0)
+        return without_gc(sys._current_frames).get(self._thread.ident or 0)
 
     def renew_context(self) -> bool:
         """Not possible: Python code cannot replace a thread's context."""

@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 
 from greenworker.errors import EXIT_PUT_BACK
 from greenworker.execution.preemption import body_on
-from greenworker.execution.stacks import describe_task, log_without_locks, stack_of, text_of
+from greenworker.execution.stacks import describe_task, keep_running_natively, log_without_locks, stack_of, text_of
 from greenworker.green.base import Library
 
 logger = logging.getLogger(__name__)
@@ -51,6 +51,7 @@ class Guardian:
         It is called in the native thread.
         """
         self.exit_code = EXIT_PUT_BACK
+        self._library = library
         self._patience = patience
         self._lock = library.original("_thread", "allocate_lock")()
         self._start_thread = library.original("_thread", "start_new_thread")
@@ -107,24 +108,25 @@ class Guardian:
     # --- in the native thread -----------------------------------------------------------------------------------
 
     def _serve(self, reading: int, pass_on: int, main_thread: int) -> None:
-        try:
-            poll = self._poll()
-            poll.register(reading)
-            while True:
-                left = LOOK_INTERVAL if self._deadline is None else self._deadline - time.monotonic()
-                if left <= 0:
-                    end_process(self.exit_code, main_thread, self._poll)
-                if self._asked_at is not None:
-                    left = min(left, self._answer(self._asked_at, main_thread))
-                if not poll.poll(min(left, LOOK_INTERVAL) * 1e3 + 1):
-                    continue
-                numbers = self._read(reading, 64)
-                if not numbers:
-                    return  # stopped
-                self._hear(numbers.replace(NO_SIGNAL, b""), pass_on)
-        finally:
-            os.close(reading)
-            os.close(pass_on)
+        keep_running_natively(self._library, "guardian", lambda: self._listen(reading, pass_on, main_thread))
+        os.close(reading)
+        os.close(pass_on)
+
+    def _listen(self, reading: int, pass_on: int, main_thread: int) -> None:
+        poll = self._poll()
+        poll.register(reading)
+        while True:
+            left = LOOK_INTERVAL if self._deadline is None else self._deadline - time.monotonic()
+            if left <= 0:
+                end_process(self.exit_code, main_thread, self._poll)
+            if self._asked_at is not None:
+                left = min(left, self._answer(self._asked_at, main_thread))
+            if not poll.poll(min(left, LOOK_INTERVAL) * 1e3 + 1):
+                continue
+            numbers = self._read(reading, 64)
+            if not numbers:
+                return  # stopped
+            self._hear(numbers.replace(NO_SIGNAL, b""), pass_on)
 
     def _answer(self, asked_at: float, main_thread: int) -> float:
         """Log what the main thread does, if it keeps the others from telling where tasks are.

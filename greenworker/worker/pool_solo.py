@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.execution.pool import Capabilities, Job, PoolClosedError, Run, RunState
+from greenworker.threads import keep_running, without_gc
 from greenworker.worker.pool_slots import JobRun
 
 logger = logging.getLogger(__name__)
@@ -29,7 +30,7 @@ class SoloRun(JobRun):
     thread: int
 
     def frame(self) -> FrameType | None:
-        return sys._current_frames().get(self.thread) if self.state is RunState.RUNNING else None
+        return without_gc(sys._current_frames).get(self.thread) if self.state is RunState.RUNNING else None
 
 
 class SoloPool:
@@ -67,7 +68,9 @@ class SoloPool:
         self._open = True
         if self._companion is None:
             self._stopping.clear()
-            self._companion = threading.Thread(target=self._show_life, name="signs of life", daemon=True)
+            self._companion = threading.Thread(
+                target=keep_running, args=("heartbeats", self._show_life), name="signs of life", daemon=True
+            )
             self._companion.start()
 
     def submit(self, job: Job, subject: Any = None) -> SoloRun:

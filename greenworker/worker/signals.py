@@ -28,6 +28,7 @@ from typing import Any
 from greenworker.app.context import CURRENT, worker_context
 from greenworker.execution.preemption import SIGNAL, is_interruptible
 from greenworker.execution.request import Request
+from greenworker.threads import keep_running
 from greenworker.worker.early_signals import END_SIGNALS, HARMLESS, EarlySignals, on_terminal
 from greenworker.worker.guardian import Guardian
 
@@ -140,21 +141,24 @@ class SignalListener:
 
     def _listen(self, reader: socket.socket) -> None:
         with reader:
-            while True:
-                try:
-                    numbers = reader.recv(64)
-                except TimeoutError:
-                    continue
-                except OSError:
-                    return
-                if not numbers:
-                    return
-                self._guardian.heard()
-                self._guard.report()
-                for number in numbers:
-                    # Signals that others handle are written there, too.
-                    if number in self._old_handlers and signal.getsignal(number) is _queued:
-                        self._act(signal.Signals(number))
+            keep_running("signals", lambda: self._receive(reader))
+
+    def _receive(self, reader: socket.socket) -> None:
+        while True:
+            try:
+                numbers = reader.recv(64)
+            except TimeoutError:
+                continue
+            except OSError:
+                return
+            if not numbers:
+                return
+            self._guardian.heard()
+            self._guard.report()
+            for number in numbers:
+                # Signals that others handle are written there, too.
+                if number in self._old_handlers and signal.getsignal(number) is _queued:
+                    self._act(signal.Signals(number))
 
     def _act(self, signum: signal.Signals) -> None:
         if signum in HARMLESS:  # a task's timer may send one every millisecond

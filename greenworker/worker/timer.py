@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.bootsteps import Step
 from greenworker.clock import Clock
-from greenworker.threads import let_others_run
+from greenworker.threads import keep_running, let_others_run
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
@@ -136,7 +136,9 @@ class HeapTimer(UserTimer):
             if self._running:
                 return
             self._running = True
-            self._thread = threading.Thread(target=self._run, name="greenworker-timer", daemon=True)
+            self._thread = threading.Thread(
+                target=keep_running, args=("timer", self._run), name="greenworker-timer", daemon=True
+            )
         self._thread.start()
 
     def stop(self) -> None:

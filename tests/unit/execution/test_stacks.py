@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import ssl
+import sys
 import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from greenworker.execution.preemption import body_on
 from greenworker.execution.stacks import describe, remedy, stack_of
 
 
@@ -28,6 +33,31 @@ def test_the_innermost_frame_is_first() -> None:
     thread.join()
     assert names.index("inner") + 1 == names.index("outer")
     assert stack_of(0) == []
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_threads_that_read_stacks_leave_the_collector_as_it_was(enabled: bool) -> None:
+    main, interval = threading.get_ident(), sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    (gc.enable if enabled else gc.disable)()
+    try:
+        with ThreadPoolExecutor(4) as threads:
+            assert all(threads.map(lambda _: all(stack_of(main) for _ in range(2_000)), range(4)))
+        assert gc.isenabled() is enabled
+    finally:
+        gc.enable()
+        sys.setswitchinterval(interval)
+
+
+def test_the_locals_of_a_task_are_not_kept_alive() -> None:
+    def execute() -> None:  # as a database cursor has one
+        rows = set()
+        reference = weakref.ref(rows)
+        assert body_on(stack_of(threading.get_ident())) is None
+        del rows
+        assert reference() is None
+
+    execute()
 
 
 def test_a_context_for_each_request_is_named_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
