@@ -65,6 +65,8 @@ class Ledger:
         self._limit = unproven_limit
         # What finished over this connection: when, the hash of its identity, and when its message was sent.
         self._unproven: deque[tuple[float, int, Any]] = deque(maxlen=unproven_limit)
+        # The hashes in ``_unproven``, and some that have dropped out of it. Made when needed, since it takes 2 MB.
+        self._index: set[int] | None = None
         # What finished over lost connections, the oldest first: by that hash, when the message was sent.
         self._unheard: OrderedDict[int, Any] = OrderedDict()
         self._lock = threading.Lock()
@@ -254,13 +256,16 @@ class Ledger:
         return self._is_expected(_hash_of_move(delivery, envelope.headers), envelope.properties.get("timestamp"))
 
     def knows(self, identity: Identity) -> bool:
-        """Whether this worker has the task, or finished it lately. Slow: it looks through all finished ones."""
-        hashed = hash(identity)
-        finished = [each for _, each, _ in list(self._unproven)]
-        return identity in self._by_identity or hashed in self._unheard or hashed in finished
+        """Whether this worker has the task, or finished it lately. For the loop alone."""
+        hashed, index = hash(identity), self._index
+        if index is None:
+            index = self._index = set()  # before it is filled, so that it misses nothing that a thread adds meanwhile
+            index.update(each for _, each, _ in list(self._unproven))
+        return identity in self._by_identity or hashed in self._unheard or hashed in index
 
     def connection_lost(self, now: float) -> None:
         """A connection, or a channel of it, was lost: expect redeliveries of what finished lately."""
+        self._index = None
         while self._unproven:
             finished_at, hashed, sent_at = self._unproven.popleft()
             if now - finished_at <= self._unproven_age:
@@ -279,6 +284,10 @@ class Ledger:
             self._expect_again(hashed, sent_at)
         else:
             self._unproven.append((now, hashed, sent_at))
+            if (index := self._index) is not None:
+                index.add(hashed)
+                if len(index) > 2 * self._limit:
+                    self._index = None
 
     def _expect_again(self, hashed: int, sent_at: Any) -> None:
         with self._lock:

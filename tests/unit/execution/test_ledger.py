@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import threading
+import tracemalloc
 
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.execution.ledger import UNPROVEN_AGE, Ledger
-from greenworker.execution.request import Move, Stage
+from greenworker.execution.request import Move, Request, Stage
 from tests.support.execution import RecordingSource, make_delivery, make_request
 
 
@@ -140,3 +141,37 @@ def test_who_waits_for_work_is_told_of_the_next_request_once() -> None:
     ledger.add(first)
     ledger.add(second)
     assert (told, ledger.worked) == ([1], True)
+
+
+def finish_new(ledger: Ledger, task_id: str) -> Request:
+    request = make_request(task_id=task_id)
+    ledger.add(request)
+    ledger.finish(request, 0.0)
+    return request
+
+
+def test_it_knows_what_finished_lately_and_forgets_the_rest() -> None:
+    ledger = Ledger(unproven_limit=10)
+    first = finish_new(ledger, "first")
+    assert ledger.knows(first.identity)
+    assert not ledger.knows(make_request(task_id="other").identity)
+    for number in range(30):
+        last = finish_new(ledger, str(number))
+        assert ledger.knows(last.identity)
+    assert not ledger.knows(first.identity)
+    ledger.connection_lost(UNPROVEN_AGE + 1)
+    assert not ledger.knows(last.identity)
+
+
+def test_a_lookup_does_not_copy_the_finished_tasks() -> None:
+    ledger = Ledger()
+    for number in range(2_000):
+        last = finish_new(ledger, str(number))
+    assert ledger.knows(last.identity)
+    tracemalloc.start()
+    try:
+        assert ledger.knows(last.identity)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 8 * 2_000
