@@ -25,8 +25,10 @@ import time
 from asyncio import unix_events
 from asyncio.events import _get_running_loop, _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
@@ -40,6 +42,7 @@ from greenworker.green.turns import LONGEST_TURN
 logger = logging.getLogger(__name__)
 
 FOREVER = 3_600.0  # seconds of one wait of a loop that has nothing to do
+MAX_THREADS = 32  # for ``asyncio.to_thread``, in the whole process; the most that asyncio gives one loop
 
 
 class Inside(NamedTuple):
@@ -294,35 +297,50 @@ def _keep_tasks_by_loop() -> None:
 
 
 class Threads:
-    """Runs functions that loops wait for in native threads, one for each."""
+    """Runs functions that loops wait for in up to MAX_THREADS native threads, which end when no call is queued."""
 
     def __init__(self, library: Library) -> None:
         self._library = library
         self._start_thread = library.original("_thread", "start_new_thread")
         self._surroundings: Callable[[], AbstractContextManager[None]] | None = None  # known with the first thread
+        self._lock = library.original("_thread", "allocate_lock")()  # for the next two
+        self._calls: deque[Callable[[], None]] = deque()
+        self._count = 0
 
     def run(self, loop: Any, function: Callable[[], Any]) -> asyncio.Future[Any]:
         """Call ``function`` in a thread; returns the future of ``loop`` that gets what it returns or raises."""
         if self._surroundings is None:
             self._surroundings = self._library.share_with_threads(HubCalls(self._library).share)
         future: asyncio.Future[Any] = loop.create_future()
-        self._start_thread(self._work, (loop, future, function, self._surroundings))
+        call = partial(self._work, loop, future, function)
+        with self._lock:
+            if self._count < MAX_THREADS:
+                self._start_thread(self._serve, (self._surroundings,))
+                self._count += 1
+            self._calls.append(call)
         return future
 
-    @staticmethod
-    def _work(
-        loop: Any,
-        future: asyncio.Future[Any],
-        function: Callable[[], Any],
-        surroundings: Callable[[], AbstractContextManager[None]],
-    ) -> None:
+    def _serve(self, surroundings: Callable[[], AbstractContextManager[None]]) -> None:
         with surroundings():
-            try:
-                settle = partial(future.set_result, function())
-            except BaseException as exc:  # raised again in the coroutine that waits for it
-                settle = partial(future.set_exception, exc)
-            with suppress(RuntimeError):  # the loop was closed
-                loop.call_soon_threadsafe(lambda: None if future.done() else settle())
+            while True:
+                with self._lock:
+                    if not self._calls:
+                        self._count -= 1
+                        return
+                    call = self._calls.popleft()
+                Context().run(call)
+                del call  # so that its arguments are not finalized under the lock
+
+    @staticmethod
+    def _work(loop: Any, future: asyncio.Future[Any], function: Callable[[], Any]) -> None:
+        if future.cancelled():
+            return
+        try:
+            settle = partial(future.set_result, function())
+        except BaseException as exc:  # raised again in the coroutine that waits for it
+            settle = partial(future.set_exception, exc)
+        with suppress(RuntimeError):  # the loop was closed
+            loop.call_soon_threadsafe(lambda: None if future.done() else settle())
 
 
 def replace_uvloop() -> None:

@@ -257,3 +257,8 @@ except ValueError: pass
 else: raise SystemExit("no ValueError")
 """,
     )
+
+
+@green_pools
+def test_all_loops_share_a_bounded_number_of_native_threads(pool: str) -> None:
+    run_patched(pool, "from tests.support.to_thread_scene import main; main(POOL)")

@@ -1,0 +1,60 @@
+"""Run in a patched process: many calls of ``asyncio.to_thread`` at once, from several event loops."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import socket
+import threading
+
+from greenworker.green.event_loops import MAX_THREADS
+from greenworker.green.greens import library
+from tests.support.worker import wait_until
+
+LOOPS, CALLS = 4, 25
+LEFT = contextvars.ContextVar("left", default=False)
+
+
+def main(pool: str) -> None:
+    gate = library(pool).original("_thread", "allocate_lock")()
+    started: list[int] = []
+    submitted: list[int] = []
+    results: list[list[int]] = []
+
+    def wait(number: int) -> int:
+        assert not LEFT.get(), "it sees the context of an earlier call"
+        LEFT.set(True)
+        started.append(number)
+        assert gate.acquire(timeout=30)
+        gate.release()
+        ours, theirs = socket.socketpair()
+        with ours, theirs, contextlib.suppress(TimeoutError):  # a thread that is reused can still wait for a socket
+            ours.settimeout(0.001)
+            ours.recv(1)
+        return number
+
+    async def call_many() -> list[int]:
+        loop = asyncio.get_running_loop()
+        calls = [loop.run_in_executor(None, wait, number) for number in range(CALLS)]
+        submitted.append(CALLS)
+        return await asyncio.gather(*calls)
+
+    async def give_up() -> None:
+        await asyncio.wait([asyncio.ensure_future(asyncio.to_thread(wait, -1))], timeout=0.2)
+
+    for _ in range(2):  # the second round shows that no thread was lost
+        gate.acquire()
+        for each in started, submitted, results:
+            each.clear()
+        loops = [threading.Thread(target=lambda: results.append(asyncio.run(call_many()))) for _ in range(LOOPS)]
+        for loop in loops:
+            loop.start()
+        wait_until(lambda: len(submitted) == LOOPS and len(started) >= MAX_THREADS, what="all threads busy")
+        asyncio.run(give_up())
+        assert len(started) == MAX_THREADS, len(started)
+        gate.release()
+        for loop in loops:
+            loop.join(30)
+        assert results == [list(range(CALLS))] * LOOPS
+        assert len(started) == LOOPS * CALLS, "a call that was cancelled while it waited has run"
