@@ -15,6 +15,7 @@ import os
 import ssl
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -64,7 +65,7 @@ _TUNING = frozenset(
     }
 )
 LAYOUT = ("global_keyprefix", "sep", "priority_steps")  # transport options that are settings of [broker], too
-_SENTINEL_LOGIN = frozenset({"username", "password"})
+_SENTINEL_LOGIN = ("username", "password")  # keys of ``sentinel_kwargs``
 
 
 # --- what the project says
@@ -85,7 +86,17 @@ def with_broker(settings: Settings, celery: Any) -> Settings:
         worker = replace(worker, queue_order="strict")
     url = tuple(_with_driver(url, celery) for url in urls)
     broker = replace(broker, url=url, **_layout(settings, celery))
-    return replace(settings, broker=broker, worker=worker, make_kombu=celery.connection_for_read)
+    return replace(settings, broker=broker, worker=worker, make_kombu=partial(_make_kombu, celery))
+
+
+def _make_kombu(celery: Any, url: str, **options: Any) -> Any:
+    """A kombu connection with the project's options. kombu expects one URL for each sentinel, and no query."""
+    if scheme_of(url) == SENTINEL:
+        from greenworker.broker.redis.address import parse_address
+        from greenworker.broker.redis.kombu import kombu_redis_url
+
+        url = kombu_redis_url(parse_address(url))
+    return celery.connection_for_read(url, **options)
 
 
 def _layout(settings: Settings, celery: Any) -> dict[str, Any]:
@@ -126,7 +137,8 @@ def _sentinel_url(celery: Any, urls: list[str]) -> str:
     """One URL with all sentinels, and with what the project says of them in its transport options."""
     options = _options(celery)
     query = {"master_name": options.get("master_name", "")}
-    query |= {f"sentinel_{key}": value for key, value in (options.get("sentinel_kwargs") or {}).items() if value}
+    login = options.get("sentinel_kwargs") or {}
+    query |= {f"sentinel_{key}": login[key] for key in _SENTINEL_LOGIN if login.get(key)}
     text = "&".join(f"{key}={quote(str(value), safe='')}" for key, value in query.items())
     return BROKER_URLS.parse(f"{';'.join(urls)}?{text}")[0]
 
@@ -134,6 +146,8 @@ def _sentinel_url(celery: Any, urls: list[str]) -> str:
 def _with_driver(url: str, celery: Any) -> str:
     """``url``, with KOMBU_PREFIX if it is a Redis that the project uses in a way that only kombu's transport knows."""
     why = _only_kombu(celery) if is_redis(url) else []
+    if scheme_of(url) == SENTINEL and not _supports_sentinel_kwargs(celery):
+        why.append("sentinel_kwargs")
     if not why:
         return url
     logger.warning(
@@ -155,14 +169,21 @@ def _only_kombu(celery: Any) -> list[str]:
         why.append("queue_order_strategy")
     if not {*(options.get("priority_steps") or ())} <= {*range(10)}:
         why.append("priority_steps beyond 0 to 9")
-    if {*(options.get("sentinel_kwargs") or {})} - _SENTINEL_LOGIN:
-        why.append("sentinel_kwargs")
     broadcasts = [
         queue.name
         for queue in celery.amqp.queues.consume_from.values()
         if any(each.exchange is not None and each.exchange.type == "fanout" for each in queue.bindings or [queue])
     ]
     return [*why, *(f"the fanout exchange of queue {name}" for name in broadcasts)]
+
+
+def _supports_sentinel_kwargs(celery: Any) -> bool:
+    """greenworker's own driver connects to the sentinels with their login, and with the TLS options of the master."""
+    given = _options(celery).get("sentinel_kwargs") or {}
+    others = {key: value for key, value in given.items() if value and key not in {*_SENTINEL_LOGIN, *_TUNING}}
+    tls = celery.conf.broker_use_ssl
+    expected = {"ssl": True, **tls} if tls and isinstance(tls, Mapping) else {}
+    return others == {key: value for key, value in expected.items() if value}
 
 
 def with_tls(settings: Settings, celery: Any) -> Settings:
@@ -272,13 +293,15 @@ def tell_results(settings: Settings, celery: Any) -> None:
 
 def _results_for_celery(url: str, settings: Settings, celery: Any) -> str:
     from greenworker.broker.redis.address import parse_address
-    from greenworker.broker.redis.kombu import kombu_redis_url, tls_options
+    from greenworker.broker.redis.kombu import kombu_redis_url, sentinel_options, tls_options
 
     address = parse_address(url)
     if address.tls:
         set_value(celery, "redis_backend_use_ssl", tls_options(connection_options(settings)))
     if address.master_name is not None:
-        options = {**(celery.conf.result_backend_transport_options or {}), "master_name": address.master_name}
-        set_value(celery, "result_backend_transport_options", options)
+        given = celery.conf.result_backend_transport_options or {}
+        options = sentinel_options(address, connection_options(settings))
+        options["sentinel_kwargs"] = {**(given.get("sentinel_kwargs") or {}), **options["sentinel_kwargs"]}
+        set_value(celery, "result_backend_transport_options", {**given, **options})
         return kombu_redis_url(address)
     return url if address.path is not None else kombu_redis_url(address)

@@ -201,7 +201,9 @@ def broker_of(url: str) -> BrokerKind:
 
 
 def is_encrypted(url: str) -> bool:
-    """Whether its scheme stands for TLS."""
+    """Whether its scheme stands for TLS, or it names sentinels and has ``tls=yes``."""
+    if scheme_of(url) == SENTINEL:
+        return parameters_of(url).get("tls", "").lower() in {"1", "yes", "true", "on"}
     return scheme_of(url) in broker_of(url).encrypted
 
 

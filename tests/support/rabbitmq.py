@@ -149,6 +149,16 @@ class RabbitMQ:
         )
         return self.url_of(name)
 
+    def listen_with_tls(self, certificate: Path, key: Path) -> int:
+        """Open a TLS listener on the running broker; returns its port."""
+        port = free_port()
+        self.evaluate(
+            "{ok, _} = application:ensure_all_started(ssl),"
+            f'ok = rabbit_networking:start_ssl_listener({{"127.0.0.1", {port}}},'
+            f' [{{certfile, "{certificate}"}}, {{keyfile, "{key}"}}], 1).'
+        )
+        return port
+
     def let_in(self, user: str, password: str) -> None:
         """Have a user who gets in with this password alone. ``allow`` gives him rights."""
         self.evaluate(

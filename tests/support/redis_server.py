@@ -118,22 +118,36 @@ class RedisServer:
 
 
 class Sentinel(RedisServer):
-    """One sentinel that watches ``master``, alone: one vote is enough for a failover."""
+    """One sentinel that watches ``master``, alone: one vote is enough for a failover.
 
-    def __init__(self, folder: Path, master: RedisServer, *, password: str | None = None) -> None:
-        super().__init__(folder)
+    It logs in with the master's ``requirepass``, and uses its ``tls-port`` if ``options`` have ``tls-replication``.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        master: RedisServer,
+        *,
+        password: str | None = None,
+        options: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(folder, options=options)
         self._master = master
         self._password = password
 
     def _command(self) -> list[str]:
+        master = self._master.options
+        master_port = master["tls-port"] if "tls-replication" in self.options else self._master.port
         lines = [
             f"port {self.port}",
             "bind 127.0.0.1",
             f"dir {self.folder}",
-            f"sentinel monitor {MASTER_NAME} 127.0.0.1 {self._master.port} 1",
+            f"sentinel monitor {MASTER_NAME} 127.0.0.1 {master_port} 1",
             f"sentinel down-after-milliseconds {MASTER_NAME} 500",
             f"sentinel failover-timeout {MASTER_NAME} 2000",
             *([f"requirepass {self._password}"] if self._password else []),
+            *([f"sentinel auth-pass {MASTER_NAME} {master['requirepass']}"] if "requirepass" in master else []),
+            *(f"{name} {value}" for name, value in self.options.items()),
         ]
         configuration = self.folder / "sentinel.conf"  # the sentinel writes to it, too
         configuration.write_text("\n".join(lines) + "\n")

@@ -14,9 +14,9 @@ import re
 from urllib.parse import parse_qsl, unquote
 
 from greenworker.records import record
+from greenworker.settings.urls import is_encrypted
 
 REDIS_PORT, SENTINEL_PORT = 6379, 26379
-_YES = frozenset({"1", "yes", "true", "on"})
 
 
 @record
@@ -63,7 +63,7 @@ def parse_address(url: str) -> Address:
         tuple(_host(text, SENTINEL_PORT) for text in re.split("[;,]", hosts_text)),
         _database(path),
         login,
-        tls=query.get("tls", "").lower() in _YES,
+        tls=is_encrypted(url),
         master_name=master_name,
         sentinel_login=_login(query.get("sentinel_username", ""), query.get("sentinel_password", "")),
     )

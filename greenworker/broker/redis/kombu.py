@@ -167,13 +167,25 @@ def address_for_kombu(urls: Sequence[str], options: ConnectionOptions) -> KombuA
     """See Driver.for_kombu."""
     addresses = [parse_address(url) for url in urls]
     first = addresses[0]
-    transport_options: dict[str, Any] = {}
-    if first.master_name is not None:
-        login = {"username": first.sentinel_login.username, "password": first.sentinel_login.password}
-        sentinel_login = {name: value for name, value in login.items() if value}
-        transport_options = {"master_name": first.master_name, "sentinel_kwargs": sentinel_login}
     tls = tls_options(options) if first.tls else False
-    return KombuAddress([kombu_redis_url(address) for address in addresses], tls, transport_options)
+    return KombuAddress([kombu_redis_url(address) for address in addresses], tls, sentinel_options(first, options))
+
+
+def sentinel_options(address: Address, options: ConnectionOptions) -> dict[str, Any]:
+    """The transport options with which kombu and Celery's result backend find the master; empty without sentinels.
+
+    ``sentinel_kwargs`` are passed to ``redis.Redis``, which rejects kombu's own options.
+    """
+    if address.master_name is None:
+        return {}
+    login = {"username": address.sentinel_login.username, "password": address.sentinel_login.password}
+    arguments = {
+        "socket_connect_timeout": options.connect_timeout,
+        "socket_timeout": options.connect_timeout,
+        **{name: value for name, value in login.items() if value},
+        **({"ssl": True, **tls_options(options)} if address.tls else {}),
+    }
+    return {"master_name": address.master_name, "sentinel_kwargs": arguments}
 
 
 def kombu_redis_url(address: Address) -> str:
@@ -211,16 +223,12 @@ def tls_options(options: ConnectionOptions) -> dict[str, Any]:
 def _transport_options(address: Address, options: ConnectionOptions) -> dict[str, Any]:
     layout = Layout.of(options)
     silence = options.heartbeat or options.reply_timeout
-    timeouts = {
+    return {
         "socket_connect_timeout": options.connect_timeout,
         "socket_timeout": silence,
         "health_check_interval": silence / 3,  # a listening connection is closed after two unanswered checks
         "global_keyprefix": layout.prefix,
         "sep": layout.separator,
         "priority_steps": list(layout.steps),
+        **sentinel_options(address, options),
     }
-    if address.master_name is None:
-        return timeouts
-    login = {"username": address.sentinel_login.username, "password": address.sentinel_login.password}
-    tls = {"ssl": True, **tls_options(options)} if address.tls else {}
-    return {**timeouts, "master_name": address.master_name, "sentinel_kwargs": {**timeouts, **login, **tls}}
