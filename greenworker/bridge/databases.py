@@ -11,6 +11,9 @@ Rules this file keeps:
 * While others wait, a task that is busy with something else loses its place, and Django connects again at its next
   query. It keeps the place if it could notice: in a transaction, with a cursor open, or after SQL of its own, which may
   have left a lock, a setting or a temporary table in the session.
+* Tasks that have places may be waiting for one that has none. So if no place has changed hands for STALL_TIMEOUT, the
+  first in line may exceed the limit, up to a bound. A logging handler that writes to the database holds a lock that all
+  tasks need, wherever it is in line: it borrows one more place, which its task cannot keep for other queries.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import logging
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import FrameType
@@ -40,6 +44,8 @@ logger = logging.getLogger(__name__)
 POOL_SIZE = 4  # connections in Django's own pool if the project gives no size, as psycopg_pool has it
 WAIT_TIMEOUT = 300.0  # seconds in line: a task that is late is better than one that has failed
 LONG_WAIT, WARNING_INTERVAL = 10.0, 60.0  # seconds in line that are worth a warning, and between two of them
+STALL_TIMEOUT = 3.0  # seconds in which no place has changed hands, after which a deadlock is assumed
+OVERFLOW_DIVISOR = 5  # then a fifth more places are allowed, at least one
 REST = 0.05  # seconds without a query after which a place may be taken back; to connect takes a tenth of it
 
 SERVERLESS = ("sqlite", "unknown")  # vendors; "unknown" is what Django uses if DATABASES is empty
@@ -57,8 +63,10 @@ def share_connections(places: int, timeout: float = WAIT_TIMEOUT) -> None:
         return
     connections = sys.modules["django.db"].connections
     connections.all()  # this thread has its own from now on: it reads the messages, and must never wait in line
-    count = min(_pool_size(database["OPTIONS"]) or places for database in connections.settings.values())
-    connections.create_connection = SharedDatabases(connections, Places(count, timeout)).create_connection
+    pool_sizes = [_pool_size(database["OPTIONS"]) for database in connections.settings.values()]
+    count = min(size or places for size in pool_sizes)
+    overflow = 0 if any(pool_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool has no more to give
+    connections.create_connection = SharedDatabases(connections, Places(count, timeout, overflow)).create_connection
     signals.task_postrun.connect(_drop_unfinished, weak=False)
 
 
@@ -127,16 +135,21 @@ class Place:
 class Places:
     """The places of all green threads that have connections, and the line of those that wait for one."""
 
-    def __init__(self, count: int, timeout: float) -> None:
-        """``timeout``: seconds that a green thread waits."""
+    def __init__(self, count: int, timeout: float, overflow: int = 0) -> None:
+        """``timeout``: seconds that a green thread waits. ``overflow``: places beyond ``count`` during a stall."""
+        self.borrowed: Place | None = None  # by a logging handler, beside those in _taken; set under _borrowing
+        self._borrowing = threading.Lock()
+        self._logging_has_stalled = False  # from then on, handlers borrow without waiting for the next stall
+        self._changed_at = 0.0  # the monotonic time at which a place was last taken or left
         self._count = count
+        self._overflow = overflow
         self._timeout = timeout
         self._own = OwnPlace()
         self._taken: dict[Place, None] = {}  # in the order of taking; only the first in line adds to it
         self._line: list[threading.Event] = []  # changed under _lock; the event of the first is set
         self._lock = threading.Lock()
         self._left = threading.Event()  # somebody has left a place
-        self._warn_at = 0.0  # not before this monotonic time
+        self._warn_at: dict[str, float] = {}  # by message: not before this monotonic time
 
     @property
     def own(self) -> Place:
@@ -145,36 +158,69 @@ class Places:
 
     def take(self, place: Place) -> None:
         """Wait until there is room for ``place``. Raises Django's OperationalError if there is none in time."""
-        if place in self._taken:
+        if place in self._taken or place is self.borrowed:
             return
         begin = time.monotonic()
-        deadline = begin + self._timeout
         with self._in_line() as first:
-            if not first.wait(self._timeout):
-                raise self._error()
-            while not self._has_room():
-                left = deadline - time.monotonic()
+            while not (first.is_set() and self._has_room()):
+                is_stalled = self._is_stalled(begin)
+                may_borrow = self._overflow > 0 and _in_logging_handler()
+                if may_borrow and (is_stalled or self._logging_has_stalled) and self._borrow(place):
+                    return
+                if is_stalled and first.is_set() and len(self._taken) < self._count + self._overflow:
+                    break
+                left = begin + self._timeout - time.monotonic()
                 if left <= 0:
                     raise self._error()
-                self._left.wait(min(REST, left))
+                if first.is_set():
+                    self._left.wait(min(REST, left))
+                else:
+                    first.wait(min(REST, left) if may_borrow else left)
             self._taken[place] = None
-        self._warn(time.monotonic() - begin)
+            self._changed_at = time.monotonic()
+        if (waited := time.monotonic() - begin) > LONG_WAIT:
+            text = "A task has waited %.0f s for a database connection: all %d are in use, and %d more tasks wait"
+            self._warn(text, waited, self._count, len(self._line))
 
-    def _warn(self, waited: float) -> None:
+    def _is_stalled(self, begin: float) -> bool:
+        """Whether no place has changed hands for too long, for a task that has waited since ``begin``. Warns if so."""
+        if time.monotonic() - max(begin, self._changed_at) < STALL_TIMEOUT:
+            return False
+        self._warn(
+            "None of the %d database connections was released for %g s, and %d tasks wait for one. Up to %d more are "
+            "opened, in case the tasks that have them wait for those that do not, as with a logging handler that "
+            "writes to the database. Shorten transactions, or raise [worker] database_connections or the size of "
+            "Django's pool",
+            *(self._count, STALL_TIMEOUT, len(self._line), self._overflow and self._overflow + 1),
+        )
+        return True
+
+    def _borrow(self, place: Place) -> bool:
+        """Give ``place`` the one for logging handlers, unless the previous borrower is still using it."""
+        self._logging_has_stalled = True
+        with self._borrowing:
+            if (previous := self.borrowed) is not None:
+                self.release_if_idle(previous)
+            if self.borrowed is None:
+                self.borrowed = place
+            return self.borrowed is place
+
+    def _warn(self, text: str, *args: object) -> None:
+        """Log from another thread: a handler may be locked by a task in line, or need a connection itself."""
         now = time.monotonic()
-        if waited > LONG_WAIT and now >= self._warn_at:
-            self._warn_at = now + WARNING_INTERVAL
-            logger.warning(
-                "A task has waited %.0f s for a database connection: all %d are in use, and %d more tasks wait",
-                waited,
-                self._count,
-                len(self._line),
-            )
+        if now >= self._warn_at.get(text, 0.0):
+            self._warn_at[text] = now + WARNING_INTERVAL
+            threading.Thread(target=logger.warning, args=(text, *args), name="database warning", daemon=True).start()
 
     def leave(self, place: Place) -> None:
         """Do so if nothing is open any more. Harmless if the place is not taken."""
-        if place in self._taken and not any(connection.is_open for connection in place.connections):
+        if any(connection.is_open for connection in place.connections):
+            return
+        if place is self.borrowed:
+            self.borrowed = None
+        elif place in self._taken:
             del self._taken[place]
+            self._changed_at = time.monotonic()
             self._left.set()
 
     @contextmanager
@@ -197,9 +243,13 @@ class Places:
         return len(self._taken) < self._count or any(self._take_back(place) for place in list(self._taken))
 
     def _take_back(self, place: Place) -> bool:
-        """Close the connections of a green thread that will not notice."""
+        """Release a place that was not used since the last try."""
         used, place.used = place.used, False
-        if used or not place.lock.acquire(blocking=False):
+        return not used and self.release_if_idle(place)
+
+    def release_if_idle(self, place: Place) -> bool:
+        """Close the connections of a green thread that will not notice."""
+        if not place.lock.acquire(blocking=False):
             return False
         try:
             if not all(connection.is_idle for connection in place.connections):
@@ -262,6 +312,11 @@ class SharedConnection(DatabaseWrapper):  # type: ignore[misc]
                 self.places.leave(self.place)
             self.has_run_own_sql = False  # what was run until now is run at every connect
 
+    def ensure_connection(self) -> None:
+        if self.place is self.places.borrowed and not _in_logging_handler():
+            self.places.release_if_idle(self.place)  # the task waits in line for its own queries
+        super().ensure_connection()
+
     def close(self) -> None:
         with self.place.lock:
             try:
@@ -290,7 +345,7 @@ class SharedConnection(DatabaseWrapper):  # type: ignore[misc]
             cursor = make()
             self.lent.add(cursor)
             self.place.used = True
-            if caller.f_globals.get("__name__") not in ORM:
+            if caller.f_globals.get("__name__") not in ORM and self.place is not self.places.borrowed:
                 self.has_run_own_sql = True
             return cursor
 
@@ -309,6 +364,12 @@ class SharedConnection(DatabaseWrapper):  # type: ignore[misc]
     def is_usable(self) -> bool:
         with self.place.lock:
             return bool(super().is_usable())
+
+
+def _in_logging_handler() -> bool:
+    """Whether the caller was called, at any depth, by ``Logger.handle`` or ``Handler.handle``."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(frame.f_code.co_name == "handle" and frame.f_globals is vars(logging) for frame in frames)
 
 
 def _is_closed(cursor: Any) -> bool:

@@ -6,6 +6,7 @@ Run as a program, it plays every scene and prints, as JSON, what went wrong in e
 from __future__ import annotations
 
 import json
+import logging
 import sys
 import threading
 import time
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from uuid import uuid4
 
 from greenworker.green.patching import patch
@@ -22,6 +24,7 @@ patch(sys.argv[1])
 sys.path.insert(0, str(Path(__file__).with_name("with_django")))
 
 import django
+import pytest
 
 django.setup()
 
@@ -30,7 +33,9 @@ from django.db import OperationalError, connection, transaction
 from shop.models import Order
 from shop.tasks import forget_transaction, place_order
 
+from greenworker.bridge import databases
 from greenworker.bridge.databases import share_connections
+from tests.support.worker import wait_until
 
 PLACES = 2
 TIMEOUT = 20.0  # seconds for anything that must happen
@@ -216,6 +221,63 @@ def a_transaction_that_a_task_leaves_open() -> None:
     Thread(body).finish()
 
 
+class DatabaseHandler(logging.Handler):
+    """Writes a row for each record, with the ORM and with raw SQL, and keeps the messages."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with transaction.atomic():
+            Order.objects.create(number=7)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT 1")
+        self.messages.append(record.getMessage())
+
+
+@mock.patch.object(databases, "STALL_TIMEOUT", REFUSED)
+def a_logging_handler_that_writes_to_the_database() -> None:
+    """Tasks in transactions wait for the handler's lock. Its owner waits for a place, behind more such tasks."""
+    handler, tasks = DatabaseHandler(), 6 * PLACES
+
+    def logs_in_a_transaction(pause: Callable[[], None] = lambda: None) -> None:
+        with transaction.atomic():
+            Order.objects.count()
+            pause()
+            logging.warning("in a transaction")
+
+    def logs_first() -> None:
+        logging.warning("first")
+        logging.warning("again")
+        logs_in_a_transaction()
+
+    share_connections(PLACES, TIMEOUT)
+    with mock.patch.object(logging.root, "handlers", [handler]):
+        with others(logs_in_a_transaction):
+            threads = [Thread(body) for body in (logs_in_a_transaction, logs_first) for _ in range(tasks)]
+        for thread in threads:
+            thread.finish()
+        wait_until(lambda: any("None of the 2 database connections was released" in each for each in handler.messages))
+    assert handler.messages.count("in a transaction") == PLACES + 2 * tasks
+
+
+@mock.patch.object(databases, "STALL_TIMEOUT", REFUSED / 3)
+def the_overflow_is_bounded() -> None:
+    """Tasks in transactions wait for threads of their own, which need connections, too."""
+
+    def nested(depth: int) -> None:
+        with transaction.atomic():
+            Order.objects.count()
+            if depth > 1:
+                Thread(lambda: nested(depth - 1)).finish()
+
+    share_connections(PLACES, 5 * REFUSED)
+    Thread(lambda: nested(PLACES + 1)).finish()
+    with pytest.raises(OperationalError, match="expected a database connection"):
+        Thread(lambda: nested(PLACES + 2)).finish()
+
+
 SCENES = (
     a_transaction_that_a_task_leaves_open,
     idle_connections_are_taken_back,
@@ -223,6 +285,8 @@ SCENES = (
     two_databases_crosswise,
     green_threads_that_end_without_closing,
     an_error_within_a_query,
+    a_logging_handler_that_writes_to_the_database,
+    the_overflow_is_bounded,
 )
 
 
