@@ -20,6 +20,7 @@ from greenworker.bridge.requests import CeleryRequest, CeleryTask
 from greenworker.bridge.strategies import project_strategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
+from greenworker.execution.hooks import before_start_timed_out
 from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
 
 logger = logging.getLogger(__name__)
@@ -120,6 +121,8 @@ def _bounded(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Callable
             return calls.call(lambda: hook(*args, **kwargs), run)
         except OvertimeError as exc:
             logger.error("Task %s: its hook %s was ended: %s", request, name, exc)
+            if name == "before_start":  # Celery's tracer then fails the task without running it
+                raise before_start_timed_out(exc).with_traceback(exc.__traceback__) from None
         except StopTask:
             logger.warning("Task %s: its hook %s was ended: the worker stops", request, name)
 

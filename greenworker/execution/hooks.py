@@ -6,6 +6,7 @@ Rules this file keeps:
 * An exception in a hook is logged and changes nothing: the outcome is that of the body.
 * The task's time limits do not hold here. A hook is ended after HOOK_TIMEOUT, and also when a shutdown does not wait
   any longer, if the pool can interrupt its jobs.
+* If ``before_start`` times out, the task fails without running: it may depend on what the hook had left to do.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ from greenworker.errors import SoftTimeLimitExceeded, StopTask
 from greenworker.execution.companions import Companion
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
-from greenworker.execution.outcome import Outcome, Retried, TimedOut
+from greenworker.execution.outcome import Failed, Outcome, Retried, TimedOut
 from greenworker.execution.request import Request
 from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.tracebacks import traceback_text
 
 logger = logging.getLogger(__name__)
 
@@ -91,6 +93,9 @@ class Hooks(Companion):
                 self._calls.call(lambda call=call: self._call(call), run)  # type: ignore[misc]
             except OvertimeError as exc:
                 logger.error("Task %s: its hook %s was ended: %s", request, name, exc)
+                if name == "before_start" and request.stopping is None:
+                    error = before_start_timed_out(exc)
+                    request.stopping = Failed(error, traceback_text(error, exc.__traceback__))
             except StopTask:
                 logger.warning("Task %s: its hook %s was ended: the worker stops", request, name)
             except BaseException:  # even SystemExit must not change the task's outcome
@@ -100,6 +105,11 @@ class Hooks(Companion):
         returned = call()
         if inspect.iscoroutine(returned):
             self._coroutines.run(returned)
+
+
+def before_start_timed_out(exc: OvertimeError) -> TimeoutError:
+    """The error that a task fails with if its ``before_start`` hook has timed out."""
+    return TimeoutError(f"the task was not run: its before_start hook was {exc}. Move slow work into the task's body")
 
 
 def _may_have_hooks(request_class: Any) -> bool:

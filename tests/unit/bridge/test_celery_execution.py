@@ -139,6 +139,23 @@ def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: Bench, caplog: 
     assert "its hook on_success was ended: not done in 30 s" in caplog.text
 
 
+def test_a_before_start_that_times_out_fails_the_task(bench: Bench) -> None:
+    names = []
+
+    class Hanging(Hooked):
+        abstract = True
+
+        def then(self, name: str) -> None:
+            names.append(name)
+            if name == "before_start":
+                bench.wait(HOOK_TIMEOUT + 1)
+
+    outcome = bench.execute(lambda: names.append("body"), base=Hanging)
+    assert (names, bench.state) == (["before_start", "after_return"], states.FAILURE)
+    assert isinstance(outcome, Failed) and isinstance(outcome.error, TimeoutError)
+    assert "before_start hook was not done in 30 s" in str(outcome.error)
+
+
 def test_a_shutdown_before_the_body_puts_the_task_back(bench: Bench) -> None:
     ran = []
 

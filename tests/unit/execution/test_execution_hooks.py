@@ -164,6 +164,17 @@ def test_a_hook_that_hangs_is_ended_and_the_next_still_runs(bench: Bench, caplog
     assert bench.timer.pending == 0
 
 
+def test_a_before_start_that_times_out_fails_the_task(bench: Bench) -> None:
+    ran: list[int] = []
+    task = bench.task(lambda: ran.append(1))
+    task.then = lambda name: bench.wait(HOOK_TIMEOUT + 1) if name == "before_start" else None
+    outcome = bench.execute()
+    assert (ran, task.names) == ([], ["before_start", "on_failure", "after_return"])
+    assert isinstance(outcome, Failed) and isinstance(outcome.error, TimeoutError)
+    assert "before_start hook was not done in 30 s" in str(outcome.error)
+    assert "in before_start" in outcome.traceback
+
+
 def test_a_shutdown_before_the_body_puts_the_task_back(bench: Bench) -> None:
     ran: list[int] = []
     task = bench.task(lambda: ran.append(1))
