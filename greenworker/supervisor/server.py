@@ -133,7 +133,7 @@ class HttpServer:
             try:
                 await self._accept(listener)
             finally:
-                if self._address.path:
+                if self._address.path and Path(self._address.path).is_socket():
                     Path(self._address.path).unlink(missing_ok=True)
 
     async def _accept(self, listener: socket.socket) -> NoReturn:
@@ -296,6 +296,10 @@ def _bound(address: Address) -> socket.socket:
 
 
 def _bound_to_path(path: str) -> socket.socket:
+    if Path(path).exists() and not Path(path).is_socket():  # connecting to it is refused, as to a stale socket
+        raise OSError(
+            errno.ENOTSOCK, "expected a socket or nothing at this path, found another file: name another path"
+        )
     listener = socket.socket(socket.AF_UNIX)
     try:
         with contextlib.suppress(FileNotFoundError), socket.socket(socket.AF_UNIX) as client:

@@ -39,7 +39,8 @@ class _Folder:
 
     def remove(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(name, dir_fd=self.descriptor)
+            if stat.S_ISSOCK(os.lstat(name, dir_fd=self.descriptor).st_mode):
+                os.unlink(name, dir_fd=self.descriptor)
 
     def close(self) -> None:
         if self.descriptor >= 0:

@@ -163,7 +163,8 @@ def test_the_bell_of_a_dead_process_is_taken_down_by_the_next_ring(tmp_path: Pat
         os._exit(0)
     os.waitpid(child, 0)
     assert len(list(tmp_path.iterdir())) == 1
+    (tmp_path / "no socket").touch()
     ringer = Ringer(tmp_path)
     ringer.ring()
     ringer.close()
-    assert list(tmp_path.iterdir()) == []
+    assert list(tmp_path.iterdir()) == [tmp_path / "no socket"]

@@ -173,6 +173,27 @@ def test_a_unix_socket_is_taken_over_only_if_nobody_listens(
     assert not Path(address.path).exists()
 
 
+def test_an_ordinary_file_at_the_sockets_path_is_never_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(serving, "BIND_INTERVAL", 0.05)
+    path = tmp_path / "web"
+    path.write_text("there before")
+    server = HttpServer(Address(path=str(path)), answer)
+    server.start()
+    try:
+        wait_until(lambda: server.url or "found another file" in caplog.text)
+        assert path.read_text() == "there before"
+        path.unlink()
+        wait_until(lambda: server.url)
+        path.unlink()
+        path.write_text("put there later")
+    finally:
+        server.stop()
+    assert path.read_text() == "put there later"
+
+
+@pytest.mark.timing
 def test_many_requests_leave_nothing_behind(serve: Any) -> None:
     server = serve()
     with connect(server) as client:
