@@ -24,6 +24,7 @@ _CELERYS_RESULTS_SCHEMES = (  # what stands before a +, as in db+postgresql, or 
 )
 
 _SPLIT = re.compile(r"\s*;\s*(?=[A-Za-z][A-Za-z0-9+.\-]*://)|\s+")
+_COMMA = re.compile(r",\s*[A-Za-z][A-Za-z0-9+.\-]*://")
 _URL = re.compile(r"(?P<scheme>[A-Za-z][A-Za-z0-9+.\-]*)://(?P<rest>[^\s]*)")
 _CLASS_URL = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*://\S*")
 _HOST = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^:\[\]#]*)(?::(?P<port>.*))?")
@@ -149,6 +150,8 @@ class BrokerURLs:
 
     def parse(self, text: str) -> tuple[str, ...]:
         _refuse_masked(text)
+        if _COMMA.search(text):
+            raise ValueError("URLs separated by white space or ';', not by commas")
         urls = tuple(url for url in _SPLIT.split(text) if url)
         if not urls:
             raise ValueError(self.expected)
@@ -183,6 +186,8 @@ class ResultsURL:
                 f"{self.expected}; any other backend of a Celery project is named by its setting result_backend, or by "
                 "the variable CELERY_RESULT_BACKEND"
             )
+        if re.search(r"[,;][A-Za-z][A-Za-z0-9+.\-]*://", text) and scheme_of(text) != SENTINEL:
+            raise ValueError(f"one URL, not several: {self.expected}")
         _check_url(text, (*(broker for broker in BROKERS if broker.keeps_results), _RPC), self.expected)
         return text
 

@@ -155,3 +155,29 @@ def test_parameters_without_effect_are_told() -> None:
     settings = load_settings(overrides={("broker", "url"): url}, environ={})
     [text] = [text for text in warnings_of(settings) if "effect" in text]
     assert text.startswith("[broker] url: connection_attempts, foo: no effect here; known are heartbeat,")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "amqp://a//,amqp://b//",
+        "amqp://a//, amqp://b//",
+        "amqp://u:hunter2@a/v,\namqp://u:hunter2@b/v",
+        "redis://:hunter2@a/0,redis://:hunter2@b/0",
+    ],
+)
+def test_brokers_separated_by_commas_are_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="separated by white space or ';'") as raised:
+        BROKER_URLS.parse(text)
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("url", ["amqp://u:a,b@h/v,w", "mongodb://a:1,b:2/db", "sentinel://a,b/0?master_name=m"])
+def test_a_comma_within_one_url_is_accepted(url: str) -> None:
+    assert BROKER_URLS.parse(url) == (url,)
+
+
+@pytest.mark.parametrize("separator", [",", ";"])
+def test_several_result_stores_are_refused(separator: str) -> None:
+    with pytest.raises(ValueError, match="one URL, not several"):
+        RESULTS_URL.parse(f"redis://:p@a/0{separator}redis://:p@b/0")
