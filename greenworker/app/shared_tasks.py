@@ -12,7 +12,7 @@ from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.process import current_app, share
 from greenworker.app.registry import task_name
-from greenworker.app.task import Task
+from greenworker.app.task import Task, check_same_function
 from greenworker.errors import AppError
 
 
@@ -70,7 +70,11 @@ class SharedTask:
         app, definition = current_app(), self._definition
         if app is None:
             raise AppError(f"{self!r} cannot be sent: there is no App yet; import the module that makes it first")
-        return app.tasks[definition.name(app)]
+        task = app.tasks[definition.name(app)]
+        registered = getattr(task, "__wrapped__", definition.function)
+        if registered is not definition.function:
+            check_same_function(task.name, definition.function, registered)
+        return task
 
 
 @overload  # these three are as in Decorator

@@ -9,6 +9,7 @@ import sys
 import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
+from enum import Enum
 from typing import (
     Any,
     ClassVar,
@@ -226,12 +227,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     def check_name(self) -> None:
         """Raise AppError if a worker would run another function under this task's name: see ``_is_same``."""
         registered = self.app.tasks.find(self.name)
-        if registered is not self and registered is not None and not _is_same(registered.run, self.run):
-            raise AppError(
-                f"two tasks are named {self.name!r}, and workers know the later one alone: "
-                f"{_described(self.run)} was sent, and {_described(registered.run)} would run. "
-                "Give each a name of its own: @app.task(name=...)"
-            )
+        if registered is not self and registered is not None:
+            check_same_function(self.name, self.run, registered.run)
 
     def apply(
         self,
@@ -379,23 +376,46 @@ def _places(function: Callable[..., Any]) -> list[str]:
     return [f"{code.co_filename}:{code.co_firstlineno}" for code in codes]
 
 
+def check_same_function(name: str, sent: Callable[..., Any], registered: Callable[..., Any]) -> None:
+    """Raise AppError if ``registered``, which workers run for the task ``name``, does not do what ``sent`` does."""
+    if not _is_same(registered, sent):
+        raise AppError(
+            f"two tasks are named {name!r}, and workers know the later one alone: "
+            f"{_described(sent)} was sent, and {_described(registered)} would run. "
+            "Give each a name of its own: @app.task(name=...)"
+        )
+
+
 def _is_same(one: Callable[..., Any], other: Callable[..., Any]) -> bool:
     """Whether two functions with one name do the same, as those of a reloaded module and of a second ``create_app()``.
 
-    They do not if they come from a factory that was called with other plain values.
+    They do not if they come from a factory or a loop that gave them other plain values.
     """
     return _values_of(one) == _values_of(other)
 
 
 def _values_of(function: Callable[..., Any]) -> dict[str, Any]:
-    """The plain values that the function has from where it was defined, by their names."""
+    """The plain values that the function has from where it was defined, enclosed or as defaults, by their names."""
     function = inspect.unwrap(getattr(function, "__func__", function))
     code = getattr(function, "__code__", None)
     if code is None:
         return {}
     cells = zip(code.co_freevars, function.__closure__ or (), strict=False)
     enclosed = {name: cell.cell_contents for name, cell in cells if cell != EMPTY_CELL}
-    return {name: value for name, value in enclosed.items() if isinstance(value, (str, bytes, int, float))}
+    defaults = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(function.__defaults__ or ()), strict=False)
+    values = {**enclosed, **dict(defaults), **(function.__kwdefaults__ or {})}
+    return {name: plain for name, value in values.items() if (plain := _plain(value)) is not None}
+
+
+def _plain(value: Any) -> Any:
+    """``value`` in a form that is equal after its module is reloaded; None for mutable and unknown objects."""
+    if isinstance(value, Enum):
+        return f"{type(value).__qualname__}.{value.name}"
+    if isinstance(value, tuple):
+        return tuple(map(_plain, value))
+    if inspect.isclass(value) or inspect.isfunction(value):
+        return f"{value.__module__}.{value.__qualname__}"
+    return value if isinstance(value, (str, bytes, int, float)) else None
 
 
 def _described(function: Callable[..., Any]) -> str:

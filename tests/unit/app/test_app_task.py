@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -200,6 +201,24 @@ def test_tasks_of_a_factory_cannot_be_sent_under_each_others_name(app: App) -> N
     assert triple.s(10).task == "shop.scale"
     again = make(3, config=object())
     assert triple.s(10) == again.s(10), "as where create_app() is called twice"
+
+
+@pytest.mark.parametrize("values", [(2, 3), (None, "a"), ((1, 2), (1, 3)), (int, float), (uuid.SafeUUID.safe, 0)])
+def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name(app: App, values: tuple[Any, Any]) -> None:
+    tasks = []
+    for value in (*values, values[1]):
+
+        @app.task
+        def scale(x: int, m: Any = value) -> None: ...
+
+        @app.task
+        def shift(x: int, *, m: Any = value) -> None: ...
+
+        tasks.append((scale, shift))
+    for first, second, same_as_second in zip(*tasks, strict=True):
+        with pytest.raises(AppError, match=r"two tasks are named .* was sent, and .* with m=.* would run"):
+            first.delay(10)
+        assert second.s(10) == same_as_second.s(10)
 
 
 def test_two_functions_that_a_decorator_gives_one_name_are_an_error(app: App) -> None:

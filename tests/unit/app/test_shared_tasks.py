@@ -106,6 +106,21 @@ def test_a_module_imported_anew_adds_nothing(process: Process) -> None:
     assert len(process.shared) == len(app.tasks) == 1
 
 
+def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name() -> None:
+    new_app("shop")
+    tasks = []
+    for factor in (2, 3):
+
+        @shared_task
+        def scale(x: int, m: int = factor) -> int:
+            return x * m
+
+        tasks.append(scale)
+    with pytest.raises(AppError, match=r"two tasks are named .* with m=2 was sent, and .* with m=3 would run"):
+        tasks[0].s(10)
+    assert tasks[1](10) == 30
+
+
 def test_two_functions_of_one_name_are_told() -> None:
     app = new_app("shop")
     shared_task(name="shop.add")(lambda: 1)
