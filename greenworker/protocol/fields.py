@@ -14,6 +14,7 @@ from greenworker.errors import MalformedMessage
 from greenworker.protocol.display import shown
 
 MAX_ID_BYTES = 255  # an AMQP correlation id holds no more, and replies carry the task id there
+MAX_RECEIVED_ID_BYTES = 4_096  # other brokers carry longer ids; a worker remembers thousands of them
 MAX_WHOLE_NUMBER = 2**31 - 1  # what every broker and database can keep
 MAX_CLOCK = 2**53  # what JSON's readers agree on; a greater logical clock would be with all nodes for ever
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
@@ -71,6 +72,14 @@ def whole_number(value: Any, name: str) -> int | None:
     if value is None or (type(value) is int and 0 <= value <= MAX_WHOLE_NUMBER):
         return value
     raise wrong(name, f"a whole number from 0 to {MAX_WHOLE_NUMBER}", value)
+
+
+def priority_of(value: Any) -> int | None:
+    """A priority as kombu reads it for Redis: whatever ``int`` accepts, else none. Brokers clamp it to their range."""
+    try:
+        return None if value is None else max(-MAX_WHOLE_NUMBER, min(int(value), MAX_WHOLE_NUMBER))
+    except (TypeError, ValueError, OverflowError):
+        return None  # the message has been delivered, so its priority is no reason to refuse it
 
 
 def flag(value: Any, name: str) -> bool | None:

@@ -22,11 +22,13 @@ from greenworker.protocol import compression as compressions
 from greenworker.protocol.display import bounded_repr, shown
 from greenworker.protocol.fields import (
     MAX_ID_BYTES,
+    MAX_RECEIVED_ID_BYTES,
     expiry,
     flag,
     keyword_arguments,
     mapping,
     point_in_time,
+    priority_of,
     required_text,
     sequence,
     signatures,
@@ -270,7 +272,7 @@ def readable_part(envelope: Envelope) -> TaskMessage | None:
     """What a malformed message tells of the task that somebody may wait for; None if not even its id can be read."""
     headers, properties = envelope.headers, envelope.properties
     try:
-        task_id = required_text(headers.get("id") or properties.get("correlation_id"), "id", MAX_ID_BYTES)
+        task_id = required_text(headers.get("id") or properties.get("correlation_id"), "id", _max_id_bytes(envelope))
         message = TaskMessage(task_id, text(headers.get("task"), "task") or "", [], {})
         message.reply_to = text(properties.get("reply_to"), "reply_to")
         message.correlation_id = text(properties.get("correlation_id"), "correlation_id")
@@ -452,7 +454,7 @@ def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pro
     get = found.get
     task_id, task = get("id"), get("task")
     if not (_is_plain(task_id) and len(task_id) <= MAX_ID_BYTES):
-        task_id = required_text(task_id, "id", MAX_ID_BYTES)
+        task_id = required_text(task_id, "id", _max_id_bytes(envelope))
     if not _is_plain(task):
         task = required_text(task, "task")
     message = TaskMessage(
@@ -481,7 +483,7 @@ def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pro
     _read_optional(message, envelope.properties, _OF_PROPERTIES)
     message.reply_to, message.correlation_id = message.reply_to or None, message.correlation_id or None
     priority = envelope.properties.get("priority")
-    message.priority = priority if priority == 0 and type(priority) is int else whole_number(priority, "priority")
+    message.priority = priority if priority == 0 and type(priority) is int else priority_of(priority)
     if embed != _NO_LINKS and (linked := mapping(embed, "embed")):  # what Celery sends with most tasks
         get = linked.get
         message.callbacks = signatures(get("callbacks"), "callbacks")
@@ -489,6 +491,11 @@ def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pro
         message.chain = sequence(get("chain"), "chain")
         message.chord = mapping(get("chord"), "chord")
     return message
+
+
+def _max_id_bytes(envelope: Envelope) -> int:
+    """Retries and replies need a correlation id that fits the broker. If the message has none, its id serves as one."""
+    return MAX_RECEIVED_ID_BYTES if envelope.properties.get("correlation_id") else MAX_ID_BYTES
 
 
 def _is_plain(value: Any) -> TypeGuard[str]:

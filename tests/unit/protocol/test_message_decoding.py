@@ -40,6 +40,11 @@ def reason(came: Envelope, accept: Any = ("json",), limits: Limits | None = None
     return caught.value.reason
 
 
+@pytest.mark.parametrize(("given", "read"), [(-1, -1), ("5", 5), (2.0, 2), ("high", None), ([1], None), (1e999, None)])
+def test_no_priority_is_a_reason_to_refuse_a_message(given: Any, read: int | None) -> None:
+    assert decode_task(envelope(properties={"priority": given}), ("json",)).priority == read
+
+
 def test_the_least_that_a_message_of_protocol_2_has() -> None:
     message = decode_task(envelope(), ("json",))
     assert message == TaskMessage(
@@ -113,7 +118,7 @@ def test_the_least_that_a_message_of_protocol_1_has() -> None:
         (envelope(headers={"ignore_result": "yes"}), ["ignore_result", "true or false", "'yes'"]),
         (envelope(headers={"root_id": True}), ["root_id", "text", "True"]),
         (envelope(headers={"stamps": 3}), ["stamps", "a mapping", "3"]),
-        (envelope(properties={"priority": "high"}), ["priority", "whole number", "'high'"]),
+        (envelope(headers={"id": "x" * 5_000}, properties={"correlation_id": "x" * 5_000}), ["id", "4096 bytes"]),
         (envelope(properties={"reply_to": 5}), ["reply_to", "text", "5"]),
         (envelope(headers={"compression": "rot13"}), ["compression 'rot13'", "not available", "gzip"]),
         (envelope(headers={"compression": 3}), ["compression", "a name", "3"]),
