@@ -1,6 +1,19 @@
 """Boot steps and blueprints: how the worker and its consumer are put together, started and stopped."""
 
-from greenworker.bootsteps.blueprint import Blueprint
-from greenworker.bootsteps.steps import ConsumerStep, StartStopStep, Step
+from greenworker.bootsteps.blueprint import TRANSITIONS, Blueprint, Event, IllegalMoveError, State
+from greenworker.bootsteps.order import Placement, placed
+from greenworker.bootsteps.steps import ConsumerStep, Parent, StartStopStep, Step
 
-__all__ = ["Blueprint", "ConsumerStep", "StartStopStep", "Step"]
+__all__ = [
+    "TRANSITIONS",
+    "Blueprint",
+    "ConsumerStep",
+    "Event",
+    "IllegalMoveError",
+    "Parent",
+    "Placement",
+    "StartStopStep",
+    "State",
+    "Step",
+    "placed",
+]

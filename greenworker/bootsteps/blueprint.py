@@ -20,12 +20,12 @@ import logging
 import sys
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 from kombu.utils import json
 
-from greenworker.bootsteps.order import described, in_order
+from greenworker.bootsteps.order import Placement, described, in_order, placed
 from greenworker.bootsteps.steps import Step
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, BrokerError, GreenworkerError
 
@@ -121,15 +121,28 @@ class Blueprint(Generic[Parent]):
     the first one. ``starting`` is the step that starts just now.
     """
 
-    def __init__(self, name: str, steps: Sequence[type[Step[Parent]]], users: Sequence[type[Step[Any]]] = ()) -> None:
-        """``users``: the steps of users, as ``user_steps`` finds them. Raises SettingsError if they have no place."""
+    def __init__(
+        self,
+        name: str,
+        steps: Sequence[type[Step[Parent]]],
+        users: Iterable[type[Step[Any]] | Placement] = (),
+        *,
+        extra: Iterable[Placement] = (),
+    ) -> None:
+        """``users``: the steps of users, as ``user_steps`` finds them. Raises SettingsError if they have no place.
+
+        A Placement, in ``extra`` or in ``users``, inserts its step into ``steps``: see ``placed``.
+        """
+        added = [*extra, *users]
+        steps = placed(steps, [each for each in added if isinstance(each, Placement)])
+        classes = [each for each in added if not isinstance(each, Placement)]
         self.name = name
         self.state = State.NEW
         self.restart_count = -1
         self.starting: Step[Parent] | None = None
-        self._classes = in_order(name, steps, users)
+        self._classes = in_order(name, steps, classes)
         # Those that the package itself adds here, such as for Celery projects, are no users'.
-        self._users = frozenset(step for step in users if not step.__module__.startswith("greenworker."))
+        self._users = frozenset(step for step in classes if not step.__module__.startswith("greenworker."))
         self._steps: tuple[Step[Parent], ...] = ()
         self._made: list[Step[Parent]] = []  # with those that take no part: signals forget the methods of what is gone
         self._started: list[Step[Parent]] = []

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from greenworker.bootsteps.steps import ConsumerStep, Step
 from greenworker.errors import SettingsError
+from greenworker.records import record
 
 StepClass = type[Step[Any]]
 Base = TypeVar("Base")
@@ -25,6 +26,42 @@ _END = 1e9  # after all steps that have a place, and before those that are last
 
 # Celery's names for the steps of its worker, where they differ from ours by more than "_" and capital letters.
 _CELERYS = {"workercomponent": "autoscale"}
+
+
+class StepOrderError(SettingsError, ValueError):
+    """The steps of a blueprint cannot be put in order."""
+
+
+@record
+class Placement:
+    """A step and its position: ``before`` or ``after`` the step of that name, or at the end."""
+
+    step: StepClass
+    before: str | None = None
+    after: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.before and self.after:
+            raise ValueError(
+                f"step {self.step.name!r} is placed before {self.before!r} and after {self.after!r}: give one of them"
+            )
+
+
+def placed(steps: Sequence[StepClass], extra: Iterable[Placement]) -> tuple[StepClass, ...]:
+    """``steps`` with those of ``extra`` inserted. Raises ValueError if a placement names a step that does not exist."""
+    order = list(steps)
+    for placement in extra:
+        anchor = placement.before or placement.after
+        names = [step.name for step in order]
+        if anchor is None:
+            order.append(placement.step)
+        elif anchor in names:
+            order.insert(names.index(anchor) + (0 if placement.before else 1), placement.step)
+        else:
+            raise ValueError(
+                f"step {placement.step.name!r} should stand beside {anchor!r}, but the steps are: {', '.join(names)}"
+            )
+    return tuple(order)
 
 
 def user_steps(section: str, steps: Iterable[StepClass | str]) -> list[StepClass]:
@@ -92,12 +129,12 @@ def in_order(blueprint: str, own: Sequence[StepClass], users: Sequence[StepClass
     for step in steps:
         problems += _enter(step, steps, follows, blueprint)
     if problems:
-        raise SettingsError(problems)
+        raise StepOrderError(problems)
     sorter = TopologicalSorter(follows)
     try:
         sorter.prepare()
     except CycleError as exc:
-        raise SettingsError([_circle(blueprint, exc.args[1], own)]) from None
+        raise StepOrderError([_circle(blueprint, exc.args[1], own)]) from None
     places = _places(own, steps)
     order: list[StepClass] = []
     ready: list[tuple[Place, int, StepClass]] = []

@@ -6,11 +6,30 @@ import logging
 
 import pytest
 
-from greenworker.bootsteps import Blueprint, ConsumerStep, Step
+from greenworker.bootsteps import Blueprint, ConsumerStep, Placement, Step
 from greenworker.bootsteps.blueprint import TRANSITIONS, Event, IllegalMoveError, State
-from tests.support.blueprints import Journal, One, Recording, Three, Two, blueprint_of
+from tests.support.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
 
 # -- order
+
+
+@pytest.mark.parametrize(
+    ("placement", "order"),
+    [
+        (Placement(Extra), ["one", "two", "extra"]),
+        (Placement(Extra, before="one"), ["extra", "one", "two"]),
+        (Placement(Extra, after="one"), ["one", "extra", "two"]),
+    ],
+)
+def test_a_placement_inserts_its_step(placement: Placement, order: list[str]) -> None:
+    for blueprint in (Blueprint("test", (One, Two), extra=[placement]), Blueprint("test", (One, Two), [placement])):
+        assert [step.name for step in blueprint.apply(Journal()).steps] == order
+
+
+@pytest.mark.parametrize("placement", [Placement(Extra, after="none"), Placement(Three), Placement(Two, before="one")])
+def test_an_impossible_placement_is_a_value_error(placement: Placement) -> None:
+    with pytest.raises(ValueError, match=f"(?i){placement.step.name}"):
+        Blueprint("test", (One,), extra=[placement])
 
 
 def test_steps_start_in_order_and_close_and_stop_in_reverse() -> None:
