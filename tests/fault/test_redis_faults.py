@@ -61,6 +61,7 @@ def nothing_left(scene: Scene) -> None:
     wait_until(lambda: keys.unacked == 0 and scene.waiting() == 0, what="nothing is left on the broker")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=full)])
 def test_killed_workers_lose_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
     """Three in a row, killed in the midst of their batches, then one that goes on to the end."""

@@ -22,6 +22,8 @@ from tests.support.reliability.trial import Figures, Server, Trial
 Scenario = Callable[[Trial], Figures]
 PROMISES = read_promises()
 full = pytest.mark.full
+# Their short forms assert on a duration, too: an ack is out within 0.1 s, or the log says how long a block lasted.
+TIMED_WHEN_SHORT = {"killed_worker", "cut_connection_of_one", "held_interpreter"}
 
 
 def scenarios(*modules: ModuleType) -> Mapping[str, Scenario]:
@@ -53,14 +55,16 @@ class Cell:
 def cells() -> Iterator[Any]:
     """Long ones for each promise's first pool, short ones for the others; and short ones that run with every change."""
     for promise in PROMISES:
+        timing = [pytest.mark.timing] if promise.name in TIMED_WHEN_SHORT else []
         for broker in promise.brokers:
             first, *others = promise.pools
-            marks = (full, pytest.mark.timing, pytest.mark.timeout(600))  # only these enforce the promised durations
+            marks = (full, pytest.mark.timing, pytest.mark.timeout(600))  # these enforce the promised durations
             yield pytest.param(Cell(promise.name, broker, first, True), marks=marks)
             if broker in promise.quick:
-                yield pytest.param(Cell(promise.name, broker, first, False), marks=pytest.mark.timeout(120))
+                yield pytest.param(Cell(promise.name, broker, first, False), marks=(*timing, pytest.mark.timeout(120)))
             for pool in others:
-                yield pytest.param(Cell(promise.name, broker, pool, False), marks=(full, pytest.mark.timeout(180)))
+                cell = Cell(promise.name, broker, pool, False)
+                yield pytest.param(cell, marks=(full, *timing, pytest.mark.timeout(180)))
 
 
 @pytest.fixture
