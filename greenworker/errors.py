@@ -198,7 +198,7 @@ class TaskLostError(Exception):
 
 
 class WorkerLostError(Exception):
-    """The process died each time the task ran, so it is not tried again. Stored as its result."""
+    """The process died while an early-acked task ran, or each time a late-acked one ran. Stored as its result."""
 
 
 class UnstorableResultError(Exception):

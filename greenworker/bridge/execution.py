@@ -32,7 +32,7 @@ from greenworker.bridge.stacks import find_active
 from greenworker.bridge.tasks import let_interrupt
 from greenworker.bridge.written_results import document_writer
 from greenworker.broker.delivery import Delivery
-from greenworker.errors import NotRegistered, Retry
+from greenworker.errors import NotRegistered, Retry, WorkerLostError
 from greenworker.execution.companions import Moments
 from greenworker.execution.engine import Engine
 from greenworker.execution.executor import NOTHING, TaskExecutor, stopped
@@ -217,6 +217,8 @@ def _tell(request: CeleryRequest, outcome: Outcome) -> Outcome:
             lost = "The worker stopped while the task ran, whose message was acked when it started"
             with suppress(celerys.Reject):  # raised if that is so, and logged there
                 celery.on_failure(_info(celerys.WorkerLostError(lost)))
+        case Failed(WorkerLostError() as lost):
+            celery.on_failure(_info(celerys.WorkerLostError(*lost.args)))
         case Rejected(crashes=crashes) if crashes:
             # Not Celery's WorkerLostError, for which the task's options may want it run again, and again.
             celery.on_failure(_info(outcome.error))

@@ -53,6 +53,10 @@ class Unread(Protocol):
     def size(self) -> int:
         """How many bytes its body has; with some brokers a little more."""
 
+    @property
+    def raw(self) -> tuple[str | bytes, ...]:
+        """The message as it came: the arguments for ``Source.decode``."""
+
     def read(self) -> Envelope:
         """Decode the message. Never raises: of a message that cannot be decoded, the envelope has the body alone."""
 

@@ -14,9 +14,9 @@ import itertools
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
-from greenworker.broker.delivery import Channel, Delivery, QueueSpec
+from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec
 from greenworker.records import record
 
 # Where so many bytes of messages may be here, the first ones are fetched as all others. With less, they are fetched
@@ -79,6 +79,19 @@ class Source(Channel, Protocol):
     @property
     def away(self) -> bool:
         """Whether the broker cannot be reached just now. Any thread may ask. A source may connect again by itself."""
+
+    @property
+    def session(self) -> str:
+        """The id of the lease on its messages. Empty if the broker has no leases."""
+
+    def release(self, session: str) -> None:
+        """End the ``session`` of a process that is known to be dead, so that its messages are redelivered now."""
+
+    def decode(self, *raw: Any) -> Envelope:
+        """Decode ``Unread.raw`` of a message that a source of this class has delivered."""
+
+    def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
+        """Write the acks of ``deliveries`` and wait until the broker has them. False: call again later."""
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
         """Declare and consume the queues; at most ``prefetch`` messages are unsettled at a time, over all queues.

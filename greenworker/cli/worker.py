@@ -131,6 +131,7 @@ def _begin_reports(controller: WorkController, place: Place | None, environ: Map
 
         inspector = WorkerInspector(controller, controller.measures)
     line = place.report(controller.report, controller.end, inspector)
+    line.on_worker_exit = lambda: controller.call_soon(controller.recover)
     controller.on_block = line.on_look
     return line.finish
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -82,10 +83,11 @@ class TaskExecutor:
         on_overdue: OnOverdue,
         on_stuck: OnStuck,
         limits: bool,
+        ack_early: Callable[[Request], None] = lambda request: request.settle(ACK),
     ) -> None:
         """``on_overdue`` and ``on_stuck`` are for bodies that go on after their time: see TimeLimits.
 
-        ``limits``: whether the pool can interrupt a running body.
+        ``limits``: whether the pool can interrupt a running body. ``ack_early``: see EarlyAcks.ack.
         """
         self.started: Counter[str] = Counter()
         self._hostname = hostname
@@ -99,6 +101,7 @@ class TaskExecutor:
         self._on_overdue = on_overdue
         self._on_stuck = on_stuck
         self._limits = limits
+        self._ack_early = ack_early
 
     def perform(self, run: Run) -> None:
         """The life of a request, the run's subject, in its slot."""
@@ -113,10 +116,12 @@ class TaskExecutor:
             request.started_at = self._clock.monotonic()
             request.move(START)
             outcome = self._unwanted(request)
+            if outcome is None and not request.acks_late:
+                self._ack_early(request)
+                outcome = request.stopping
+                request.started_at = self._clock.monotonic()
             if outcome is None:
                 self.started[request.message.task] += 1
-                if not request.acks_late:
-                    request.settle(ACK)
                 outcome = self.execute(request, run, companions)
             else:
                 for dropped in companions.dropped:
@@ -148,7 +153,7 @@ class TaskExecutor:
         for may_start in companions.may_start:
             if not may_start(request):
                 return False
-        if request.delivery.channel.closed:
+        if request.delivery.channel.closed and request.delivery.settled is None:
             # The connection was lost after it was given this slot. Others may have its message by now, and run it.
             request.move(SETTLE)
             self._give_back(request)
@@ -157,6 +162,7 @@ class TaskExecutor:
 
     def _give_back(self, request: Request) -> None:
         request.settle(Settlement.REQUEUE)
+        request.leave_inflight()
         self._ledger.remove(request)
 
     def _unwanted(self, request: Request) -> Outcome | None:

@@ -22,6 +22,7 @@ from greenworker.protocol.repeat_marks import RETURNED, returned
 if TYPE_CHECKING:
     from greenworker.app.task import Task
     from greenworker.clock import TimerEntry
+    from greenworker.execution.inflight import Entry
     from greenworker.execution.outcome import Outcome
     from greenworker.execution.pool import Run
 
@@ -120,6 +121,7 @@ class Request:
         "delivery",
         "hostname",
         "identity",
+        "inflight",
         "limits",
         "message",
         "received_at",
@@ -154,6 +156,7 @@ class Request:
         self.timer: TimerEntry | None = None
         self.stopping: Outcome | None = None
         self.limits: RunningLimits | None = None  # None: there are none, or its body does not run
+        self.inflight: Entry | None = None  # its entry in the in-flight file, if it was acked early
         self.hostname = ""  # the node that runs it
         self._context: TaskContext | None = None
 
@@ -173,6 +176,12 @@ class Request:
         while settled is not self.delivery:
             settled = self.delivery
             settled.settle(settlement)
+
+    def leave_inflight(self) -> None:
+        """Remove it from the in-flight file: a crash can no longer lose it."""
+        entry, self.inflight = self.inflight, None
+        if entry is not None:
+            entry.remove()
 
     def moved(self) -> Envelope:
         """The message to send in place of its own, so that the same work comes again from another queue."""

@@ -332,6 +332,8 @@ class Settler:
     def _finish(self, request: Request) -> None:
         if request.stage is FINISHED:
             request.move(SETTLE)
+        if request.inflight is not None:
+            request.leave_inflight()
         if request.delivery.settled is ACK:
             self._ledger.finish(request, self._clock.monotonic())
         else:

@@ -104,7 +104,7 @@ def _open_folder(folder: Path, gid: int) -> None:
 
 def _is_ours(name: str) -> bool:
     name = name.removesuffix("-wal").removesuffix("-shm").removesuffix(WAKE_SUFFIX)
-    return name.endswith((".db", ".sqlite", ".lock"))
+    return name.endswith((".db", ".sqlite", ".lock", ".inflight"))
 
 
 def _create_file(path: Path, gid: int | None) -> None:

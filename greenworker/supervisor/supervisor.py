@@ -29,7 +29,7 @@ from greenworker.settings import Settings
 from greenworker.supervisor.child import Begin, Child
 from greenworker.units import format_duration, format_size
 from greenworker.worker.early_signals import END_SIGNALS, HARMLESS, EarlySignals, on_terminal
-from greenworker.worker.place import FAMILY, REPORT_INTERVAL, SHORTEST_RELOAD, Report
+from greenworker.worker.place import FAMILY, REPORT_INTERVAL, SHORTEST_RELOAD, WORKER_EXITED, Report
 from greenworker.worker.systemd import Service
 
 logger = logging.getLogger(__name__)
@@ -223,6 +223,9 @@ class Supervisor:
     def _ended(self, child: Child, code: int) -> None:
         child.close()
         self._children.remove(child)
+        for other in self._children:
+            with contextlib.suppress(OSError):  # it has exited too, or hangs; each new worker looks by itself
+                other.ask(WORKER_EXITED)
         self.ends += 1
         self._done += child.report.started
         seat = self._seats[child.number] if child.number < len(self._seats) else Seat()
@@ -374,7 +377,7 @@ class Supervisor:
         if silent > limit + LAST_WORDS:
             blocked = child.blocked or {}
             because = f" because of task {blocked['name']}[{blocked['id']}]" if blocked.get("id") else ""
-            logger.error("The %s hangs%s, and is killed. Its tasks run again elsewhere", child, because)
+            logger.error("The %s hangs%s, and is killed. Its late-acked tasks run again", child, because)
             child.send(signal.SIGKILL)
         elif silent <= limit:
             child.suspected = False

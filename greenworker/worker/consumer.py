@@ -29,12 +29,18 @@ class Consumer(Step["WorkController"]):
         parent.running = self._execution.running
         parent.dispatcher = self._execution.tasks.dispatcher
         parent.blame = self._execution.blame
+        parent.recover = self._execution.recover
+
+        def on_ready(consumer: BrokerConsumer) -> None:
+            self._execution.connected()
+            parent.on_ready(consumer)
+
         parent.consumer = BrokerConsumer(
             worker_parts(parent, self._execution),
             STEPS,
             make_node=ConsumerNode,
             user_steps=parent.consumer_steps,
-            on_ready=parent.on_ready,
+            on_ready=on_ready,
         )
 
     def start(self, parent: WorkController) -> None:

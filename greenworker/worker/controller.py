@@ -62,7 +62,7 @@ class WorkController:
     measures (None: nobody asks for them). Set by the step of the same name, in its ``create``: timer, hub, queues,
     pool, consumer. Also set by steps: pool_size and
     loop_watch (Pool); revocations, paused_queues, changed_limits and logical_clock (StateDB); dispatcher,
-    running and blame (Consumer). Anybody may read them.
+    running, blame and recover (Consumer). Anybody may read them.
     """
 
     timer: Timer
@@ -79,6 +79,7 @@ class WorkController:
     running: RunningTasks
     dispatcher: Dispatcher
     blame: Callable[[str], None]
+    recover: Callable[[], None]
 
     def __init__(
         self,

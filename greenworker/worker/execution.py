@@ -19,6 +19,8 @@ from greenworker.execution.companions import Companion, Companions
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.crashes import Crashes
 from greenworker.execution.dispatch import Dispatcher
+from greenworker.execution.early_acks import EarlyAcks
+from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.hooks import Hooks
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.limit_calls import LimitCalls
@@ -35,6 +37,8 @@ from greenworker.execution.task_limits import TaskLimits
 from greenworker.execution.task_signals import Signals
 from greenworker.execution.unique_locks import QueueProgress, UniqueLocks
 from greenworker.green.hub_calls import HubCalls
+from greenworker.settings.state import state_directory
+from greenworker.worker.recovery import Recovery, inflight_key
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
@@ -85,7 +89,13 @@ class Execution:
         self._companions.use(self._in_order())
 
         rates = self._make_rates()
-        dispatcher = self._make_dispatcher(rates)
+        folder = state_directory(worker.settings)
+        self._early_acks = EarlyAcks(
+            folder, inflight_key(worker), worker.timer, worker.call_soon, lambda: worker.consumer.source
+        )
+        executor = self._make_executor()
+        self._recovery = Recovery(worker, executor, self.results, self._replacer)
+        dispatcher = self._make_dispatcher(executor, rates)
         self.task_limits = TaskLimits(app.tasks, rates, dispatcher.rate_changed, worker.changed_limits, worker.told)
         self._removed_limits = RemovedLimits(
             app,
@@ -124,8 +134,20 @@ class Execution:
         self.events.stop()  # the Events step does not do it if the consumer ended without a connection
         self.broadcasts.close()
         self._crashes.close()
+        self._early_acks.close()
         self._app.close()
         self._hub_calls.close()
+
+    def recover(self) -> None:
+        """Clean up after dead worker processes. Call it in the consumer's loop."""
+        consumer = self._worker.consumer
+        if consumer.source is not None and not consumer.closing.is_set():
+            self._recovery.run(consumer.source)
+
+    def connected(self) -> None:
+        """The consumer's loop is about to run on a new connection."""
+        self._early_acks.record_session()
+        self.recover()
 
     def blame(self, task_id: str) -> None:
         """This process is about to end because of one task: see Crashes.blame. For a native thread."""
@@ -170,9 +192,9 @@ class Execution:
             companions=self._companions,
         )
 
-    def _make_dispatcher(self, rates: RateLimits) -> Dispatcher:
+    def _make_executor(self) -> TaskExecutor:
         worker = self._worker
-        executor = worker.engine.executor(
+        return worker.engine.executor(
             hostname=worker.hostname,
             timer=worker.timer,
             clock=worker.clock,
@@ -184,7 +206,11 @@ class Execution:
             on_overdue=self.running.settle_overdue,
             on_stuck=self._leave_place,
             limits=worker.capabilities.limits,
+            ack_early=self._early_acks.ack,
         )
+
+    def _make_dispatcher(self, executor: TaskExecutor, rates: RateLimits) -> Dispatcher:
+        worker = self._worker
         return Dispatcher(
             pool=worker.pool,
             executor=executor,

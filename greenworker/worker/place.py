@@ -7,8 +7,8 @@ Both sides write lines of JSON to a pair of connected sockets. The worker writes
 * ``{"answer": [NUMBER, VALUE]}`` to a question;
 * ``{"blocked": {...}}`` while a task keeps everything else from running.
 
-The supervisor writes questions: ``[NUMBER, NAME, ARGUMENTS]``. When its end closes, it is gone, and the worker shuts
-down, too.
+The supervisor writes questions: ``[NUMBER, NAME, ARGUMENTS]``; the name WORKER_EXITED only notifies. When its end
+closes, it is gone, and the worker shuts down, too.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ FAMILY = (
 REPORT_INTERVAL = 1.0  # seconds
 SHORTEST_RELOAD = 2 * REPORT_INTERVAL  # so long a reload is reported, even if it is refused at once
 START_INTERVAL = 0.1  # the same until the worker is ready, for somebody waits for that
+WORKER_EXITED = "worker_exited"  # another worker process has exited, and may have left tasks behind
 MOST_ANSWERS = 20  # questions that are answered at once
 
 
@@ -134,6 +135,7 @@ class SupervisorLine:
 
     def __init__(self, descriptor: int, look: Callable[[], Report], inspector: Inspector | None) -> None:
         self._socket = socket.socket(fileno=os.dup(descriptor))
+        self.on_worker_exit: Callable[[], None] = lambda: None
         self._look = look
         self._inspector = inspector
         self._writing = threading.Lock()
@@ -185,7 +187,10 @@ class SupervisorLine:
         end()
 
     def _take(self, number: int, name: str, arguments: Mapping[str, Any]) -> None:
-        if self._room.acquire(blocking=False):
+        if name == WORKER_EXITED:
+            self.on_worker_exit()
+            self._write({"answer": [number, None]})
+        elif self._room.acquire(blocking=False):
             threading.Thread(target=self._answer, args=(number, name, arguments), name=name, daemon=True).start()
         else:
             self._write({"answer": [number, {"error": f"{MOST_ANSWERS} questions have not been answered yet"}]})

@@ -136,6 +136,10 @@ class Received:
     def size(self) -> int:
         return len(self._body)
 
+    @property
+    def raw(self) -> tuple[bytes, bytes]:
+        return self._properties, self._body
+
     def read(self) -> Envelope:
         try:
             found = self._decode(self._properties)
@@ -241,6 +245,10 @@ class _SettledChannel:
         self.settlements = Settlements(self._id)
         self.closed = False
         reception.channels.append(self)
+
+    def round_trip(self) -> None:
+        """Wait until the broker has handled everything that was written to this channel."""
+        self._channel.flow(True)  # the cheapest method with a reply; it changes nothing
 
     def abandon(self) -> None:
         """Close the channel: the broker takes unsettled messages back."""

@@ -18,12 +18,13 @@ from typing import Any
 
 from amqp.exceptions import AMQPError, ChannelError
 
+from greenworker.broker.amqp.channel import Received
 from greenworker.broker.amqp.connection import ChannelLostError, Connection
 from greenworker.broker.amqp.consumption import Consumption
 from greenworker.broker.amqp.declare import delete_if_empty
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
@@ -44,6 +45,8 @@ class AmqpSource:
 
     Only the loop changes its state, except that ``settle`` adds to the settlements of a channel.
     """
+
+    session = ""
 
     def __init__(
         self,
@@ -143,6 +146,12 @@ class AmqpSource:
         with self._telling_loss():
             delete_if_empty(self.connection, queue)
 
+    def release(self, session: str) -> None:
+        """Does nothing: RabbitMQ redelivers as soon as a connection closes."""
+
+    def decode(self, *raw: Any) -> Envelope:
+        return Received(self._consumption.reception.decode, *raw).read()
+
     def bind_delays(self) -> None:
         """Let messages that clients send to Celery's delay exchanges reach the queues consumed here.
 
@@ -197,10 +206,27 @@ class AmqpSource:
         with self._telling_loss():
             try:
                 self._turn(timeout)
-            except (ChannelError, ChannelLostError) as exc:  # the other channels and the connection stand
-                logger.warning("RabbitMQ closed a channel, consuming over a new one: %s", _loss_reason(exc))
-                self._consumption.replace_channels()
-                self.wake()  # for the rest of the turn
+            except (ChannelError, ChannelLostError) as exc:
+                self._replace_channels(exc)
+
+    def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
+        # To write them is not enough: a crash resets the connection, and RabbitMQ drops what it has not handled yet.
+        used: set[object] = {delivery.channel for delivery in deliveries}
+        with self._telling_loss():
+            try:
+                self._write()
+                for channel in [each for each in self._channels if each in used]:
+                    channel.round_trip()
+            except (ChannelError, ChannelLostError) as exc:
+                self._replace_channels(exc)
+                return False
+        return True
+
+    def _replace_channels(self, exc: Exception) -> None:
+        """The broker has closed a channel. The other channels and the connection stand."""
+        logger.warning("RabbitMQ closed a channel, consuming over a new one: %s", _loss_reason(exc))
+        self._consumption.replace_channels()
+        self.wake()  # for the rest of the turn
 
     def _turn(self, timeout: float) -> None:
         connection, consumption = self.connection, self._consumption

@@ -49,6 +49,8 @@ def kombu_queue(queue: QueueSpec) -> Any:
 class KombuSource:
     """The Source (broker/source.py) over kombu's Consumer, one for each queue, on one channel."""
 
+    session = ""
+
     def __init__(self, connection: Any, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter) -> None:
         self.on_delivery = on_delivery
         self.closed = False
@@ -121,6 +123,16 @@ class KombuSource:
     def discard(self, queue: QueueSpec) -> None:
         with self._telling_loss():
             self._channel.queue_delete(queue.name, if_empty=True)
+
+    def release(self, session: str) -> None:
+        """Does nothing: these brokers have their own timeouts."""
+
+    def decode(self, *raw: Any) -> Envelope:
+        raise NotImplementedError("kombu delivers messages in decoded form only")
+
+    def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
+        self.flush()
+        return True
 
     def set_prefetch(self, count: int) -> None:
         self._wanted_prefetch = max(1, count)

@@ -79,6 +79,11 @@ class Lease:
         self._restorer.give_back(unsettled)
         self._line.ask(self._session.end())
 
+    def release(self, session: str) -> None:
+        """End the session of a dead process. The next turn puts its messages back."""
+        self._line.ask(self._session.end(session))
+        self._due_at = min(self._due_at, time.monotonic())
+
     @property
     def due_in(self) -> float:
         """Seconds until the lease has to be renewed."""

@@ -51,6 +51,10 @@ class KeptText(ReadBefore):
     def size(self) -> int:
         return len(self._raw)
 
+    @property
+    def raw(self) -> tuple[bytes, str]:
+        return self._raw, self._queue
+
     def read_anew(self) -> Envelope:
         return unpack(self._raw, self._queue).envelope
 

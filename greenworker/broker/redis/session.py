@@ -137,8 +137,9 @@ class Session:
     def begin(self) -> ScriptCall:
         return BEGIN([SESSIONS], self.id, self._lease_ms)
 
-    def end(self) -> ScriptCall:
-        return END([SESSIONS, self.held], self.id)
+    def end(self, other: str = "") -> ScriptCall:
+        """The call that ends this session, or the ``other`` one."""
+        return END([SESSIONS, held_key(other or self.id)], other or self.id)
 
     def renew(self) -> ScriptCall:
         """The call that renews the lease. ``News.of`` decodes its reply."""

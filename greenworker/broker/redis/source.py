@@ -22,13 +22,14 @@ from typing import Any, NoReturn
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.redis.checkup import warn_of_eviction, warn_of_unread_lists
 from greenworker.broker.redis.intake import Intake, Outbox, Settled
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.lease import Lease, SessionOverError, keep_session, loss_of_session
 from greenworker.broker.redis.line import Line, Refusal, Step
 from greenworker.broker.redis.link import LINK_ERRORS, code_of, is_from_replica, meaning_of
+from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.restore import Restorer
 from greenworker.broker.redis.routing import FANOUT, bind_calls
 from greenworker.broker.redis.scripts import SESSION_OVER
@@ -111,6 +112,10 @@ class RedisSource:
     def unsettled(self) -> int:
         return len(self._intake)
 
+    @property
+    def session(self) -> str:
+        return self._session.id
+
     def wake(self) -> None:
         if not self.closed:
             self._waiter.ring()
@@ -162,6 +167,14 @@ class RedisSource:
 
     def discard(self, queue: QueueSpec) -> None:
         """Nothing to do: on Redis an empty queue does not exist."""
+
+    def release(self, session: str) -> None:
+        with self._handling_errors():
+            if self._ready():
+                self._lease.release(session)
+
+    def decode(self, *raw: Any) -> Envelope:
+        return unpack(*raw).envelope
 
     def _consume(self, queues: Sequence[QueueSpec]) -> None:
         for queue in queues:
@@ -241,6 +254,14 @@ class RedisSource:
     def flush(self) -> None:
         with self._handling_errors():
             self._write_outbox()
+
+    def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
+        with self._handling_errors():
+            while self._ready():
+                if not (self._outbox and any(delivery.tag in self._intake for delivery in deliveries)):
+                    return True
+                self._turn()
+        return False
 
     def _listen(self) -> None:
         """Note whether the bell rang. Raises LINK_ERRORS."""

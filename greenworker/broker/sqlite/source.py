@@ -16,6 +16,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, ReadBefore, Settlement
@@ -62,6 +63,10 @@ class KeptText(ReadBefore):
     @property
     def size(self) -> int:
         return len(self._body)
+
+    @property
+    def raw(self) -> tuple[str, str | bytes]:
+        return self._head, self._body
 
     def read_anew(self) -> Envelope:
         return envelope_of(decode_message(self._head), self._body)
@@ -166,6 +171,17 @@ class SqliteSource:
     @property
     def closed(self) -> bool:
         return self._closed
+
+    @property
+    def session(self) -> str:
+        return str(self._upkeep.session.id)
+
+    def release(self, session: str) -> None:
+        with _raising_loss():
+            self._upkeep.release(int(session))
+
+    def decode(self, *raw: Any) -> Envelope:
+        return envelope_of(decode_message(raw[0]), raw[1])
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
         if self._projects is not None:
@@ -284,6 +300,11 @@ class SqliteSource:
     def flush(self) -> None:
         with _raising_loss():
             self._write_outbox()
+
+    def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
+        if not self._closed:
+            self.flush()
+        return not self._closed
 
     def _wait_for(self, timeout: float) -> float:
         """Seconds to wait: up to ``timeout``, and no longer than until a parked message is due, if there is room."""

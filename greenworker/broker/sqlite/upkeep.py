@@ -120,6 +120,13 @@ class Upkeep:
             self._store.expire()
             self._next_at = 0.0  # there may be another chunk
 
+    def release(self, session: int) -> None:
+        """End the session of a dead process. The next ``run`` makes its messages ready again."""
+        if session != self.session.id:  # ids are used again if the file was deleted
+            with self._store.transaction() as tx:
+                tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (session,))
+            self._next_at = 0.0
+
     def _release_dead(self) -> None:
         with self._store.transaction() as tx:
             released = release_dead_sessions(tx)

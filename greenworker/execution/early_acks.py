@@ -1,0 +1,176 @@
+"""Early acks: a task starts only after its message is in the in-flight file and the broker has stored the ack.
+
+So a crash of the process neither runs the task twice nor loses it silently (see worker/recovery.py). The consumer's
+loop acks for all waiting slots at once, which costs one round trip for each batch.
+
+If the connection is lost while an ack is on its way, nobody knows whether the broker still has the message. The task
+then runs, as it does in Celery.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+from greenworker.broker.connection import ConnectionLostError
+from greenworker.broker.delivery import ACK, Envelope
+from greenworker.broker.source import Source
+from greenworker.broker.virtual import encode_message, own_properties
+from greenworker.clock import Timer
+from greenworker.errors import EncodeError
+from greenworker.execution.inflight import ACK_SENT, ACK_STORED, SESSION, STARTED, Entry, InflightFile
+from greenworker.execution.outcome import Rejected
+from greenworker.execution.request import Request
+from greenworker.green.base import SlotHandle
+
+logger = logging.getLogger(__name__)
+
+RETRY_INTERVAL = 0.05  # seconds between attempts while the broker is unavailable
+DISCONNECTED = Rejected("the connection to the broker was lost before the task could start", requeue=True)
+
+
+class EarlyAcks:
+    """Slots call ``ack``. Everything else runs in the consumer's loop."""
+
+    def __init__(
+        self,
+        folder: Path,
+        key: str,
+        timer: Timer,
+        call_soon: Callable[[Callable[[], None]], None],
+        source: Callable[[], Source | None],
+    ) -> None:
+        """``folder`` and ``key`` are those of the in-flight file."""
+        self._folder = folder
+        self._key = key
+        self._timer = timer
+        self._call_soon = call_soon
+        self._source = source
+        self._file: InflightFile | None = None
+        self._session: Entry | None = None
+        self._waiting: dict[Request, SlotHandle | None] = {}  # slots add to these two, the loop removes
+        self._new: deque[Request] = deque()
+        self._sent: list[Request] = []  # their acks are not confirmed yet
+        self._scheduled = False
+        self._warned = False
+
+    def record_session(self) -> None:
+        """Record the session of a new connection, so that another worker can release it after a crash."""
+        source = self._source()
+        self._forget_session()
+        if source is not None and source.session:
+            try:
+                self._session = self._open().add(SESSION, source.session)
+            except OSError as exc:
+                logger.debug("After a crash, this worker's messages will wait for their lease to expire: %s", exc)
+
+    def close(self) -> None:
+        """Delete the in-flight file, unless tasks are left in it."""
+        self._forget_session()
+        if self._file is not None:
+            self._file.close()
+
+    def ack(self, request: Request) -> None:
+        """Ack the message and wait until the broker has stored that. Sets ``request.stopping`` if it must not run.
+
+        The wait ends at the latest when the source gives up its connection, or at the shutdown timeout.
+        """
+        # Parking the slot costs a fraction of a green lock or event.
+        slot = self._waiting[request] = cast(Any, request.run).handle
+        self._new.append(request)
+        if slot is None:  # the solo pool runs tasks in the loop itself
+            while not self._flush():
+                time.sleep(RETRY_INTERVAL)
+        else:
+            if not self._scheduled:
+                self._scheduled = True
+                self._call_soon(self._flush_or_retry)
+            slot.park()  # at least once: a thread's wake has to be consumed
+            while request in self._waiting:
+                slot.park()
+        if request.inflight is not None:
+            request.inflight.mark(STARTED)
+
+    def _flush_or_retry(self) -> None:
+        self._scheduled = False
+        if not self._flush() and not self._scheduled:
+            self._scheduled = True
+            self._timer.call_later(RETRY_INTERVAL, lambda: self._call_soon(self._flush_or_retry))
+
+    def _flush(self) -> bool:
+        """Ack for the waiting slots and wake them. Returns False if some have to wait for the broker."""
+        source = self._source()
+        unavailable, postponed = source is None or source.away, False
+        for _ in range(len(self._new)):
+            request = self._new.popleft()
+            if request.stopping is not None or request.delivery.channel.closed:
+                request.stopping = request.stopping or DISCONNECTED
+                self._wake(request)
+            elif unavailable:
+                self._new.append(request)
+                postponed = True
+            else:
+                self._record(request)
+                request.settle(ACK)
+                self._sent.append(request)
+        try:
+            stored = source is not None and source.confirm_acks([request.delivery for request in self._sent])
+        except ConnectionLostError as exc:  # the loop's next turn notices it, too
+            logger.debug("%d early acks are not confirmed: %s", len(self._sent), exc)
+            stored = False
+        sent, self._sent = self._sent, []
+        for request in sent:
+            if request.delivery.channel.closed:
+                logger.warning("Task %s starts though its ack is not confirmed; it may also run elsewhere", request)
+            elif not stored:
+                self._sent.append(request)
+                continue
+            elif request.inflight is not None:
+                request.inflight.mark(ACK_STORED)
+            self._wake(request)
+        return not (postponed or self._sent)
+
+    def _wake(self, request: Request) -> None:
+        slot = self._waiting.pop(request)
+        if slot is not None:
+            slot.wake()
+
+    def _record(self, request: Request) -> None:
+        delivery = request.delivery
+        content = delivery.content
+        try:
+            message = _as_list(content) if isinstance(content, Envelope) else content.raw
+            value = request.message.id, request.message.task, delivery.queue, delivery.exchange, delivery.routing_key
+            request.inflight = (self._file or self._open()).add(ACK_SENT, (*value, message))
+        except (OSError, ValueError, EncodeError) as exc:
+            logger.log(
+                logging.DEBUG if self._warned else logging.WARNING,
+                "Task %s cannot be recorded in %s, so a crash would lose it without a trace: %s. Check [worker] "
+                "state_directory, or use acks_late",
+                *(request, self._folder, exc),
+            )
+            self._warned = True
+
+    def _open(self) -> InflightFile:
+        self._file = self._file or InflightFile.create(self._folder, self._key)
+        return self._file
+
+    def _forget_session(self) -> None:
+        if self._session is not None:
+            self._session.remove()
+            self._session = None
+
+
+def _as_list(envelope: Envelope) -> list[str | bytes]:
+    """The head and body of a message that exists only in decoded form. Raw messages are tuples."""
+    head = {
+        "content-type": envelope.content_type,
+        "content-encoding": envelope.content_encoding,
+        "headers": envelope.headers,
+        "properties": own_properties(envelope.properties),
+    }
+    return [encode_message(head), envelope.body]

@@ -1,0 +1,140 @@
+"""The in-flight file: what a worker process has taken from the broker, kept so that it outlives a crash of the process.
+
+Each process has its own file in the state directory and holds a lock on it. The kernel releases the lock when the
+process dies, so an unlocked file belongs to a dead process. It is a POSIX lock because a forked child inherits none.
+
+The file is a sequence of blocks whose sizes are powers of two. Free blocks are reused, so its size follows the peak
+number of running tasks. Nothing is synced: the page cache survives a crash of the process, though not of the machine.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import marshal
+import mmap
+import os
+import struct
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+from greenworker.clock import boot_id
+
+logger = logging.getLogger(__name__)
+
+# The states of an entry. Each attempt to report a lost task adds one to STARTED.
+FREE, SESSION, ACK_SENT, ACK_STORED, STARTED = range(5)
+
+_HEADER = struct.Struct("<BBII")  # state, log2 of the block's size, length and CRC of the data
+# POSIX locks do not exclude their own process, which therefore recognizes its files by this suffix.
+_OWN_SUFFIX = f".{uuid4().hex[:12]}.inflight"
+
+
+class Entry:
+    """A block in use. Any thread may use it."""
+
+    __slots__ = ("_file", "_offset")
+
+    def __init__(self, file: InflightFile, offset: int) -> None:
+        self._file = file
+        self._offset = offset
+
+    def mark(self, state: int) -> None:
+        """Change its state."""
+        self._file.map[self._offset] = state
+
+    def remove(self) -> None:
+        """Free the block. Call it once."""
+        self._file.free(self._offset)
+
+
+class InflightFile:
+    """One locked file. Only the consumer's loop adds entries."""
+
+    def __init__(self, path: Path, flags: int = 0) -> None:
+        """Open and lock the file. Raises OSError; BlockingIOError if another process holds the lock."""
+        self._fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | flags, 0o600)  # it contains task arguments
+        try:
+            if os.fstat(self._fd).st_uid != os.geteuid():
+                raise PermissionError("it belongs to another user")
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if flags & os.O_CREAT:
+                os.ftruncate(self._fd, mmap.PAGESIZE)
+            self.map = mmap.mmap(self._fd, 0)
+            self._path = path.rename(path.with_suffix("").with_suffix(_OWN_SUFFIX))
+        except (OSError, ValueError):
+            os.close(self._fd)
+            raise
+        self.same_boot = f".{boot_id()}." in path.name  # if not, the last writes may be missing
+        self._end = 0
+        self._used: set[int] = set()
+        self._free: defaultdict[int, list[int]] = defaultdict(list)  # offsets by log2 of the size
+        self._closing = False
+
+    @classmethod
+    def create(cls, folder: Path, key: str) -> InflightFile:
+        """A new file for this process. It gets its final name once it is locked. Raises OSError."""
+        return cls(folder / f"{key}.{boot_id()}.{uuid4().hex[:12]}.unlocked.new", os.O_CREAT | os.O_EXCL)
+
+    @classmethod
+    def orphans(cls, folder: Path, key: str) -> Iterator[InflightFile]:
+        """Take over the files that dead processes have created with the same ``key``."""
+        for path in sorted(folder.glob(f"{key}.*.inflight")):
+            if path.name.endswith(_OWN_SUFFIX):
+                continue
+            try:
+                yield cls(path)
+            except (BlockingIOError, FileNotFoundError):  # its process is alive, or another worker was faster
+                continue
+            except (OSError, ValueError) as exc:
+                logger.warning("Cannot check %s for tasks that a crash has lost: %s. Delete the file", path, exc)
+
+    def add(self, state: int, value: Any) -> Entry:
+        """Store ``value``, which consists of built-in types. Raises OSError and ValueError."""
+        data = marshal.dumps(value)
+        exponent = (_HEADER.size + len(data)).bit_length()
+        free = self._free[exponent]
+        offset = free.pop() if free else self._end
+        end = offset + (1 << exponent)
+        if end > len(self.map):
+            self.map.resize(2 * end)
+        # Not through the map, where a full disk would be a SIGBUS.
+        block = _HEADER.pack(state, exponent, len(data), zlib.crc32(data)) + data
+        if os.pwrite(self._fd, block, offset) < len(block):
+            raise OSError(f"no space left for {self._path}")
+        self._end = max(self._end, end)
+        self._used.add(offset)
+        return Entry(self, offset)
+
+    def entries(self) -> Iterator[tuple[Entry, int, Any]]:
+        """Each entry of an orphaned file, with its state and value. Partly written ones are skipped."""
+        offset = 0
+        while offset + _HEADER.size <= len(self.map):
+            state, exponent, length, crc = _HEADER.unpack_from(self.map, offset)
+            if not exponent:
+                return
+            start = offset + _HEADER.size
+            if state != FREE and length and zlib.crc32(data := self.map[start : start + length]) == crc:
+                self._used.add(offset)
+                yield Entry(self, offset), state, marshal.loads(data)
+            offset += 1 << exponent
+
+    def free(self, offset: int) -> None:
+        """See Entry.remove."""
+        self.map[offset] = FREE
+        self._used.discard(offset)
+        self._free[self.map[offset + 1]].append(offset)
+        if self._closing:
+            self.close()
+
+    def close(self) -> None:
+        """Delete the file as soon as it has no entries. If the process exits before that, the next one finds them."""
+        self._closing = True
+        if not self._used and self._fd >= 0:
+            fd, self._fd = self._fd, -1
+            self._path.unlink(missing_ok=True)
+            os.close(fd)

@@ -1,0 +1,140 @@
+"""After a process crash, early-acked tasks fail and never run twice, and late-acked ones are redelivered at once."""
+
+from __future__ import annotations
+
+import os
+import signal
+import stat
+from pathlib import Path
+
+import pytest
+from celery import chord
+from celery.exceptions import ChordError
+from celery.exceptions import WorkerLostError as CeleryWorkerLostError
+
+from greenworker.errors import WorkerLostError
+from greenworker.worker.recovery import MAX_REPORTS
+from tests.support.scene import BROKERS, OpenScene, Scene, counted
+from tests.support.worker import Worker, wait_until
+
+APP = "tests.support.crash_tasks:app"
+LONG = 600.0  # seconds; longer than any test
+SETTINGS = {"worker": {"shutdown_timeout": "0.1s"}, "broker": {"lease_timeout": "10m"}}
+
+
+def inflight_files(scene: Scene) -> list[Path]:
+    return list((scene.folder / "state").glob("*.inflight"))
+
+
+def run_until_crash(worker: Worker) -> None:
+    worker.launch()
+    try:
+        assert worker.wait() == -signal.SIGKILL, worker.output
+    finally:
+        worker.kill()
+
+
+@pytest.mark.parametrize(
+    ("broker", "pool"),
+    [
+        *((broker, "gevent") for broker in BROKERS),
+        pytest.param("quorum", "gevent", marks=pytest.mark.full),
+        pytest.param("redis", "eventlet", marks=pytest.mark.full),
+    ],
+)
+def test_the_next_start_accounts_for_every_task(open_scene: OpenScene, broker: str, pool: str) -> None:
+    scene = open_scene(broker, app=APP, results=True, **SETTINGS)
+    (late,) = scene.send("late", LONG)
+    running = scene.send("tracked", LONG, count=3, link_error={"task": "tests.errback"})
+    (crash,) = scene.send("crash")
+    behind = scene.send("early", 0, count=10)
+    run_until_crash(scene.worker(worker={"pool": pool}))
+    assert [stat.S_IMODE(file.stat().st_mode) for file in inflight_files(scene)] == [0o600]
+
+    with scene.worker(worker={"pool": pool}) as worker:
+        for task_id in (*running, crash):
+            assert isinstance(scene.outcome(task_id), WorkerLostError)
+            worker.wait_for_line(rf"\[{task_id}\] is lost")
+        assert sorted(scene.ids("errback")) == sorted(running)
+        lost = [task_id for task_id in behind if scene.outcome(task_id) is not None]
+        # RabbitMQ may deliver them in a batch of their own, whose ack is then on its way at the crash.
+        assert not lost or broker in {"rabbitmq", "quorum"}, "they were acked, but had not started"
+        scene.wait_notes(2, late)
+        scene.run("early", 0)
+    assert counted(scene.ids("begin")) == {late: 2}
+    assert not inflight_files(scene)
+
+
+@pytest.mark.parametrize("pool", ["threads", "solo"])
+def test_other_pools_run_an_early_acked_task_at_most_once(open_scene: OpenScene, pool: str) -> None:
+    scene = open_scene("redis", app=APP, results=True, worker={"pool": pool, "concurrency": 1})
+    (done,) = scene.send("early", 0, ignore_result=True)
+    (crash,) = scene.send("crash")
+    run_until_crash(scene.worker())
+    with scene.worker() as worker:
+        assert isinstance(scene.outcome(crash), WorkerLostError)
+        last = scene.call("early", 0)
+        last.get(timeout=20)
+    assert scene.ids("begin") == [done, crash, last.id]
+    assert done not in worker.output
+
+
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_a_celery_project_fails_its_chords_and_calls_its_errbacks(open_scene: OpenScene, broker: str) -> None:
+    scene = open_scene(broker, app=APP, results="redis")
+    client = scene.new_celery(task_queues=None)
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
+    with Worker(scene.folder, app=APP, environ={**scene.journal.environ, **environ}, arguments=["--processes", "1"]):
+        plain = client.send_task("tests.early", [LONG])
+        traced = client.send_task("tests.tracked", [LONG], link_error=client.signature("tests.errback"))
+        header = [client.signature("tests.early", [seconds]) for seconds in (0, LONG)]
+        body = chord(header, app=client)(client.signature("tests.early"))
+        wait_until(lambda: len(scene.ids("begin")) == 4 and body.parent.results[0].ready(), 30.0)
+        crash = client.send_task("tests.crash")
+        for result in (plain, traced, crash):
+            assert isinstance(result.get(timeout=30, propagate=False), CeleryWorkerLostError)
+        with pytest.raises(ChordError, match="WorkerLostError"):
+            client.AsyncResult(body.id).get(timeout=20)
+        assert scene.wait_notes(2, traced.id)[1]["error"] == "WorkerLostError"
+        assert body.parent.results[0].state == "SUCCESS"
+    assert not counted(scene.ids("begin"))
+
+
+@pytest.mark.parametrize("broker", ["redis", "sqlite"])
+def test_the_supervisor_has_a_surviving_worker_release_the_messages(open_scene: OpenScene, broker: str) -> None:
+    scene = open_scene(broker, app=APP, **SETTINGS)
+    with scene.worker(worker={"processes": 2}) as supervisor:
+        supervisor.wait_for_line("all 2 worker processes are ready", 30.0)
+        (scene.folder / "no-more-workers").touch()
+        (late,) = scene.send("late", LONG)
+        (first,) = scene.wait_notes(1, late)
+        os.kill(first["pid"], signal.SIGKILL)
+        assert scene.wait_notes(2, late)[1]["pid"] != first["pid"]
+
+
+@pytest.mark.full
+def test_an_errback_that_crashes_the_process_is_given_up(open_scene: OpenScene) -> None:
+    scene = open_scene("sqlite", app=APP, results=True)
+    (crash,) = scene.send("crash", link_error={"task": "tests.crashing_errback"})
+    for _ in range(1 + MAX_REPORTS):
+        run_until_crash(scene.worker())
+    with scene.worker() as worker:
+        worker.wait_for_line(rf"\[{crash}\]: its failure cannot be stored")
+    assert not inflight_files(scene)
+
+
+@pytest.mark.parametrize(
+    ("broker", "pool"),
+    [("redis", "gevent"), ("rabbitmq", "gevent"), pytest.param("redis", "solo", marks=pytest.mark.full)],
+)
+def test_early_acked_tasks_run_once_while_the_connection_is_cut(open_scene: OpenScene, broker: str, pool: str) -> None:
+    scene = open_scene(broker, app=APP, worker={"pool": pool, "concurrency": 4})
+    proxy = scene.proxy()
+    sent = scene.send("early", 0.005, count=300)
+    with scene.worker(broker={"url": scene.through(proxy), "reconnect_delay": "0.05s"}):
+        for count in (20, 100, 180):
+            wait_until(lambda count=count: len(scene.ids("begin")) >= count, 30.0)
+            proxy.cut()
+        wait_until(lambda: set(scene.ids("begin")) == set(sent), 30.0)
+    assert not counted(scene.ids("begin"))
+    assert not inflight_files(scene)

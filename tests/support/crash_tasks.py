@@ -1,0 +1,46 @@
+"""Tasks for tests of process crashes, as a greenworker App and, if BROKER is set, as a Celery project."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+from tests.support.journal import note
+
+if Path("no-more-workers").exists():
+    raise SystemExit(1)
+
+if "BROKER" in os.environ:
+    from celery import Celery
+
+    app = Celery("crashes", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+else:
+    from greenworker import App
+
+    app = App("crashes")
+
+
+def wait(self, seconds):
+    note(event="begin", id=self.request.id, pid=os.getpid())
+    time.sleep(seconds)
+
+
+app.task(name="tests.early", bind=True, acks_late=False)(wait)
+app.task(name="tests.tracked", bind=True, acks_late=False, track_started=True)(wait)
+app.task(name="tests.late", bind=True, acks_late=True)(wait)
+
+
+@app.task(name="tests.crash", bind=True, acks_late=False)
+def crash(self):
+    note(event="begin", id=self.request.id)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="tests.errback")
+def errback(request, exc, traceback):
+    note(event="errback", id=request.id, error=type(exc).__name__)
+
+
+@app.task(name="tests.crashing_errback")
+def crashing_errback(request, exc, traceback):
+    os.kill(os.getpid(), signal.SIGKILL)
