@@ -30,6 +30,7 @@ from greenworker.records import record
 from greenworker.settings.early import PLACE, has_place
 from greenworker.settings.kinds import SlotRange
 from greenworker.settings.model import Settings
+from greenworker.threads import keep_running
 
 logger = logging.getLogger(__name__)
 
@@ -112,8 +113,8 @@ class Place:
         ``inspector``: what else it is told, if it wants to know more.
         """
         line = SupervisorLine(self.descriptor, look, inspector)
-        threading.Thread(target=line.serve, name="reports", daemon=True).start()
-        threading.Thread(target=line.listen, args=(end,), name="questions", daemon=True).start()
+        for name, loop in ("reports", line.serve), ("questions", lambda: line.listen(end)):
+            threading.Thread(target=keep_running, args=(name, loop), name=name, daemon=True).start()
         return line
 
 

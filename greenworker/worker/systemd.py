@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from greenworker.execution.stacks import keep_running_natively
 from greenworker.green.base import Library
 from greenworker.worker.place import REPORT_INTERVAL, Report
 
@@ -50,7 +51,7 @@ class Service:
                 self.tell(report, alive=is_watched())
                 sleep(report.interval)
 
-        library.original("_thread", "start_new_thread")(serve, ())
+        library.original("_thread", "start_new_thread")(keep_running_natively, (library, "systemd", serve))
 
     def tell(self, report: Report, *, alive: bool = True) -> None:
         """To be called each second. ``alive``: the watchdog may rest."""
