@@ -75,12 +75,17 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
 
 HOOKS = ("on_accepted", "on_timeout", "on_success", "on_failure", "on_retry")  # methods of a Request
 
-Identity = str | tuple[str, int]
+Identity = str | tuple[str, int, str | None, int]
 
 
 def identity_of(message: TaskMessage) -> Identity:
-    """What makes two deliveries the same work: task id and retries. (A tuple only where there are any.)"""
-    return (message.id, message.retries) if message.retries else message.id
+    """What makes two deliveries the same work: task id and retries. (A tuple only where the id is not enough.)
+
+    Celery's ``Task.replace`` keeps both, so the parent and the nesting level tell a replacement from the replaced task.
+    """
+    if message.retries or message.parent_id:
+        return message.id, message.retries, message.parent_id, message.replaced_task_nesting
+    return message.id
 
 
 # An enum's members are slow to reach in Python 3.11. These are reached for every task.
