@@ -69,10 +69,12 @@ class BrokerError(GreenworkerError):
 class PublishError(BrokerError):
     """The broker has not confirmed a message in time. The message may or may not be on its queue.
 
-    ``unpublished`` has the messages of the call that were not confirmed; None: none of them was.
+    ``unpublished`` has the messages of the call that were not confirmed; None: none of them was. ``temporary``: the
+    broker refused them for a reason that may pass, such as a leader election, so they can be published again.
     """
 
     unpublished: Sequence[Any] | None = None
+    temporary = False
 
 
 class RefusedError(PublishError):

@@ -22,6 +22,9 @@ logger = logging.getLogger(__name__)
 # the first write over one that was forgotten raises no error.
 IDLE_LIMIT = 60.0
 CLOSE_TIMEOUT = 1.0
+# A wait for a connection is split into this many steps, and each counts only with its nominal length. So the time in
+# which CPU-bound tasks block the event loop, and nobody can read the broker's replies, hardly counts.
+WAIT_STEPS = 50
 
 
 class Droppable(Protocol):
@@ -66,14 +69,19 @@ class Links(Generic[Link]):
         """Take a place, and return its connection; None if it has none and the caller is to open one.
 
         In both cases the caller must call ``give_back``. Raises ``error`` if no place is free by the monotonic
-        ``deadline``.
+        ``deadline``, or later if the event loop is blocked meanwhile.
         """
         if self._closed:
             raise self._error(f"{self._refusal}: closed")
-        try:
-            entry = self._idle.get(timeout=max(0.0, deadline - time.monotonic()))
-        except queue.Empty:
-            raise self._error(f"{self._refusal}: all {self._places} connections are busy ({self._setting})") from None
+        step = max(0.0, deadline - time.monotonic()) / WAIT_STEPS
+        for _ in range(WAIT_STEPS):
+            try:
+                entry = self._idle.get(timeout=step)
+                break
+            except queue.Empty:
+                continue
+        else:
+            raise self._error(f"{self._refusal}: all {self._places} connections are busy ({self._setting})")
         if entry is None:
             return None
         link, used_at = entry
@@ -129,7 +137,14 @@ class Blockade:
 
 
 def not_published(reason: str, messages: Sequence[Outgoing]) -> PublishError:
-    """The error for ``messages`` of which it is not certain that they are on their queues."""
+    """The error for ``messages`` that have not reached a queue."""
     error = PublishError(f"not published: {reason}")
+    error.unpublished = messages
+    return error
+
+
+def not_confirmed(reason: str, messages: Sequence[Outgoing]) -> PublishError:
+    """The error for ``messages`` that the broker may have received, or may still receive."""
+    error = PublishError(f"not confirmed; it may still be delivered: {reason}")
     error.unpublished = messages
     return error

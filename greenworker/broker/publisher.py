@@ -120,8 +120,8 @@ class Publisher(Protocol):
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         """Publish all and wait until the broker has confirmed each.
 
-        Raises PublishError after ``timeout`` seconds (None: the timeout of PublisherOptions). Messages that were
-        confirmed by then stay published.
+        Raises PublishError if the broker is unavailable or silent for ``timeout`` seconds (None: the timeout of
+        PublisherOptions). Messages that were confirmed by then stay published.
 
         If ``messages`` is an iterator, the first may be published while the last are being made. When it raises an
         error, so does this; messages before that one may be published then.

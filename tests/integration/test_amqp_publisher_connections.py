@@ -65,6 +65,7 @@ publisher.close()
 
 
 @in_full_each_pool
+@pytest.mark.timing
 def test_a_frozen_broker_ends_a_publish_in_time(pool: str, rabbitmq: RabbitMQ) -> None:
     vhost = rabbitmq.new_vhost().rpartition("/")[2]
     with Proxy(rabbitmq.port) as proxy:
@@ -197,6 +198,7 @@ publisher.close()
 
 
 @in_full_each_pool
+@pytest.mark.timing
 def test_what_waits_during_an_alarm_is_published_once(pool: str, rabbitmq: RabbitMQ) -> None:
     """RabbitMQ keeps what it was sent during an alarm, and publishes it afterwards: each try would be one more copy.
 

@@ -271,6 +271,7 @@ def test_a_try_that_comes_late_does_not_double_the_message(redis_url: str) -> No
     proxy.close()
 
 
+@pytest.mark.timing
 def test_after_its_timeout_publish_says_what_is_not_published(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=1.0)
@@ -279,7 +280,7 @@ def test_after_its_timeout_publish_says_what_is_not_published(redis_url: str) ->
     proxy.cut()
     began = time.monotonic()
     messages = [outgoing(1), outgoing(2)]
-    with pytest.raises(PublishError, match=r"not published: broker redis://.*Connection reset by peer") as caught:
+    with pytest.raises(PublishError, match=r"not confirmed.*: broker redis://.*Connection reset by peer") as caught:
         publisher.publish(messages)
     assert time.monotonic() - began < 3.0
     assert caught.value.unpublished == messages
@@ -292,13 +293,14 @@ def test_after_its_timeout_publish_says_what_is_not_published(redis_url: str) ->
     proxy.close()
 
 
+@pytest.mark.timing
 def test_a_frozen_redis_is_given_up_in_time(redis_url: str) -> None:
     proxy, url = proxied(redis_url)
     publisher = open_publisher(url, timeout=2.0)
     publisher.publish([outgoing(0)])
     proxy.freeze()
     began = time.monotonic()
-    with pytest.raises(PublishError, match="not published"):
+    with pytest.raises(PublishError, match="not confirmed; it may still be delivered"):
         publisher.publish([outgoing(1)])
     assert time.monotonic() - began < 4.0
     publisher.close()

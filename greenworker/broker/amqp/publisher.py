@@ -5,6 +5,9 @@ publish at the same moment share a trip (``round_trips``). An iterator is writte
 one, and then there is one wait, too. What was not confirmed when a connection broke is published again on the next one,
 what was confirmed is not. Every message is ``mandatory``: one that no queue took comes back and is an error, never a
 confirmed nothing.
+
+Only the broker's silence counts towards a timeout: every reply that a try waits for may take all the time that was left
+when the try began. A try may therefore end well after its deadline, if CPU-bound tasks slow the event loop down.
 """
 
 from __future__ import annotations
@@ -27,11 +30,11 @@ from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.peek import Peeker
-from greenworker.broker.amqp.round_trips import RoundTrips
 from greenworker.broker.amqp.search import Searches
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.links import Blockade, Links, not_published
+from greenworker.broker.links import Blockade, Links, not_confirmed, not_published
 from greenworker.broker.publisher import PEEK_TIMEOUT, Outgoing, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.round_trips import RoundTrips
 from greenworker.clock import backoff
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import shown
@@ -72,11 +75,11 @@ class AmqpPublisher:
         return self._blockade.reason
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
-        deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
+        timeout = self._timeout if timeout is None else timeout
         if not isinstance(messages, Sequence):
-            self._publish_as_made(iter(messages), deadline)
+            self._publish_as_made(iter(messages), time.monotonic() + timeout)
         elif messages:
-            self._trips.publish(messages, deadline)
+            self._trips.publish(messages, timeout)
 
     def _publish_as_made(self, messages: Iterator[Outgoing], deadline: float) -> None:
         """Write each part of ``messages`` while RabbitMQ stores the one before, and wait for all confirms together."""
@@ -104,15 +107,23 @@ class AmqpPublisher:
         """
         left = list(messages)
         delays = backoff(RETRY_DELAY, RETRY_DELAY_MAX)
+        in_doubt = False  # whether a try has written messages that got no answer
         while left:
+            link = None
             try:
-                left = self._try(left, deadline, patient=patient, more=more)
-            except PublishError as exc:
-                if exc.unpublished is None:
-                    exc.unpublished = left
-                raise
-            if left:
+                timeout = _left(deadline)
+                with self._connected(deadline) as link:
+                    link.publish(left, time.monotonic() + timeout, patient=patient, more=more)
+            except (OSError, AMQPError, BrokerError) as exc:
+                if link is not None:
+                    left, in_doubt = link.unconfirmed, in_doubt or link.in_doubt
+                self._raise_if_final(exc, deadline, left, in_doubt=in_doubt)
+                logger.debug("Publishing failed, trying again: %s", exc)
                 time.sleep(min(next(delays), max(0.0, deadline - time.monotonic())))
+                left = left or next(more, [])  # an empty list would end it, with the rest of ``more`` unpublished
+            else:
+                self._blockade.end()  # the connection that was notified of the alarm may have been closed since
+                return
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         publish_then_ack(self._publish_patiently, replacements, timeout)
@@ -141,7 +152,7 @@ class AmqpPublisher:
                 self._links.give_back(link, usable=False)
                 if not was_open:  # else it may have died while it was idle
                     raise BrokerError(f"queue {queue!r}: {exc}") from exc
-            except BaseException:  # as in ``_try``
+            except BaseException:  # as in ``_connected``
                 self._links.give_back(link, usable=False)
                 raise
             else:
@@ -151,40 +162,25 @@ class AmqpPublisher:
     def close(self) -> None:
         self._links.close()
 
-    def _try(
-        self,
-        messages: list[Outgoing],
-        deadline: float,
-        *,
-        patient: bool,
-        more: Iterator[list[Outgoing]],
-    ) -> list[Outgoing]:
-        """Publish over one connection; returns the messages that have to be published again, over another one.
-
-        Raises PublishError if another try is of no use, or if it is too late for one.
-        """
-        link = self._links.take(deadline)
+    @contextlib.contextmanager
+    def _connected(self, deadline: float) -> Iterator[Link]:
+        """Borrow a connection, or open one. Raises BrokerError, OSError, AMQPError."""
+        timeout = _left(deadline)
+        link, usable = self._links.take(deadline), False
         try:
-            if link is None:
-                link = Link(self._urls, self._connecting, deadline)
-            link.publish(messages, deadline, patient=patient, more=more)
-        except (OSError, AMQPError, BrokerError) as exc:
-            unconfirmed = link.unconfirmed if link is not None else messages
-            self._links.give_back(link, usable=False)
-            self._raise_if_final(exc, deadline, unconfirmed)
-            logger.debug("Publishing failed, trying again: %s", exc)
-            return unconfirmed or next(more, [])  # an empty list would end it, with the rest of ``more`` unpublished
+            link = link or Link(self._urls, self._connecting, time.monotonic() + timeout)
+            yield link
+            usable = True
         except EncodeError:  # nothing of its part was written, and what was written before is confirmed
-            self._links.give_back(link, usable=True)
+            usable = True
             raise
-        except BaseException:  # such as a time limit thrown into this greenlet: half a frame may have been written
-            self._links.give_back(link, usable=False)
-            raise
-        self._links.give_back(link, usable=True)
-        self._blockade.end()  # the connection that was told of the alarm may be closed, and not learn of its end
-        return []
+        finally:  # after anything else, such as a time limit thrown into this greenlet, half a frame may be written
+            self._links.give_back(link, usable=usable)
 
-    def _raise_if_final(self, exc: Exception, deadline: float, unconfirmed: Sequence[Outgoing]) -> None:
+    def _raise_if_final(
+        self, exc: Exception, deadline: float, unconfirmed: Sequence[Outgoing], *, in_doubt: bool
+    ) -> None:
+        """Raise PublishError if another try is of no use, or if it is too late for one."""
         if isinstance(exc, PublishError) and exc.unpublished is not None:
             raise exc
         if isinstance(exc, (ChannelError, MissingQueueError)):
@@ -192,14 +188,16 @@ class AmqpPublisher:
             # Of a right or an exchange that is missing, RabbitMQ says something else.
             refusal.final = isinstance(exc, PreconditionFailed) and exc.method_sig == Basic.Publish
             raise refusal from exc
-        if isinstance(exc, (PublishError, LoginRefusedError)):
-            raise not_published(str(exc), unconfirmed) from exc
-        if time.monotonic() < deadline:
+        if time.monotonic() < deadline and not isinstance(exc, (PublishError, LoginRefusedError)):
             return
-        reason = "the broker did not confirm in time" if isinstance(exc, TimeoutError) else str(exc)
+        reason = str(exc).removeprefix("not published: ")
         if self.blocked is not None:
             reason = f"the broker takes no messages at the moment ({self.blocked})"
-        raise not_published(reason, unconfirmed) from exc
+        elif isinstance(exc, TimeoutError):
+            reason = "the broker did not answer in time"
+        error = (not_confirmed if in_doubt else not_published)(reason, unconfirmed)
+        error.temporary = isinstance(exc, LoginRefusedError)
+        raise error from exc
 
 
 def _parts(messages: Iterator[Outgoing], errors: list[Exception]) -> Iterator[list[Outgoing]]:
@@ -223,6 +221,9 @@ class Link:
         """Connect to the first broker that answers, by the monotonic ``deadline``. Raises BrokerError."""
         # No heartbeats: nobody would send them between two publishes, and the broker would close the connection.
         options = dataclasses.replace(connecting, heartbeat=0)
+        self._reply_timeout = connecting.reply_timeout
+        self._timeout = _left(deadline)  # how long the broker may be silent, during the current ``publish``
+        self._patient = False
         self._connection: Connection = open_first(urls, options, deadline, open_amqp).connection
         self._sequence = 0
         self._unwritten: Sequence[Outgoing] = ()  # the part that comes next
@@ -230,7 +231,7 @@ class Link:
         self._pending: dict[int, Outgoing] = {}  # those without an answer, by confirm sequence number
         self._returned: set[tuple[str, str]] = set()  # exchange and routing key that no queue took
         self._nacked: list[Outgoing] = []
-        self._connection.reply_timeout = _left(deadline)
+        self._connection.reply_timeout = min(self._timeout, self._reply_timeout)
         try:
             self._channel = self._connection.channel()
             self._channel.confirm_select()
@@ -257,6 +258,11 @@ class Link:
             refused += [message for message in self._sent if self._route(message) in self._returned]
         return list(dict.fromkeys((*self._pending.values(), *self._unwritten, *refused)))
 
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the last ``publish`` has written messages to which the broker has not answered."""
+        return bool(self._pending)
+
     def publish(
         self,
         messages: Sequence[Outgoing],
@@ -265,34 +271,36 @@ class Link:
         patient: bool = False,
         more: Iterable[Sequence[Outgoing]] = (),
     ) -> None:
-        """Publish ``messages``, and each part of ``more`` as soon as it is made, then wait for all confirms, until the
-        monotonic ``deadline``.
+        """Publish ``messages``, and each part of ``more`` as soon as it is made, then wait for all confirms. Each
+        reply may take as long as there is until the monotonic ``deadline`` now.
 
         ``patient``: the time does not count while RabbitMQ, in an alarm, reads nothing from us. What it was sent it
         publishes afterwards, also over a connection that was given up.
 
         A queue that was declared here once and is gone is declared again. Raises PublishError for a message that no
         queue took or that was refused, EncodeError for one that AMQP cannot carry (then nothing of its part is
-        published, and the parts before it are confirmed), TimeoutError when the deadline is over, py-amqp's errors and
+        published, and the parts before it are confirmed), TimeoutError if the broker stays silent, py-amqp's errors and
         OSError.
         """
         self._forget()
         self._unwritten = messages  # before anything can fail: what is nowhere here is taken for published
-        self._connection.reply_timeout = _left(deadline)
-        self._connection.sock.settimeout(_left(deadline))  # for writing: nobody else uses this socket now
+        self._timeout, self._patient = _left(deadline), patient
+        self._connection.reply_timeout = min(self._timeout, self._reply_timeout)
+        self._connection.sock.settimeout(self._timeout)  # for writing: nobody else uses this socket now
         for part in chain([messages], more):
             try:
-                deadline = self._send(part, deadline, patient)
+                self._send(part)
             except EncodeError:
-                self._confirm(deadline, patient)
+                self._confirm()
                 raise
-        deadline = self._confirm(deadline, patient)
+        self._confirm()
         if self._returned:
             self._declared.clear()
             self._delays.distrust()
             again = [message for message in self._sent if self._route(message) in self._returned]
             self._returned.clear()
-            self._confirm(self._send(again, deadline, patient), patient)
+            self._send(again)
+            self._confirm()
         if self._returned:
             exchange, routing_key = min(self._returned)
             raise _refusal(
@@ -301,7 +309,10 @@ class Link:
                 self.unconfirmed,
             )
         if self._nacked:
-            raise _refusal("the broker refused a message (basic.nack): is its queue full?", self.unconfirmed)
+            reason = "the broker refused a message (basic.nack): is its queue full, or without a leader?"
+            refusal = _refusal(reason, self.unconfirmed)
+            refusal.temporary = True
+            raise refusal
         self._forget()  # so that an idle connection does not keep them in memory
 
     def peeker(self, deadline: float) -> Peeker:
@@ -325,19 +336,19 @@ class Link:
         self._returned.clear()
         self._nacked.clear()
 
-    def _send(self, messages: Sequence[Outgoing], deadline: float, patient: bool) -> float:
-        """Declare what ``messages`` need, and write them. Returns the deadline, which is later after an alarm."""
+    def _send(self, messages: Sequence[Outgoing]) -> None:
+        """Declare what ``messages`` need, and write them."""
         self._unwritten = messages  # first, as in ``publish``
-        deadline = self._declare(messages, deadline, patient)
+        self._declare(messages)
         frames = self._encode(messages)
         self._sent += messages
         self._pending.update(enumerate(messages, self._sequence + 1))
         self._sequence += len(messages)
         self._unwritten = ()
-        return self._write(frames, deadline, patient)
+        self._write(frames)
 
-    def _declare(self, messages: Sequence[Outgoing], deadline: float, patient: bool) -> float:
-        """Declare the queues and exchanges of ``messages`` that are new here. Returns the deadline, as ``_write``.
+    def _declare(self, messages: Sequence[Outgoing]) -> None:
+        """Declare the queues and exchanges of ``messages`` that are new here.
 
         What was written before is confirmed first, since a declaration that is refused ends the connection. So does
         publishing to an exchange that is not there, which is why others are looked for.
@@ -347,7 +358,7 @@ class Link:
             if queue is not None and not queue.private and not self._is_there(queue.name, message.delay):
                 if len(queue.name.encode()) > LONGEST_NAME:
                     raise EncodeError(f"queue: expected at most {LONGEST_NAME} bytes, got {shown(queue.name)}")
-                deadline = self._confirm(deadline, patient)
+                self._confirm()
                 declare(self._connection, queue)
                 if message.delay >= 1:
                     self._route(message)  # now, or the queue would be declared for each of the others, too
@@ -356,14 +367,13 @@ class Link:
                 self._declared.add(queue.name)
                 self._exchanges.update(binding.exchange for binding in queue.bindings)
             if message.exchange_type and message.exchange not in self._exchanges:
-                deadline = self._confirm(deadline, patient)
+                self._confirm()
                 self._channel.exchange_declare(message.exchange, message.exchange_type, durable=True, auto_delete=False)
                 self._exchanges.add(message.exchange)
             elif message.exchange and message.exchange not in self._exchanges:
-                deadline = self._confirm(deadline, patient)
+                self._confirm()
                 self._channel.exchange_declare(message.exchange, "direct", passive=True)  # the type does not matter
                 self._exchanges.add(message.exchange)
-        return deadline
 
     def _is_there(self, queue: str, delay: float) -> bool:
         """Whether a queue that a message goes to need not be declared. If it is missing, RabbitMQ returns the message,
@@ -378,12 +388,11 @@ class Link:
         encode, route = self._encoder.publish, self._route
         return [encode(message.envelope, *route(message), mandatory=message.mandatory) for message in messages]
 
-    def _write(self, encoded: Sequence[bytes], deadline: float, patient: bool) -> float:
+    def _write(self, encoded: Sequence[bytes]) -> None:
         """Write messages, many at a time; between two writes, handle what the broker has sent.
 
-        If ``patient``, this waits for the end of an alarm, in which the broker does not read what is written: the part
-        that it has read would be published, and published again when the batch is tried again. Returns the deadline,
-        which is later after an alarm.
+        This waits for the end of an alarm, in which the broker does not read what is written: the part that it has read
+        would be published, and published again when the batch is tried again.
         """
         frames: list[bytes] = []
         waiting = 0
@@ -395,38 +404,38 @@ class Link:
                 if is_large and len(frames) > 1:
                     self._connection.write(b"".join(frames[:-1]))
                     frames = [each]
-                    deadline = self._confirm(deadline, patient, number)
+                    self._confirm(number)
                 self._connection.write(b"".join(frames))
                 if is_large:
-                    deadline = self._confirm(deadline, patient, number + 1)
+                    self._confirm(number + 1)
                 with contextlib.suppress(TimeoutError):
                     self._connection.drain_events(timeout=0)
-                while patient and self._connection.blocked:
-                    deadline = self._wait_in_alarm(deadline)
+                while self._connection.blocked:
+                    self._receive()
                 frames, waiting = [], 0
         self._connection.write(b"".join(frames))
-        return deadline
 
-    def _confirm(self, deadline: float, patient: bool, before: float = math.inf) -> float:
-        """Wait until no message is pending whose sequence number is lower than ``before``. Returns as ``_write``."""
+    def _confirm(self, before: float = math.inf) -> None:
+        """Wait until no message is pending whose sequence number is lower than ``before``."""
         while self._pending and next(iter(self._pending)) < before:
-            if patient and self._connection.blocked:
-                deadline = self._wait_in_alarm(deadline)
-                continue
-            left = deadline - time.monotonic()
-            if left <= 0:
-                raise TimeoutError("timed out")
-            self._connection.drain_events(timeout=left)
-        return deadline
+            self._receive()
 
-    def _wait_in_alarm(self, deadline: float) -> float:
-        """Wait for the broker to send something, such as the end of the alarm.
+    def _receive(self) -> None:
+        """Wait for the broker to send something, and handle it. Raises TimeoutError.
 
-        Returns a new deadline, which leaves time for the confirms after it.
+        Outside of an alarm, a connection that is silent for ``reply_timeout`` is given up, since a new one may work.
         """
-        with contextlib.suppress(TimeoutError):
-            self._connection.drain_events(timeout=ALARM_INTERVAL)
-        return max(deadline, time.monotonic() + ALARM_INTERVAL)
+        connection = self._connection
+        if connection.blocked and self._patient:
+            self._timeout = max(self._timeout, ALARM_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                connection.drain_events(timeout=ALARM_INTERVAL)
+            return
+        timeout = self._timeout if connection.blocked else min(self._timeout, self._reply_timeout)
+        try:
+            connection.drain_events(timeout=timeout)
+        except TimeoutError:
+            connection.drain_events(timeout=0)  # after a blocked loop, eventlet fires timers before it polls sockets
 
     def _route(self, message: Outgoing) -> tuple[str, str]:
         if message.delay < 1:

@@ -17,7 +17,7 @@ from kombu.messaging import Producer
 
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.kombu.source import kombu_queue
-from greenworker.broker.links import not_published
+from greenworker.broker.links import not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
 from greenworker.errors import BrokerError
 
@@ -50,6 +50,7 @@ class KombuPublisher:
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
         left = deque(messages)
+        error = not_published
         while left:
             if not self._lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
                 raise not_published("other callers kept the producer connection busy", left)
@@ -57,11 +58,13 @@ class KombuPublisher:
                 self._publish(left, deadline)
             except BaseException as exc:  # also a time limit thrown into this greenlet: half a message may be written
                 errors = self._errors()
+                if self._connection is not None:  # the first of ``left`` may have been written
+                    error = not_confirmed
                 self._drop()
                 if not isinstance(exc, errors):
                     raise
                 if time.monotonic() >= deadline:
-                    raise not_published(str(exc), left) from exc
+                    raise error(str(exc), left) from exc
                 logger.debug("Publishing failed, trying again: %s", exc)
             finally:
                 self._lock.release()

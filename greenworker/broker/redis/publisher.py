@@ -1,4 +1,5 @@
 """Publishes to Redis. One script publishes a batch of messages; once Redis has replied, they are on their queues.
+Callers that publish at the same moment share a batch (``round_trips``).
 
 If the reply is lost, it is not known whether the script was run. So the script stores its result in a note, a key with
 the batch's id, and when the same batch is sent again, the script only returns that note. The note is deleted with the
@@ -28,7 +29,7 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.delivery import Delivery, Settlement
-from greenworker.broker.links import Blockade, Links, not_published
+from greenworker.broker.links import Blockade, Links, not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement
 from greenworker.broker.redis.keys import (
     PARKED,
@@ -55,6 +56,7 @@ from greenworker.broker.redis.routing import FANOUT, bind_calls, matching_queues
 from greenworker.broker.redis.scripts import PUBLISH, Argument
 from greenworker.broker.redis.search import Searches
 from greenworker.broker.redis.source import RedisSource
+from greenworker.broker.round_trips import RoundTrips
 from greenworker.clock import backoff
 from greenworker.errors import BrokerError, PublishError
 from greenworker.records import record
@@ -64,6 +66,7 @@ logger = logging.getLogger(__name__)
 CHUNK = 500  # messages in one script
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 SHORTEST_TRY = 0.1  # seconds that a try may take even if the deadline has passed
+MAX_TRY = 30.0  # seconds of silence after which another connection is tried, however much time is left
 NOTE_TIMEOUT = 60  # seconds that a batch's note is kept after its deadline
 
 
@@ -91,12 +94,17 @@ class _Batch:
     origin: str | None
     note: str = field(default_factory=lambda: published_key(uuid4().hex))
     tries: int = 0
+    in_doubt: bool = False  # whether a try got no reply, so that Redis may have run the script, or may still run it
 
     @property
     def timeout(self) -> float:
         """Seconds for the next try: half of the time that is left, so that there is time for another connection."""
         left = self.deadline - time.monotonic()
-        return max(SHORTEST_TRY, min(left, max(1.0, left / 2)))
+        return max(SHORTEST_TRY, min(left, max(1.0, left / 2), MAX_TRY))
+
+    def error(self, reason: str) -> PublishError:
+        """The error with which the batch is given up."""
+        return (not_confirmed if self.in_doubt else not_published)(reason, ())
 
 
 class _Producer:
@@ -126,6 +134,7 @@ class RedisPublisher:
         self._connecting = connecting
         self._timeout = options.timeout
         self._links: Links[_Producer] = Links(options.connections)
+        self._trips = RoundTrips(options.connections, self._publish_together)
         self._blockade = Blockade()
         self._searches = Searches()
 
@@ -134,6 +143,11 @@ class RedisPublisher:
         return self._blockade.reason
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
+        if messages := list(messages):
+            self._trips.publish(messages, self._timeout if timeout is None else timeout)
+
+    def _publish_together(self, messages: Sequence[Outgoing], deadline: float) -> None:
+        timeout = deadline - time.monotonic()
         self._publish([_Parcel(message, _pack(message)) for message in messages], timeout)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
@@ -147,7 +161,7 @@ class RedisPublisher:
                 _Parcel(each.outgoing, b"" if _only_moves(each) else _pack(each.outgoing), each.delivery)
                 for each in replacements
             ],
-            timeout,
+            self._timeout if timeout is None else timeout,
             _origin(replacements),
         )
 
@@ -173,12 +187,11 @@ class RedisPublisher:
     def close(self) -> None:
         self._links.close()
 
-    def _publish(self, parcels: Sequence[_Parcel], timeout: float | None, origin: str | None = None) -> None:
-        deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
+    def _publish(self, parcels: Sequence[_Parcel], timeout: float, origin: str | None = None) -> None:
         for start in range(0, len(parcels), CHUNK):
             chunk = parcels[start : start + CHUNK]
             try:
-                result = self._deliver(_Batch(chunk, deadline, origin))
+                result = self._deliver(_Batch(chunk, time.monotonic() + timeout, origin))
             except PublishError as exc:
                 exc.unpublished = [parcel.outgoing for parcel in parcels[start:]]
                 raise
@@ -201,11 +214,13 @@ class RedisPublisher:
                 raise
             except BrokerError as exc:
                 if isinstance(exc, LoginRefusedError):
-                    raise not_published(str(exc), ()) from exc
+                    error = batch.error(str(exc))
+                    error.temporary = True
+                    raise error from exc
                 self._raise_if_late(batch, exc)
             except ResponseError as exc:
                 if code_of(exc) not in TEMPORARY:
-                    raise not_published(meaning_of(exc), ()) from exc
+                    raise batch.error(meaning_of(exc)) from exc
                 self._blockade.begin(meaning_of(exc))
                 self._raise_if_late(batch, exc)
             else:
@@ -216,10 +231,11 @@ class RedisPublisher:
 
     def _try(self, batch: _Batch) -> list[bool]:
         """One try of ``_deliver``, over one connection. Raises LINK_ERRORS, ResponseError, BrokerError."""
+        timeout = batch.timeout  # now: what waiting for a connection takes on a busy event loop is not Redis's silence
         producer = self._links.take(batch.deadline)
         try:
             producer = self._connected(producer, batch)
-            result = _send(producer, batch)
+            result = _send(producer, batch, timeout)
         except ResponseError as exc:
             # The connection can still be used, unless the server is not the master any more.
             replica = is_from_replica(exc)
@@ -248,10 +264,10 @@ class RedisPublisher:
     def _raise_if_late(self, batch: _Batch, exc: Exception) -> None:
         if time.monotonic() < batch.deadline:
             return
-        reason = str(exc) if isinstance(exc, BrokerError) else f"Redis did not confirm in time: {exc}"
+        reason = str(exc) if isinstance(exc, BrokerError) else f"Redis did not answer in time: {exc}"
         if self.blocked is not None:
             reason = f"the broker takes no messages at the moment ({self.blocked})"
-        raise not_published(reason, ()) from exc
+        raise batch.error(reason) from exc
 
 
 def _pack(message: Outgoing) -> bytes:
@@ -295,9 +311,9 @@ def _settle(parcel: _Parcel, done: bool) -> None:
 # --- one batch over one connection
 
 
-def _send(producer: _Producer, batch: _Batch) -> list[bool]:
+def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     """Send a batch once; returns as ``_deliver``. Raises LINK_ERRORS, ResponseError, PublishError."""
-    routes = _Routes(producer.link, batch.timeout)
+    routes = _Routes(producer.link, timeout)
     lists: list[str] = []
     arguments: list[Argument] = []
     broadcasts: list[Command] = []
@@ -317,10 +333,14 @@ def _send(producer: _Producer, batch: _Batch) -> list[bool]:
     expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + NOTE_TIMEOUT
     clean_up: list[Command] = [] if producer.answered_note is None else [("DEL", producer.answered_note)]
     if not lists and len(broadcasts) == len(batch.parcels):  # only broadcasts: the script has nothing to do
-        checked(producer.link.call(broadcasts, batch.timeout))
+        checked(producer.link.call(broadcasts, timeout))
         return [True] * len(broadcasts)
     batch.tries += 1
-    replies = checked(producer.link.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], batch.timeout))
+    try:
+        replies = checked(producer.link.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], timeout))
+    except LINK_ERRORS:
+        batch.in_doubt = True
+        raise
     producer.answered_note = batch.note if batch.tries == 1 else None  # an earlier try that arrives late must find it
     return [digit == ord("1") for digit in replies[0]]
 

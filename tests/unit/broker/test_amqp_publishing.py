@@ -27,6 +27,7 @@ class Broker:
     frame_max = 131_072
     channel_id = 1
     reply_timeout = 30.0
+    blocked = False
 
     def __init__(self) -> None:
         self.events: defaultdict[str, set[Callable[..., None]]] = defaultdict(set)

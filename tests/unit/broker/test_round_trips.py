@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from greenworker.broker.amqp.round_trips import CROWD, RoundTrips
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.links import not_published
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.round_trips import CROWD, RoundTrips
 from greenworker.errors import EncodeError, PublishError
 from tests.support.worker import wait_until
 
@@ -52,7 +51,7 @@ class Callers:
         self._threads = ThreadPoolExecutor(CROWD + 2)
 
     def publish(self, name: str, timeout: float = PATIENCE) -> Future[None]:
-        return self._threads.submit(self.trips.publish, [message(name)], time.monotonic() + timeout)
+        return self._threads.submit(self.trips.publish, [message(name)], timeout)
 
     def line_up(self, *names: str) -> list[Future[None]]:
         """Publish in this order, while the connections are in use."""

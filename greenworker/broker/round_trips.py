@@ -14,6 +14,9 @@ Rules this file keeps:
   over its own messages.
 * A shared trip runs in a greenlet (or thread) of its own. If a time limit is thrown into the caller that started it,
   that caller stops waiting, but the trip goes on: if it ended, the messages of the others would be published twice.
+* Only the broker's silence counts towards a caller's timeout. The timeout restarts whenever a trip is confirmed, and
+  time in which the event loop is blocked hardly counts (WAIT_STEPS).
+* A shared trip has the longest timeout of its callers. A caller with a shorter one just stops waiting for it.
 """
 
 from __future__ import annotations
@@ -24,27 +27,27 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from greenworker.broker.links import not_published
+from greenworker.broker.links import WAIT_STEPS, not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing
-from greenworker.errors import PublishError
+from greenworker.errors import PublishError, RefusedError
 from greenworker.green.greens import is_patched
 
 MOST_TOGETHER = 500  # messages on a shared trip; more would save nothing, and the first caller would wait longer
 CROWD = 20  # callers; fewer are not worth a second trip
-END_TIMEOUT = 1.0  # seconds after its deadline that callers wait for the outcome of a trip
+END_TIMEOUT = 1.0  # seconds after their timeout that callers wait for the outcome of their trip, and so for its error
 
 
 class _Call:
     """One caller's messages. ``left`` has those that are not confirmed yet; the trip that takes them along writes it.
 
-    ``alone``: they must have a trip of their own.
+    ``alone``: they must have a trip of their own. ``remaining``: the seconds of ``timeout`` that are not used up.
     """
 
-    __slots__ = ("alone", "deadline", "failure", "goes", "left", "woken")
+    __slots__ = ("alone", "failure", "goes", "left", "remaining", "timeout", "woken")
 
-    def __init__(self, messages: Sequence[Outgoing], deadline: float) -> None:
+    def __init__(self, messages: Sequence[Outgoing], timeout: float) -> None:
         self.left = list(messages)
-        self.deadline = deadline
+        self.timeout = self.remaining = timeout
         self.alone = False
         self.failure: BaseException | None = None  # the error of the shared trip
         self.goes = False  # whether the caller was woken to make a trip; else another one has taken its messages along
@@ -64,13 +67,14 @@ class RoundTrips:
         self._line: deque[_Call] = deque()
         self._aboard = 0  # callers whose messages are under way
         self._lock = threading.Lock()  # for the four above
+        self._confirmed = 0  # trips so far; callers only check whether it has changed
 
-    def publish(self, messages: Sequence[Outgoing], deadline: float) -> None:
+    def publish(self, messages: Sequence[Outgoing], timeout: float) -> None:
         """Publish ``messages``; returns when all are confirmed. Raises PublishError, which has those that were not."""
-        call = _Call(messages, deadline)
+        call = _Call(messages, timeout)
         self._travel(call)
         if call.left:
-            if time.monotonic() >= deadline:
+            if call.remaining <= 0:
                 raise _own(call)
             call.alone = True
             self._travel(call)
@@ -90,10 +94,10 @@ class RoundTrips:
 
     def _is_next(self, call: _Call) -> bool:
         """Wait in the line. Returns True if the caller has to make a trip itself, False if its messages have been on
-        another one's. Raises PublishError after the deadline.
+        another one's. Raises PublishError after the timeout.
         """
         try:
-            if call.woken.wait(max(0.0, call.deadline - time.monotonic())):
+            if self._wait(call):
                 return call.goes
         except BaseException:  # thrown into this greenlet: it must neither stay in the line nor keep a place
             self._leave_line(call)
@@ -101,8 +105,16 @@ class RoundTrips:
         if self._leave_line(call):
             reason = f"all {self._places} connections are busy ([broker] publish_connections)"
             raise not_published(reason, call.left)
-        if not call.woken.is_set():
-            raise not_published("the broker did not confirm in time", call.left)
+        _await_outcome(call)
+        return False
+
+    def _wait(self, call: _Call) -> bool:
+        """Wait until the call is woken; False if its timeout runs out first."""
+        while call.remaining > 0:
+            confirmed, step = self._confirmed, min(call.remaining, call.timeout / WAIT_STEPS)
+            if call.woken.wait(step):
+                return True
+            call.remaining = call.remaining - step if confirmed == self._confirmed else call.timeout
         return False
 
     def _leave_line(self, call: _Call) -> bool:
@@ -134,12 +146,12 @@ class RoundTrips:
             _thread.start_new_thread(self._carry, ([call, *company],))
         except RuntimeError:  # the system gives no more threads
             self._carry([call, *company])
-        if not call.woken.wait(max(0.0, call.deadline - time.monotonic()) + END_TIMEOUT):
-            raise not_published("the broker did not confirm in time", call.left)
+        if not self._wait(call):
+            _await_outcome(call)
 
     def _carry(self, together: Sequence[_Call]) -> None:
         try:
-            self._publish(together, together[0].deadline)
+            self._publish(together, time.monotonic() + max(each.remaining for each in together))
         finally:
             if len(together) > 1:
                 for each in together:
@@ -157,12 +169,18 @@ class RoundTrips:
         except BaseException as exc:  # PublishError; or EncodeError, and then none was published
             if len(together) == 1:
                 raise
+            is_timeout = (
+                time.monotonic() >= deadline and isinstance(exc, PublishError) and not isinstance(exc, RefusedError)
+            )
             for each in together:
                 each.failure = exc
+                if is_timeout:  # another trip could publish the messages twice
+                    each.timeout = each.remaining = 0.0
                 if isinstance(exc, PublishError):
                     missing = set(exc.unpublished or ())
                     each.left = [message for message in each.left if message in missing]
         else:
+            self._confirmed += 1
             for each in together:
                 each.left = []
 
@@ -215,6 +233,12 @@ def _let_others_join() -> None:
     """
     if is_patched():
         time.sleep(0)
+
+
+def _await_outcome(call: _Call) -> None:
+    """Give the trip that carries a timed-out call a moment to end. Raises PublishError if it goes on."""
+    if not call.woken.wait(END_TIMEOUT):
+        raise not_confirmed("the broker did not answer in time", call.left)
 
 
 def _own(call: _Call) -> PublishError:
