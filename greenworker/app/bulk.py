@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from greenworker.app import overrides
+from greenworker.app import outages, overrides
 from greenworker.app.client import Client
 from greenworker.app.overrides import calls_made, is_overridden
 from greenworker.app.result import AsyncResult
@@ -53,10 +53,10 @@ def _send_chunk(app: Client, chunk: Sequence[_Parts], sent: list[AsyncResult]) -
         # A router is code of the project and may send tasks, too: not while the publisher holds a connection for it.
         if app.router is not None or _may_lock(app, chunk):
             prepared += [app.prepare(name, args, kwargs, options) for name, args, kwargs, options in chunk]
-            publish_locked(app, prepared, others)
+            publish_locked(app, prepared, others, app.outage_timeout)
             results += [app.result_of(outgoing, others) for outgoing in prepared]
         else:
-            app.publisher.publish(_made_on_the_way(app, chunk, prepared, results))
+            outages.publish(app.publisher, _made_on_the_way(app, chunk, prepared, results), app.outage_timeout)
     except PublishError as exc:
         if len(prepared) < len(chunk):  # a call could not be made a message: raised as for any wrong call
             raise

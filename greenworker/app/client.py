@@ -6,6 +6,7 @@ Signatures, tasks and what follows a task know their App as a Client. How tasks 
 from __future__ import annotations
 
 import logging
+import threading
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -14,7 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self, Unpack, cast
 
-from greenworker.app.context import worker_context
+from greenworker.app import outages
+from greenworker.app.context import CURRENT, worker_context
 from greenworker.app.control import Control
 from greenworker.app.drafts import Drafts
 from greenworker.app.events import Events
@@ -31,7 +33,7 @@ from greenworker.app.unique import add_lock, may_lock, publish_locked, with_own_
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.clock import Clock, SystemClock
-from greenworker.errors import Retry
+from greenworker.errors import BrokerError, Retry
 from greenworker.limits.store import LimitStore
 from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
@@ -140,6 +142,20 @@ class Client(ABC):
         """Publishes the App's messages. Raises BrokerError or StateFolderError when it cannot be opened."""
         return self._resources.reach(self._resources.publisher.get)
 
+    @property
+    def outage_timeout(self) -> float | None:
+        """For how many seconds the caller waits out a broker outage when it publishes; None if it is not a task.
+
+        Threads that a task has started have no task context, so everything in a worker counts as a task, except for the
+        worker's own loop, which must not be held up.
+        """
+        worker_thread = self._resources.worker_thread
+        if worker_thread is None or (CURRENT.get() is None and threading.get_ident() == worker_thread):
+            return None
+        settings = self.settings
+        is_default = settings.origin("broker", "publish_timeout").is_default
+        return outages.TASK_PUBLISH_TIMEOUT if is_default else settings.broker.publish_timeout
+
     def use_publisher(self, publisher: Publisher) -> None:
         """Send through ``publisher``, which its maker closes."""
         self._resources.publisher.set(publisher)
@@ -173,6 +189,7 @@ class Client(ABC):
         """
         resources = self._resources
         resources.run_coroutine, resources.tell_event, resources.reach = run_coroutine, tell_event, reach
+        resources.worker_thread = threading.get_ident()
 
     def run_coroutine(self, body: Coroutine[Any, Any, Any]) -> Any:
         """Run ``body`` to its end, on the worker's event loop or, outside of workers, on a new one."""
@@ -221,7 +238,7 @@ class Client(ABC):
             return self._send_eagerly(name, args, kwargs, options)
         outgoing = self.prepare(name, args, kwargs, options)
         others: dict[str, str] = {}
-        publish_locked(self, [outgoing], others)
+        publish_locked(self, [outgoing], others, self.outage_timeout)
         return self.result_of(outgoing, others)
 
     def prepare(
@@ -311,8 +328,9 @@ class Client(ABC):
     def _reply_address(self) -> str:
         """What ``reply_to`` is by default. With ``rpc://`` it is the queue for results, which is declared if needed."""
         settings = self.settings
-        sent = is_rpc(settings.results.url) and not settings.task.always_eager
-        reply_to = self.results.reply_to() if sent else None
+        if not is_rpc(settings.results.url) or settings.task.always_eager:
+            return self._reply_to
+        reply_to = outages.retry(self.results.reply_to, lambda exc: isinstance(exc, BrokerError), self.outage_timeout)
         return reply_to or self._reply_to
 
     def message(

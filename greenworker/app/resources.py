@@ -96,6 +96,9 @@ class Resources:
         self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_alone
         self.tell_event: Callable[[str, Mapping[str, Any]], None] = _tell_nobody
         self.reach: Reach = _as_it_is
+        self.worker_thread: int | None = (
+            None  # the thread or greenlet of the worker's own loop; None in other processes
+        )
 
     def use_settings(self, settings: Settings) -> None:
         """Use ``settings`` from now on."""

@@ -20,6 +20,7 @@ from typing import (
     cast,
 )
 
+from greenworker.app import outages
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, current_context, direct_call
 from greenworker.app.generics import Arguments, Called_co, Returned_co
@@ -45,7 +46,7 @@ from greenworker.app.overrides import Call, calls_made, is_overridden, original
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.retries import inherited_arguments, retry_message
 from greenworker.app.signature import Signature
-from greenworker.errors import AppError, MaxRetriesExceededError, Retry
+from greenworker.errors import AppError, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.results import ResultMeta
 
@@ -286,8 +287,9 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """Run this task again, at ``eta`` or in ``countdown`` seconds (default: ``default_retry_delay``).
 
         Raises Retry, for which the worker sends the next message. With ``throw=False`` the message is sent at once, and
-        the Retry returned. If no retries are left, raises ``exc``, or MaxRetriesExceededError if there is none. If the
-        task was called directly, nobody can run it again: raises ``exc``, or the Retry if there is none.
+        the Retry returned, unless that fails: then it is raised, too. If no retries are left, raises ``exc``, or
+        MaxRetriesExceededError if there is none. If the task was called directly, nobody can run it again: raises
+        ``exc``, or the Retry if there is none.
         """
         context = self.request
         check_retry_options(f"task {self.name}, retry", {**options, "countdown": countdown, "max_retries": max_retries})
@@ -331,7 +333,11 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         if came is None or context.queue is None:
             raise RuntimeError(f"task {self.name}: retry(throw=False) works in a worker only")
         message, _ = retry_message(came, retry, datetime.now(UTC))
-        self.app.publisher.publish([self.app.outgoing_retry(message, retry, context.queue)])
+        outgoing = self.app.outgoing_retry(message, retry, context.queue)
+        try:
+            outages.publish(self.app.publisher, [outgoing], self.app.outage_timeout)
+        except PublishError as exc:
+            raise retry from exc  # the worker publishes a raised retry, and never gives up
         retry.sent = True
 
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:

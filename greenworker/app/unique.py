@@ -13,8 +13,10 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Protocol, TypeGuard
 
+from greenworker.app import outages
 from greenworker.app.limits import Limited, LimitedTask, limits_of
 from greenworker.app.lost_work import LostWork, Met
 from greenworker.app.project import Project
@@ -22,7 +24,7 @@ from greenworker.app.sending import id_of
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.clock import Clock
-from greenworker.errors import EncodeError, GreenworkerError, PublishError
+from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
 from greenworker.limits.store import NEVER, WAITS, Answer, Claim, LimitStore, Work
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.protocol.message import Envelope, TaskMessage
@@ -144,16 +146,18 @@ def free_lock(app: HasStores, envelope: Envelope) -> None:
     _give(app, [] if claim is None else [claim])
 
 
-def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[str, str]) -> None:
+def publish_locked(
+    app: HasStores, prepared: Sequence[Outgoing], others: dict[str, str], timeout: float | None = None
+) -> None:
     """Take the locks of the messages, and publish those that get theirs, or need none.
 
     The ids of the others are put into ``others``, each with the id of the equal task that holds the lock, before
     anything is published. If anything fails, the locks of unsent ones are freed. Raises as Publisher.publish does,
-    and LimitStoreError, and AppError if there is no store for locks.
+    and LimitStoreError, and AppError if there is no store for locks. ``timeout``: see ``Client.outage_timeout``.
     """
     locking = [(claim, outgoing.queue) for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
     if not locking:
-        app.publisher.publish(prepared)
+        outages.publish(app.publisher, prepared, timeout)
         return
     others.update(_of_no_project(app, locking))
     claims = [claim for claim, _ in locking if claim.holder not in others]
@@ -161,13 +165,14 @@ def publish_locked(app: HasStores, prepared: Sequence[Outgoing], others: dict[st
     limits, marks = app.limits, app.lost_work.marks_for(claims)
     try:
         # If this fails, some may be taken all the same: the answer is what was lost.
-        answers = limits.take([*marks, *claims])[len(marks) :]
+        take = partial(limits.take, [*marks, *claims])
+        answers = outages.retry(take, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(marks) :]
         for claim, answer in zip(claims, _take_over(app, claims, queues, answers), strict=True):
             if answer.holder != claim.holder:
                 others[claim.holder] = answer.holder
         first = [outgoing for outgoing in prepared if id_of(outgoing) not in others]
         if first:
-            app.publisher.publish(first)
+            outages.publish(app.publisher, first, timeout)
     except BaseException as exc:
         _give(app, [*_unsent([claim for claim in claims if claim.holder not in others], exc), *marks])
         raise

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -32,7 +33,7 @@ from greenworker.bridge.stacks import find_active
 from greenworker.bridge.tasks import let_interrupt
 from greenworker.bridge.written_results import document_writer
 from greenworker.broker.delivery import Delivery
-from greenworker.errors import NotRegistered, Retry, WorkerLostError
+from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
 from greenworker.execution.companions import Moments
 from greenworker.execution.engine import Engine
 from greenworker.execution.executor import NOTHING, TaskExecutor, stopped
@@ -52,7 +53,7 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.pool import Run
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import Disposal, Settler
+from greenworker.execution.settlement import UNSENDABLE, Disposal, Settler
 from greenworker.execution.task_log import TaskLog
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage
@@ -175,8 +176,14 @@ class CelerySettler(Settler):
         super().settle(request, outcome)
 
     def _stored(self, request: Request, outcome: Outcome, disposal: Disposal, links: Sequence[Link]) -> None:
-        """See Settler. The result of a plain task is stored first, if it has left a record."""
+        """See Settler. The result of a plain task is stored first, if it has left a record.
+
+        A retry or replacement is published like a link: before the ack, and not at all if the message is requeued.
+        """
         request = cast(CeleryRequest, request)
+        if request.successors:
+            links, request.successors = request.successors, ()
+            disposal = Disposal.ACK if disposal is Disposal.RETRY else disposal
         record, request.record = request.record, None
         if record is None:
             super()._stored(request, outcome, disposal, links)
@@ -247,10 +254,17 @@ def _time_out(celery: Any, limit: float) -> None:
 
 
 class CeleryLinks(Links):
-    """Sends nothing: Celery's own code does."""
+    """Makes no links, since Celery's own code sends them. Only a task's retry or replacement is sent from here."""
 
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
         return []
+
+    def _fail_unsendable(self, request: Request, link: Link) -> None:
+        """Fail the task, its chord included. A thread does it, since the replacer must not wait for the backend."""
+        celery = cast(CeleryRequest, request).celery
+        threading.Thread(
+            target=celery.on_failure, args=(_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
+        ).start()
 
 
 class CeleryTaskLog(TaskLog):

@@ -15,14 +15,14 @@ from celery.backends.base import SyncBackendMixin
 from celery.utils.functional import LRUCache
 from kombu.mixins import ConsumerMixin
 
-from greenworker.bridge.backends import Pause, SharedBackend
+from greenworker.bridge.backends import PATIENCE, Pause, SharedBackend
+from greenworker.bridge.requests import own_request
 from greenworker.errors import ResultsError
 from greenworker.protocol.results import PENDING, SUCCESS
 from greenworker.threads import LoopThread
 
 LISTENING_PAUSE = 2.0  # seconds until the first look for a result, in case news are lost
 KEPT_REPLIES = 8_192  # results over rpc that nobody has asked for yet; Celery keeps as many
-REPLY_TIMEOUT = 30.0  # seconds until the queue for replies has to be there
 
 
 class ListeningBackend(SyncBackendMixin, SharedBackend):  # type: ignore[misc]
@@ -142,6 +142,14 @@ class SharedRedis(ListeningBackend):
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Nothing to do: whoever waits looks for the result first, and then listens."""
 
+    def set_chord_size(self, *args: Any, **kwargs: Any) -> Any:
+        """Part of sending a chord, so it waits out an outage as publishing does."""
+        return self.outage.sit_out(partial(super().set_chord_size, *args, **kwargs))
+
+    def save_group(self, *args: Any, **kwargs: Any) -> Any:
+        """The same, for a chord of nested groups."""
+        return self.outage.sit_out(partial(super().save_group, *args, **kwargs))
+
     def on_chord_part_return(self, *args: Any, **kwargs: Any) -> Any:
         """Counting the part is safe to do again, and if it were not counted, the chord would never end."""
         return self.outage.sit_out(partial(super().on_chord_part_return, *args, **kwargs))
@@ -158,8 +166,9 @@ class SharedRpc(ListeningBackend):
         return self.outage.sit_out(partial(super().store_result, *args, **kwargs))
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        """The queue has to be there before the result comes."""
-        self._replies.start()
+        """The queue has to be there before the result comes. A retry reports to the original caller."""
+        if own_request(task_id) is None:
+            self._replies.start()
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         return self._replies.latest.get(task_id) or {"status": PENDING, "result": None}
@@ -195,8 +204,8 @@ class Replies(ConsumerMixin):
         if self._ready.is_set():
             return
         self._thread.start()
-        if not self._ready.wait(REPLY_TIMEOUT):
-            raise ResultsError(f"rpc://: the broker has not made the queue for replies within {REPLY_TIMEOUT:g} s")
+        if not self._ready.wait(timeout := PATIENCE.get()):
+            raise ResultsError(f"rpc://: the broker has not made the queue for replies within {timeout:g} s")
 
     def get_consumers(self, Consumer: Any, channel: Any) -> list[Any]:  # noqa: N803 - kombu's name
         backend = self._backend

@@ -18,15 +18,17 @@ from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.worker.strategy import hybrid_to_proto2
 
+from greenworker.app.context import CURRENT
 from greenworker.app.task import Task
 from greenworker.bridge.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
-from greenworker.execution.request import Request, look_up
+from greenworker.execution.request import RUNNING, Request, look_up
 from greenworker.protocol.message import Envelope, TaskMessage, embed, encode_task
 
 if TYPE_CHECKING:
     from greenworker.execution.interruption import TimeLimits
+    from greenworker.execution.links import Link
     from greenworker.execution.pool import Run
     from greenworker.results.record import Record
 
@@ -48,6 +50,7 @@ class CeleryRequest(Request):
     ``start_limits`` is set by the executor for a run that has not reached the body yet, and starts its time limits.
     ``runs_plainly``: it runs without Celery's tracer (``plain``), from before the body until all have heard of its end.
     ``record``: its result, which the settler has to store (``written_results``).
+    ``successors``: the retry or replacement that the task has sent, which the settler has to publish (``sending``).
     """
 
     __slots__ = (
@@ -59,6 +62,7 @@ class CeleryRequest(Request):
         "requeue",
         "runs_plainly",
         "start_limits",
+        "successors",
         "told",
     )
 
@@ -72,6 +76,7 @@ class CeleryRequest(Request):
         self._celery: Any = None
         self._seen: Any = None
         self.record: Record | None = None
+        self.successors: tuple[Link, ...] = ()
 
     def __getattr__(self, name: str) -> Any:
         """What else Celery's Request has, for those who find this one in ``celery.worker.state``."""
@@ -166,6 +171,14 @@ class CeleryRequest(Request):
             raise run.interrupted
         if isinstance(run.interrupted, SoftTimeLimitExceeded):
             self.celery.on_timeout(True, self.soft_time_limit)
+
+
+def own_request(task_id: str | None) -> CeleryRequest | None:
+    """The request that runs here, if it has this id and is not settled yet."""
+    request = CURRENT.get()
+    return (
+        request if isinstance(request, CeleryRequest) and request.id == task_id and request.stage is RUNNING else None
+    )
 
 
 def _acked(logger: Any, errors: Any) -> None:

@@ -1,60 +1,97 @@
-"""Has the tasks that a project's tasks send go through greenworker's publisher, which returns when the broker has them.
+"""Routes what the tasks of a Celery project publish through greenworker's publisher, so that it survives an outage.
 
 All of Celery's ways to send, canvas included, publish through what ``app.producer_or_acquire`` gives them. In a worker
 that is a Sender. Celery's client still makes the messages, and sends its signals about them.
+
+* A task message is published at once, batched with others; the call returns when the broker has confirmed it.
+* A message with the id of the running task, its retry or replacement, is published by the settler after the run's state
+  is stored, as for greenworker's own App. Otherwise the next run could end first and have its state overwritten, and a
+  time limit could lose the retry during an outage.
+* Events go into the worker's event buffer, for which no task waits.
+* Everything else uses the project's own producer, and is retried while the broker is unavailable.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
 
+from greenworker.app import outages
 from greenworker.app.context import CURRENT
 from greenworker.bridge.client import CeleryClient, is_task, outgoing_task
-from greenworker.bridge.requests import CeleryRequest
+from greenworker.bridge.requests import own_request
 from greenworker.errors import BrokerError
-from greenworker.protocol.large_values import size_of
+from greenworker.execution.links import Link
+from greenworker.protocol import events
 from greenworker.settings.urls import broker_of
 
-SLOW_CHARS = 8 * 2**20  # of a message that takes a tenth of a second or more to be read
+_SENDER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # which the worker adds to every event
 
 
 def send_through(app: CeleryClient) -> None:
-    """Have the project send its tasks through the publisher of ``app``, unless that would reach another broker.
+    """Replace the producers of the project with Senders."""
+    producers = Producers(app)
+    app.celery.producer_or_acquire = producers.producer_or_acquire
+    if producers.use_publisher:
+        app.celery.events.default_dispatcher = producers.default_dispatcher
 
-    Nor does it where kombu's transport serves the broker, since messages may have properties that only that one knows.
+
+class Producers:
+    """Makes the Senders of a project. ``acquire`` is Celery's own ``producer_or_acquire``.
+
+    ``use_publisher`` is False if greenworker's publisher would reach another broker than the project's producers, or if
+    kombu's transport serves the broker, since messages may have properties that only that transport knows.
     """
-    celery = app.celery
-    reads, writes = celery.connection_for_read(), celery.connection_for_write()
-    if reads.as_uri(include_password=True) != writes.as_uri(include_password=True):
-        return
-    if broker_of(app.settings.broker.url[0]).driver == "kombu":
-        return
-    celery.producer_or_acquire = partial(_acquire, app, celery.producer_or_acquire)
+
+    def __init__(self, app: CeleryClient) -> None:
+        self.app = app
+        self.acquire = app.celery.producer_or_acquire
+        self._url = _url_of(app.celery.connection_for_read())
+        self.use_publisher = (
+            self._url == _url_of(app.celery.connection_for_write())
+            and broker_of(app.settings.broker.url[0]).driver != "kombu"
+        )
+
+    def producer_or_acquire(self, producer: Any = None) -> AbstractContextManager[Any]:
+        """See ``celery.Celery.producer_or_acquire``. A plain producer for the project's broker is replaced, too."""
+        if producer is None or (
+            type(producer) is self.app.celery.amqp.Producer and _url_of(producer.connection) == self._url
+        ):
+            return Sender(self, producer)
+        return nullcontext(producer)
+
+    @contextmanager
+    def default_dispatcher(
+        self, hostname: str | None = None, enabled: bool = True, buffer_while_offline: bool = False
+    ) -> Iterator[Any]:
+        """See ``celery.app.events.Events.default_dispatcher``, which ``Task.send_event`` uses."""
+        make = self.app.celery.events.Dispatcher
+        with Sender(self) as sender, make(None, hostname, False, None, buffer_while_offline) as dispatcher:
+            dispatcher.producer, dispatcher.enabled = sender, enabled
+            yield dispatcher
 
 
-def _acquire(app: CeleryClient, acquire: Any, producer: Any = None) -> AbstractContextManager[Any]:
-    """See ``celery.Celery.producer_or_acquire``."""
-    return Sender(app, acquire) if producer is None else nullcontext(producer)
+def _url_of(connection: Any) -> str | None:
+    return None if connection is None else str(connection.as_uri(include_password=True))
 
 
 class Sender:
-    """Stands for a kombu.Producer of the project's pool, which it takes only for what is no task.
+    """Stands in for a kombu.Producer: ``producer``, or else one of the project's pool, which it takes only if needed.
 
     It belongs to one ``with`` block.
     """
 
-    def __init__(self, app: CeleryClient, acquire: Any) -> None:
-        self._app = app
-        self._acquire = acquire
+    def __init__(self, producers: Producers, producer: Any = None) -> None:
+        self._producers = producers
+        self._app = producers.app
         self._acquired: Any = None  # the context manager
-        self._producer: Any = None
+        self._producer = producer
 
     def __enter__(self) -> Sender:
         return self
@@ -66,7 +103,7 @@ class Sender:
 
     def __getattr__(self, name: str) -> Any:
         if self._producer is None:
-            self._acquired = self._acquire()
+            self._acquired = self._producers.acquire()
             self._producer = self._acquired.__enter__()
         return getattr(self._producer, name)
 
@@ -77,31 +114,46 @@ class Sender:
 
     def publish(self, body: Any, **options: Any) -> Any:
         """See kombu.Producer.publish. Raises kombu's OperationalError if the broker does not confirm a task."""
-        if not self._takes(body, options):
-            return self.__getattr__("publish")(body, **options)
+        if self._producers.use_publisher:
+            if CURRENT.get() is not None and _is_event(body, options):
+                self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _SENDER_FIELDS})
+                return None
+            declare = options.get("declare") or ()
+            if is_task(body, options) and len(declare) <= 1 and all(isinstance(each, Queue) for each in declare):
+                self._publish_task(body, options)
+                return None
+        return self._publish_with_kombu(body, options)
+
+    def _publish_task(self, body: Any, options: Mapping[str, Any]) -> None:
         outgoing = outgoing_task(self._app, body, **options)
         if outgoing.exchange:  # Celery's clients are not told either if no queue is bound to it
             outgoing = replace(outgoing, mandatory=False)
+        request = own_request(options.get("correlation_id"))
+        if request is not None:
+            name = outgoing.envelope.headers.get("task", request.message.task)
+            request.successors = (*request.successors, Link(request.id, name, outgoing))
+            return
         try:
-            self._app.publisher.publish([outgoing])
+            outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
         except BrokerError as exc:
             raise OperationalError(str(exc)) from exc
-        return None
 
-    @staticmethod
-    def _takes(body: Any, options: Mapping[str, Any]) -> bool:
-        """Whether it is a task that greenworker's publisher can send, and may.
+    def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
+        timeout = self._app.outage_timeout
+        if own_request(options.get("correlation_id")) is not None:
+            timeout = math.inf  # Celery would drop the task; a time limit or a shutdown ends the wait
+        if timeout is not None:
+            options = {**options, "retry": True}  # without it, kombu does not reconnect
 
-        One with the id of the task that runs here, its retry or replacement, must not start before that has stored its
-        own state. So nobody waits until the broker has confirmed it. A large one takes longer than that to
-        arrive, and kombu would stop all other tasks while it sends it.
-        """
-        declare = options.get("declare") or ()
-        if not is_task(body, options) or len(declare) > 1 or not all(isinstance(each, Queue) for each in declare):
-            return False
-        run = CURRENT.get()
-        is_own = isinstance(run, CeleryRequest) and run.id == options.get("correlation_id")
-        return not is_own or size_of(body, SLOW_CHARS) > SLOW_CHARS
+        def publish() -> Any:
+            with self.__getattr__("connection")._reraise_as_library_errors():  # as Celery's send_task does
+                return self.__getattr__("publish")(body, **options)
+
+        return outages.retry(publish, lambda exc: isinstance(exc, OperationalError), timeout)
+
+
+def _is_event(body: Any, options: Mapping[str, Any]) -> bool:
+    return options.get("exchange") == events.EXCHANGE and isinstance(body, dict) and "type" in body
 
 
 class LazyConnection:

@@ -12,7 +12,8 @@ Rules this file keeps:
   all replacements of the worker go through it.
 * What the broker will never take is given up, and the log and the task's outcome say so. What an operator can mend,
   such as a missing right, is tried again more and more slowly, and the log says so once.
-* There is no limit to how many replacements may wait: each belongs to a delivery, and the prefetch limits those.
+* The prefetch limits how many replacements of unacked deliveries wait. For those of early-acked ones, which exist only
+  here, slots apply backpressure by calling ``wait_for_room``.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ RETRY_DELAY, RETRY_DELAY_MAX = 0.2, 5.0
 REFUSED_DELAY, REFUSED_DELAY_MAX = 1.0, 60.0
 LOOK_INTERVAL = 1.0  # seconds between two looks at what was refused
 STOP_TIMEOUT = 5.0
+MAX_ACKED = 2 * BATCH  # waiting replacements of early-acked deliveries, from which on slots wait
+ROOM_INTERVAL, ROOM_TIMEOUT = 0.25, 300.0
 
 # What encoders raise for headers or properties that do not fit into a message: ours, json's, py-amqp's.
 _UNSENDABLE = (EncodeError, struct.error, TypeError, ValueError, OverflowError, RecursionError)
@@ -98,6 +101,7 @@ class Replacer:
             upkeep=self._try_refused,
         )
         self._refused: dict[Route, _Refused] = {}  # used by the thread only
+        self._acked: set[_Entry] = set()  # unfinished entries whose delivery was acked early
 
     def start(self) -> None:
         self._thread.start()
@@ -107,7 +111,19 @@ class Replacer:
 
         ``done`` is called with its Fate, in the replacer's thread, and must not block.
         """
-        self._thread.put(_Entry(replacement, done))
+        entry = _Entry(replacement, done)
+        if replacement.delivery.settled is not None:
+            self._acked.add(entry)
+        self._thread.put(entry)
+
+    def wait_for_room(self) -> None:
+        """Wait while too many replacements of early-acked deliveries are unpublished, for up to ROOM_TIMEOUT.
+
+        Otherwise a broker that delivers but takes no messages would move a queue of retrying tasks into this process.
+        """
+        deadline = time.monotonic() + ROOM_TIMEOUT
+        while len(self._acked) >= MAX_ACKED and time.monotonic() < deadline:
+            time.sleep(ROOM_INTERVAL)
 
     def stop(self) -> None:
         """Publish what still waits, for up to STOP_TIMEOUT. For the rest, the broker delivers the originals again."""
@@ -197,6 +213,7 @@ class Replacer:
         if outgoing.instead is None:
             self._tell(entry, Fate.UNSENDABLE)
         else:
+            self._acked.discard(entry)
             self.put(dataclasses.replace(entry.replacement, outgoing=outgoing.instead()), entry.done)
 
     def _set_aside(self, route: Route, entries: Sequence[_Entry], refusal: RefusedError) -> None:
@@ -223,8 +240,8 @@ class Replacer:
             refused.entries, refused.due_at = [], now + REFUSED_DELAY_MAX
         return LOOK_INTERVAL if self._refused else IDLE_INTERVAL
 
-    @staticmethod
-    def _tell(entry: _Entry, fate: Fate) -> None:
+    def _tell(self, entry: _Entry, fate: Fate) -> None:
+        self._acked.discard(entry)
         try:
             entry.done(fate)
         except Exception:  # an error over one request must not end the thread, which serves all

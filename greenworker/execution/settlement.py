@@ -74,6 +74,7 @@ class Disposal(enum.Enum):
 
 
 _ACK, _LOST = Disposal.ACK, Disposal.LOST  # reached for every task: see broker/delivery.ACK
+_REPLACED = (Retried, Ignored)  # Celery's Task.replace ends in Ignore
 
 # The disposal of a delivery that is acked late, and of one that was acked early.
 RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
@@ -130,6 +131,8 @@ class Settler:
                 outcome = Failed(TaskLostError("the worker stopped while it ran"), "")
             disposal = Disposal.ACK
         links = self._links.of(request, outcome) if request.message.linked else ()
+        if request.delivery.settled is not None and (type(outcome) in _REPLACED or (links and outcome.error is None)):
+            self._replacer.wait_for_room()
         if outcome.result_state is None or request.ignore_result or not self._results.keeps:
             self._stored(request, outcome, disposal, links)
             return

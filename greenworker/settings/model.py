@@ -151,7 +151,12 @@ class BrokerSettings:
     tls_cert: str | None = optional(_FILE, "Certificate to show to the broker.")
     tls_key: str | None = optional(_FILE, "Private key of tls_cert.")
     tls_verify: bool = setting(True, Boolean(), "Check the broker's certificate and name.")
-    publish_timeout: float = setting(10.0, _DELAY, "Time allowed to publish a message and have it confirmed.")
+    publish_timeout: float = setting(
+        10.0,
+        _DELAY,
+        "How long publishing waits for a broker that is unavailable or silent. Unless this is set, tasks that publish "
+        "wait for 5 minutes.",
+    )
     publish_connections: int = setting(4, Integer(1, 1_000), "Connections kept for publishing.")
     file_group: str | None = optional(
         Text("GROUP", "the name of a group", r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,63}"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 import zlib
 from collections.abc import Iterator
 from typing import Any
@@ -12,13 +11,10 @@ from celery import Celery, group
 from kombu import Exchange, Queue, compression
 from kombu.exceptions import OperationalError
 
-from greenworker.app.context import CURRENT
 from greenworker.bridge.app import CeleryApp
-from greenworker.bridge.requests import CeleryRequest
-from greenworker.bridge.sending import SLOW_CHARS, Sender, send_through
+from greenworker.bridge.sending import send_through
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
-from greenworker.protocol.message import TaskMessage
 from greenworker.settings import load_settings
 
 OPTIONS: list[dict[str, Any]] = [
@@ -81,16 +77,6 @@ def test_a_projects_own_packer_is_used(sender: Celery, monkeypatch: pytest.Monke
     monkeypatch.setitem(compression._encoders, "application/x-gzip", lambda body: zlib.compress(b"[]"))
     sender.send_task("shop.buy", compression="gzip")
     assert [body for _, body, *_ in received(sender)] == [b"[]"]
-
-
-@pytest.mark.parametrize(("chars", "is_ours"), [(1, False), (SLOW_CHARS, True)])
-def test_only_a_large_retry_goes_through_our_publisher(chars: int, is_ours: bool) -> None:
-    request = object.__new__(CeleryRequest)
-    request.message = TaskMessage("running", "shop.buy")
-    context = contextvars.Context()
-    context.run(CURRENT.set, request)
-    options = {"headers": {"task": "shop.buy"}, "correlation_id": "running"}
-    assert context.run(Sender._takes, (["x" * chars], {}, {}), options) is is_ours
 
 
 def test_tasks_need_none_of_the_projects_connections(sender: Celery) -> None:
