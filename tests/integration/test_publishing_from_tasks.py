@@ -78,7 +78,7 @@ def memory_alarm(server: RabbitMQ) -> Iterator[None]:
     ],
 )
 def test_a_restart_of_redis_is_waited_out(
-    open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool, pool: str, outage: float
+    open_scene: OpenScene, tmp_path: Path, *, kind: str, acks_late: bool, pool: str, outage: float
 ) -> None:
     """Redis is the result backend, too."""
     with RedisServer(tmp_path / "redis", append_only=True) as server:
