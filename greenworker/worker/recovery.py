@@ -121,7 +121,10 @@ class Recovery:
         CURRENT.set(request)
         try:
             if not request.ignore_result and is_final(self._results.get(request.id)):
-                logger.warning("Task %s had stored its result before its process died; the result is kept", request)
+                logger.warning(
+                    "Task %s is not lost after all: its stored result is kept. Check that its links or chord went on",
+                    request,
+                )
                 request.stopping = Ignored()
         except (ResultsError, StateFolderError) as exc:
             logger.debug("Task %s is assumed to have no result: %s", request, exc)

@@ -112,6 +112,17 @@ def test_the_supervisor_has_a_surviving_worker_release_the_messages(open_scene: 
         assert scene.wait_notes(2, late)[1]["pid"] != first["pid"]
 
 
+def test_a_result_that_was_stored_before_the_crash_is_kept(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", app=APP, results="redis")
+    (crash,) = scene.send("crash")
+    run_until_crash(scene.worker())
+    scene.celery.backend.mark_as_done(crash, 42)
+    with scene.worker() as worker:
+        worker.wait_for_line(rf"\[{crash}\] is not lost after all")
+    assert scene.outcome(crash) == 42
+    assert not inflight_files(scene)
+
+
 @pytest.mark.full
 def test_an_errback_that_crashes_the_process_is_given_up(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", app=APP, results=True)
