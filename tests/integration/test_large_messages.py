@@ -303,6 +303,7 @@ with took("frames"):
     assert max(found.values()) < 0.5, found
 
 
+@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
 def test_a_message_of_140_megabytes_is_refused_and_never_stops_the_loop_for_half_a_second(
@@ -317,6 +318,7 @@ def test_a_message_of_140_megabytes_is_refused_and_never_stops_the_loop_for_half
         assert "Nothing else ran" not in worker.output
 
 
+@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.parametrize("broker", BROKERS)
 def test_60_megabytes_of_small_objects_never_stop_the_loop_for_half_a_second(
