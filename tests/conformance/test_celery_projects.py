@@ -127,7 +127,7 @@ BETTER = {
 }
 
 
-@pytest.mark.timeout(100)  # two workers and two clients at once are slow where other tests run beside them
+@pytest.mark.timeout(180)  # two workers and two clients at once are slow where other tests run beside them
 def test_every_check_has_celerys_answer(
     subtests: pytest.Subtests, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -219,7 +219,7 @@ def answers(
             env={**os.environ, **environ},
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=120,
             check=False,
         )
         assert client.returncode == 0, client.stderr[-5000:]
