@@ -126,7 +126,7 @@ USED = {
     "task_eager_propagates": "[task] eager_propagates",
     "task_inherit_parent_priority": "the call or its route gives the priority",
     "task_protocol": "protocol 2 is sent; 1 and 2 are read",
-    "task_publish_retry*": "sending is tried again until [broker] publish_timeout",
+    "task_publish_retry*": "tasks retry publishing for 5 minutes, or for [broker] publish_timeout if that is set",
     "task_queue_max_priority": _EACH_QUEUE,
     "task_reject_on_worker_lost": _DIED,
     "task_remote_tracebacks": "tracebacks are stored as text",

@@ -104,7 +104,9 @@ class WorkerSettings:
         Integer(1, 1_000_000_000), "With processes: tasks that each may run before another one takes its place."
     )
     max_memory: int | None = optional(
-        Size(units.MIB, 1_024 * units.GIB), "With processes: memory that each may use before it is replaced."
+        Size(units.MIB, 1_024 * units.GIB),
+        "With processes: memory that each may use before it is replaced. Ignored, with a warning, if a fresh process "
+        "already uses that much.",
     )
     max_age: float | None = optional(Duration(1.0), "With processes: how long each may live before it is replaced.")
     autoscale: SlotRange | None = optional(  # noqa: RUF009 - it is a tuple
@@ -169,7 +171,8 @@ class WorkerSettings:
     database_connections: int = setting(
         20,  # four such workers leave a fifth of PostgreSQL's 100 connections to the web processes
         Integer(1, 10_000),
-        "Connections to each of Django's databases that the tasks of a Celery project share; the others wait for one.",
+        "Connections to each of Django's databases that the tasks of a Celery project share; the others wait for one. "
+        "If none is released for 3 s, a fifth more and one for logging are allowed.",
     )
     steps: tuple[str, ...] = setting(
         (),
