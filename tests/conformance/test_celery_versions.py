@@ -12,7 +12,7 @@ import pytest
 from amqp.exceptions import ResourceLocked
 
 from tests.support.celery_versions import VERSIONS, packages
-from tests.support.scene import amqp_channel
+from tests.support.scene import amqp_channel, node
 from tests.support.worker import REPOSITORY, Worker
 
 PROJECT = """\
@@ -66,20 +66,39 @@ print(len(app.control.inspect().registered() or ()))
 """
 
 
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_project_runs_with(version: str, tmp_path: Path, rabbitmq_url: str, redis_url: str) -> None:
+def test_a_project_runs_with(
+    version: str, broker: str, tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
+) -> None:
     path = os.pathsep.join([str(packages(version)), str(tmp_path), str(REPOSITORY)])
-    environ = {"PYTHONPATH": path, "BROKER": rabbitmq_url, "BACKEND": redis_url}
-    with (
-        Worker(tmp_path, app="proj", files={"proj.py": PROJECT}, environ=environ),
-        amqp_channel(rabbitmq_url) as channel,
-    ):
-        with pytest.raises(ResourceLocked):  # RabbitMQ 4.3 lets nobody have such a queue that is not exclusive
-            channel.queue_declare(f"worker@{socket.gethostname()}.celery.pidbox", passive=True)
+    url = request.getfixturevalue(f"{broker}_url")
+    environ = {"PYTHONPATH": path, "BROKER": url, "BACKEND": redis_url}
+    with Worker(tmp_path, app="proj", files={"proj.py": PROJECT}, environ=environ):
+        if broker == "rabbitmq":  # version 4.3 lets nobody have such a queue that is not exclusive
+            with amqp_channel(url) as channel, pytest.raises(ResourceLocked):
+                channel.queue_declare(f"worker@{socket.gethostname()}.celery.pidbox", passive=True)
         client = [sys.executable, "-c", CLIENT]
         done = subprocess.run(
             client, env={**os.environ, **environ}, capture_output=True, text=True, timeout=40, check=False
         )
+        ping = [
+            sys.executable,
+            "-m",
+            "greenworker",
+            "inspect",
+            "-A",
+            "proj",
+            "--timeout",
+            "10",
+            "-d",
+            node("worker"),
+            "ping",
+        ]
+        pinged = subprocess.run(
+            ping, env={**os.environ, **environ}, capture_output=True, text=True, timeout=40, check=False
+        )
+    assert "pong" in pinged.stdout, pinged.stderr
     assert done.returncode == 0, done.stderr
     found, *answers = done.stdout.splitlines()
     assert found.startswith(version)

@@ -1,6 +1,6 @@
 """Other versions of Celery than the one in .venv, to run a worker and a client with.
 
-Each is a folder of packages that stand before .venv's on the Python path: Celery, and kombu where it wants another one.
+Each is a folder of packages that stand before .venv's on the Python path: Celery, and the kombu of its time.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.support.worker import REPOSITORY
 INSTALL_TIMEOUT = 50.0
 VERSIONS = {
     "5.5": ("celery==5.5.*", "kombu==5.5.*"),  # it wants a kombu below 5.6
-    "5.6": ("celery==5.6.*",),
+    "5.6": ("celery==5.6.*", "kombu==5.6.*"),
 }
 
 

@@ -69,7 +69,8 @@ def careful(channel: type[Any]) -> type[Any]:
             self._waits = not self._waits
             command: Sequence[Any]
             if self._waits:
-                key, seconds = self.global_keyprefix + lists[0][0], timeout or self.brpop_timeout
+                key = self.global_keyprefix + lists[0][0]
+                seconds = timeout or getattr(self, "brpop_timeout", 1)  # since kombu 5.6
                 moves = ("BLMOVE", key, key, "RIGHT", "RIGHT", seconds)
                 command = moves if self._may_move else ("BRPOP", f"{key}{self.sep}none", seconds)
             else:
@@ -92,7 +93,8 @@ def careful(channel: type[Any]) -> type[Any]:
                 raise Empty from None
             finally:
                 self._in_poll = None
-                self._flush_brpop_reauth()
+                if hasattr(self, "_flush_brpop_reauth"):  # since kombu 5.7
+                    self._flush_brpop_reauth()
             if not reply:  # kombu looks for messages that were never acked only if no reply has come at all
                 self.connection.cycle.maybe_restore_messages()
             if self._waits or not reply:
