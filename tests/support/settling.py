@@ -40,6 +40,9 @@ class InstantReplacer:
             replacement.delivery.ack()
         done(fate)
 
+    def wait_for_room(self) -> None:
+        """Nothing is ever queued."""
+
 
 class Bench:
     """A settler with everything around it; ``replacer`` and ``clock`` may be others."""
