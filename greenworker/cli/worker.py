@@ -133,7 +133,8 @@ def _begin_reports(controller: WorkController, place: Place | None, environ: Map
     line = place.report(controller.report, controller.end, inspector)
     line.on_worker_exit = lambda: controller.call_soon(controller.recover)
     controller.on_block = line.on_look
-    return line.finish
+    controller.report_now = line.report_now
+    return line.report_now
 
 
 def _try_out(namespace: argparse.Namespace, settings: Settings) -> None:

@@ -131,6 +131,7 @@ class WorkController:
         )
         self.occupant = Occupant()
         self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy.on_look
+        self.report_now: Callable[[], None] = lambda: None  # to the supervisor, if there is one
         http = settings.http
         self.measures = None if http.listen is None else Measures(texts=http.token is not None)
         worker_init.send(self)
@@ -268,6 +269,7 @@ class WorkController:
             return
         self._fresh_memory = resident_bytes()
         self._was_ready = True
+        self.report_now()  # before a task can end the process, which the supervisor would take for a failed start
         worker_ready.send(consumer)
         if self._announce is not None:
             self._announce(self.hostname)

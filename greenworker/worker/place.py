@@ -171,8 +171,8 @@ class SupervisorLine:
         with contextlib.suppress(OSError):  # no room now, or the supervisor is gone
             posix.write(self._socket.fileno(), b"\n%b\n" % line)  # ``_write`` may have been kept from ending its line
 
-    def finish(self) -> None:
-        """Tell what was measured last. Call it when the worker has stopped."""
+    def report_now(self) -> None:
+        """Report without waiting for the interval: when the worker becomes ready, and when it has stopped."""
         with contextlib.suppress(OSError):  # the supervisor is gone
             self.report()
 

@@ -80,6 +80,13 @@ def test_remote_control_ends_them_all_and_a_signal_to_one_does_not(scene: Scene,
     assert supervisor.wait() == EXIT_OK
 
 
+def test_a_first_task_that_exits_its_process_is_no_failed_start(scene: Scene) -> None:
+    scene.send("exit_process", 1)
+    with scene.worker(worker={"processes": 1}, task={"acks_late": "no"}) as supervisor:
+        supervisor.wait_for_line(r"has ended \(exit code 1\). Another one starts", 30.0)
+        scene.wait_notes(2, *scene.send("work", 0.01))
+
+
 def test_max_memory_below_a_fresh_process_recycles_nothing(scene: Scene) -> None:
     with scene.worker(worker={"processes": 1, "max_memory": "10MB"}) as supervisor:
         supervisor.wait_for_line("max_memory is .* but a fresh worker process uses", 30.0)

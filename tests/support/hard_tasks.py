@@ -23,6 +23,12 @@ from greenworker import SoftTimeLimitExceeded
 from tests.support.journal import note
 from tests.support.tasks import app
 
+
+@app.task(name="tests.exit_process")
+def exit_process(code: int) -> None:
+    os._exit(code)
+
+
 # --- time limits: each notes when it felt its own ---------------------------------------------------------------------
 
 
