@@ -62,7 +62,8 @@ def nothing_left(scene: Scene) -> None:
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=full)])
+@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
+@full  # the quick tier has the promise killed_worker
 def test_killed_workers_lose_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
     """Three in a row, killed in the midst of their batches, then one that goes on to the end."""
     scene = make_scene(tmp_path, redis_url, pool=pool)

@@ -201,6 +201,7 @@ writer.join(10)
 
 
 @pytest.mark.timing
+@pytest.mark.full
 def test_others_run_while_the_embedded_broker_purges_or_expires_a_large_one_or_keeps_its_result(tmp_path: Path) -> None:
     program = """
 from pathlib import Path
@@ -253,6 +254,7 @@ results.stop()
 
 
 @pytest.mark.timing
+@pytest.mark.full
 def test_others_run_while_a_large_value_is_encoded_packed_signed_or_read() -> None:
     program = """
 import gc, json, random

@@ -242,7 +242,8 @@ def test_what_cannot_be_encoded_is_told_in_its_place(scene: Scene, how: str) -> 
         assert "in unencodable" in (result.traceback or "")
 
 
-@pytest.mark.parametrize("broker", ["rabbitmq", pytest.param("sqlite", marks=pytest.mark.full)])
+@pytest.mark.parametrize("broker", ["rabbitmq", "sqlite"])
+@pytest.mark.full
 def test_a_body_of_100_megabytes(broker: str, open_scene: OpenScene) -> None:
     """Up to the limit it runs, above it goes to the dead-letter queue, whole."""
     worker = {"max_body_bytes": "100MiB", "concurrency": 2}
