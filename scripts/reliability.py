@@ -32,7 +32,7 @@ TEXT = """\
 |---|---|---|
 | Default of | greenworker's own App | Celery projects |
 | Chosen by | `acks_late = True` | `acks_late = False` |
-| The message is acked | after the task has ended and its result is stored | before the task starts, which waits until the broker has the ack |
+| The message is acked | after the task has ended and its result is stored | before the task starts, which waits until the broker has the ack: one round trip for all tasks that start together |
 | The task runs | at least once: make it idempotent | at most once, unless the connection or the broker fails while the ack is on its way |
 | If its process dies | it runs again | it is lost. The log has its id, its result is `WorkerLostError`, its chord fails and its errbacks are called |
 
