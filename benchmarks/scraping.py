@@ -17,7 +17,7 @@ from benchmarks.filling import open_feed
 from benchmarks.rates import COMPUTED_SECONDS, at_intervals
 from benchmarks.session import Session, cpu_seconds
 from benchmarks.trial import Figures, Trial
-from greenworker.protocol.measures import MOST_SERIES
+from greenworker.protocol.metrics import MOST_SERIES
 
 SECONDS = 10.0  # of each of the two measurements
 EACH = 150  # calls of each task

@@ -13,7 +13,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from greenworker.cli.order import command_first
-from greenworker.worker.early_signals import note_early_signals
+from greenworker.service.early_signals import note_early_signals
 
 if TYPE_CHECKING:
     from greenworker.green.patching import Audit
@@ -54,7 +54,7 @@ def _patch(pool: str) -> Audit:
 
     audit = patch(pool)
     with reading_packages_once():
-        importlib.import_module("greenworker.cli.worker")  # and kombu, which looks for plugins
+        importlib.import_module("greenworker.cli.run_worker")  # and kombu, which looks for plugins
     # What is imported now stays. Without this, the collection after the app's import would look at all of it, too,
     # which took 20 ms.
     gc.freeze()

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Protocol
 
-from greenworker import units
+from greenworker.base import units
 
 if TYPE_CHECKING:
     from cronsim import CronSim

@@ -1,6 +1,6 @@
 """Makes what clients know of a node's remote-control commands, from the functions that carry them out.
 
-That is greenworker/app/remote_commands.py, with the methods of ``app.control``.
+That is greenworker/app/remote/generated.py, with the methods of ``app.control``.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import sys
 import textwrap
 from pathlib import Path
 
-from greenworker.app.commands import Argument, Group, NodeCommand, type_text
-from greenworker.app.control import Control, Inspect
+from greenworker.app.remote.commands import Argument, Group, NodeCommand, type_text
+from greenworker.app.remote.control import Control, Inspect
 from greenworker.control import control_commands, inspect_commands
 
 REPOSITORY = Path(__file__).resolve().parent.parent
@@ -36,11 +36,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Unpack
 
-from greenworker.app.broadcast import BroadcastOptions, Nodes, Replies
+from greenworker.app.remote.broadcast import BroadcastOptions, Nodes, Replies
 
 
 class InspectMethods:
-    """The commands that ask for something. Base of ``app/control.Inspect``."""
+    """The commands that ask for something. Base of ``app/remote/control.Inspect``."""
 
     def ask(self, command: str, **arguments: Any) -> Any:
         """Send a command; returns the answers."""
@@ -48,7 +48,7 @@ class InspectMethods:
 {inspect}
 
 class ControlMethods:
-    """The commands that change something. Base of ``app/control.Control``."""
+    """The commands that change something. Base of ``app/remote/control.Control``."""
 
     def broadcast(
         self,
@@ -74,7 +74,7 @@ NAMES = frozenset(_NAMES.split())  # of all commands that every node has
 
 
 def module_text() -> str:
-    """The text of greenworker/app/remote_commands.py."""
+    """The text of greenworker/app/remote/generated.py."""
     methods = {
         group: "".join(method(command) for command in found if command.name not in BY_HAND[group])
         for group, found in GROUPS.items()
@@ -82,7 +82,7 @@ def module_text() -> str:
     names = textwrap.fill(" ".join(command.name for found in GROUPS.values() for command in found), WIDTH)
     text = MODULE.format(names=names, **methods)
     for tidy in (("check", "--fix-only", "--select=I"), ("format",)):
-        ruff = [sys.executable, "-m", "ruff", *tidy, "--stdin-filename=greenworker/app/remote_commands.py", "-"]
+        ruff = [sys.executable, "-m", "ruff", *tidy, "--stdin-filename=greenworker/app/remote/generated.py", "-"]
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True, cwd=REPOSITORY).stdout
     return text
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from greenworker.bootsteps import Step
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
-from greenworker.supervisor.metrics import METRICS
+from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
 PAGES = Path(__file__).resolve().parent.parent / "docs"

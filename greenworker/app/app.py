@@ -15,9 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, Never, Unpack, cast, overload
 
 from greenworker.app import eager
-from greenworker.app.bulk import Call, send_all
 from greenworker.app.client import Client
-from greenworker.app.commands import AppCommands, Function
 from greenworker.app.decorators import BindingDecorator, Decorator
 from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.limits import limits_of
@@ -25,15 +23,17 @@ from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.periodic import PeriodicTask, new_periodic_task
 from greenworker.app.process import app_again, join_process, set_current
 from greenworker.app.registry import Registry, task_name
-from greenworker.app.remote_commands import NAMES
+from greenworker.app.remote.commands import AppCommands, Function
+from greenworker.app.remote.generated import NAMES
 from greenworker.app.result import AsyncResult, EagerResult
-from greenworker.app.routes import Router
+from greenworker.app.send.bulk import Call, send_all
+from greenworker.app.send.routes import Router
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task as BaseTask
-from greenworker.clock import Clock
+from greenworker.base.clock import Clock
+from greenworker.base.records import record
 from greenworker.errors import AppError
 from greenworker.protocol.message import TaskMessage
-from greenworker.records import record
 from greenworker.schedules import Schedule
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
@@ -53,7 +53,7 @@ class App(Client):
     """
 
     tasks: Registry[BaseTask]
-    engine: Any = None  # the Engine (execution/engine.py) of an App whose tasks are not run in the usual way
+    engine: Any = None  # the Engine (worker/engine.py) of an App whose tasks are not run in the usual way
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class App(Client):
         settings: Settings | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """``router`` decides where messages go (app/routes.py); ``task_cls`` is the class of the App's tasks.
+        """``router`` decides where messages go (app/send/routes.py); ``task_cls`` is the class of the App's tasks.
 
         ``include`` names modules with tasks; they are imported when a worker or command loads the App. ``backend`` is
         Celery's name of ``results``. Shared tasks are sent through the App that was made last with ``set_as_current``.

@@ -15,24 +15,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self, Unpack, cast
 
-from greenworker.app import outages
 from greenworker.app.context import CURRENT, worker_context
-from greenworker.app.control import Control
-from greenworker.app.drafts import Drafts
-from greenworker.app.events import Events
-from greenworker.app.lost_work import LostWork
 from greenworker.app.options import SendOptions, TaskDefaults
-from greenworker.app.overrides import KEEPER, Call, calls_made, is_overridden, original
 from greenworker.app.project import Project, file_of_maker
 from greenworker.app.registry import Registry
+from greenworker.app.remote.control import Control
+from greenworker.app.remote.events import Events
 from greenworker.app.resources import Reach, Resources, load_app_settings, with_code_values
 from greenworker.app.result import AsyncResult, EagerResult
-from greenworker.app.routes import Router, queue_spec, route
-from greenworker.app.sending import id_of, new_message, send_options, sender_name, serializer_of
-from greenworker.app.unique import add_lock, may_lock, publish_locked, with_own_lock
+from greenworker.app.send import outages
+from greenworker.app.send.messages import id_of, new_message, send_options, sender_name, serializer_of
+from greenworker.app.send.overrides import KEEPER, Call, calls_made, is_overridden, original
+from greenworker.app.send.routes import Router, queue_spec, route
+from greenworker.app.send.stale_locks import LostWork
+from greenworker.app.send.templates import Drafts
+from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
+from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
-from greenworker.clock import Clock, SystemClock
 from greenworker.errors import BrokerError, Retry
 from greenworker.limits.store import LimitStore
 from greenworker.protocol.claims import CLAIM_HEADER

@@ -1,6 +1,6 @@
 """Hooks: the methods of a task class that are called before and after each run, and the order of the calls.
 
-A worker calls them in the task's slot and context (execution/hooks.py), an eager run in the caller's. A class notes in
+A worker calls them in the task's slot and context (middleware/hooks.py), an eager run in the caller's. A class notes in
 ``hooks`` which of them it overrides, so that tasks without hooks cost nothing.
 """
 

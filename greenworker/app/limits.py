@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol, TypeVar
 
 from greenworker.app.options import HasSettings
-from greenworker.app.routes import find_section
+from greenworker.app.send.routes import find_section
+from greenworker.base.records import record
 from greenworker.errors import SettingsError
 from greenworker.limits.notation import MaxRunning, Unique, check_scope, parse_max_running, parse_rate, parse_unique
-from greenworker.records import record
 
 OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique")
 

@@ -18,10 +18,10 @@ from typing import Any
 
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext
-from greenworker.app.sending import MalformedSignatureError
+from greenworker.app.send.messages import MalformedSignatureError
 from greenworker.app.signature import Signature, read_signature
+from greenworker.base.records import record
 from greenworker.protocol.message import TaskMessage
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

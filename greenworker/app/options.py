@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Generic, Protocol, TypedDict, TypeVar
 
+from greenworker.base.records import record
 from greenworker.protocol.fields import MAX_SECONDS
-from greenworker.records import record
 from greenworker.settings.model import Settings
 
 Value = TypeVar("Value")

@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 from greenworker.app.client import Client
 from greenworker.app.options import SendOptions, check_names
 from greenworker.app.signature import Callee, Signature
+from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError
-from greenworker.records import record
 from greenworker.schedules import Schedule, as_schedule
 from greenworker.settings.named import LONGEST_NAME_BYTES
 

@@ -8,9 +8,9 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, overload
 
-from greenworker.app.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
-from greenworker.app.control import Control
 from greenworker.app.generics import Returned_co
+from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
+from greenworker.app.remote.control import Control
 from greenworker.errors import ResultsAwayError, ResultTimeoutError, TaskFailedError
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta
 from greenworker.results.store import ResultStore

@@ -14,10 +14,10 @@ from datetime import datetime
 from typing import Any, NoReturn, Protocol
 
 from greenworker.app.context import HasContext, TaskContext
-from greenworker.clock import due
+from greenworker.base.clock import due
 from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry
 from greenworker.protocol.message import TaskMessage
-from greenworker.protocol.repeat_marks import RETURNED
+from greenworker.protocol.redelivery import RETURNED
 
 HIGHEST_POWER = 64  # 2 ** 64 seconds exceeds any maximum; a larger power could overflow a float
 

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TypeVar
 
-from greenworker.app.publishers import EventfulPublisher, SignallingPublisher
+from greenworker.app.send.publishers import EventfulPublisher, SignallingPublisher
+from greenworker.base.clock import backoff
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import driver_at, driver_of
 from greenworker.broker.publisher import Publisher, PublisherOptions
 from greenworker.broker.task_stores import ORDERS, RevokeStore, StartLog
-from greenworker.clock import backoff
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
@@ -108,7 +108,7 @@ def revoke_store(settings: Settings) -> RevokeStore:
 
 
 def order_store(settings: Settings) -> RevokeStore:
-    """Where the broker keeps what all nodes were told (protocol/orders.py) for workers that start later."""
+    """Where the broker keeps what all nodes were told (protocol/control_state.py) for workers that start later."""
     return driver_for(settings).revoke_store(ORDERS)
 
 

@@ -15,7 +15,7 @@ from greenworker.app.client import Client
 from greenworker.app.generics import Returned_co
 from greenworker.app.process import current_app, named_app
 from greenworker.app.result import AsyncResult
-from greenworker.app.sending import as_list, checked_signature
+from greenworker.app.send.messages import as_list, checked_signature
 from greenworker.errors import AppError
 
 Value = TypeVar("Value")

@@ -20,7 +20,6 @@ from typing import (
     cast,
 )
 
-from greenworker.app import outages
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, current_context, direct_call
 from greenworker.app.generics import Arguments, Called_co, Returned_co
@@ -42,9 +41,10 @@ from greenworker.app.options import (
     exception_classes,
     restore_descriptors,
 )
-from greenworker.app.overrides import Call, calls_made, is_overridden, original
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.retries import inherited_arguments, retry_message
+from greenworker.app.send import outages
+from greenworker.app.send.overrides import Call, calls_made, is_overridden, original
 from greenworker.app.signature import Signature
 from greenworker.errors import AppError, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr

@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import field
 
 from greenworker.app.periodic import PeriodicTask
+from greenworker.base.records import record
 from greenworker.broker.beat import BeatStore, Progress, Tick
 from greenworker.protocol.display import bounded_repr
-from greenworker.records import record
 
 MOST_LEASES = 16  # for one name of an app
 # In a list, beside the periodic tasks: what the holder says of them, and what it has left. No name begins like these.

@@ -11,18 +11,18 @@ from typing import cast
 
 from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask
-from greenworker.app.publishers import signal_after, signal_before
-from greenworker.app.sending import id_of
+from greenworker.app.send.messages import id_of
+from greenworker.app.send.publishers import signal_after, signal_before
+from greenworker.app.send.unique import HasStores, claim_in, free_lock, publish_locked
 from greenworker.app.services import driver_for
-from greenworker.app.unique import HasStores, claim_in, free_lock, publish_locked
+from greenworker.base.clock import Clock
+from greenworker.base.threads import LoopThread, Pacer
 from greenworker.beat.leases import MOST_LEASES, Kind, Leases
 from greenworker.beat.timetable import Due, Timetable, periodic_tasks
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
 from greenworker.broker.publisher import Outgoing, PublisherOptions
-from greenworker.clock import Clock
 from greenworker.errors import AppError, BrokerError, GreenworkerError, PublishError, StateFolderError
 from greenworker.limits.store import LimitStore
-from greenworker.threads import LoopThread, Pacer
 
 logger = logging.getLogger(__name__)
 

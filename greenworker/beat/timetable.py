@@ -19,8 +19,8 @@ from datetime import UTC, datetime, timedelta
 from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask
 from greenworker.app.signature import Signature
+from greenworker.base.records import record
 from greenworker.broker.beat import Progress
-from greenworker.records import record
 from greenworker.schedules import Unusable, latest, time_zone
 
 logger = logging.getLogger(__name__)

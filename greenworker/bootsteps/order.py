@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeVar
 
+from greenworker.base.records import record
 from greenworker.bootsteps.steps import ConsumerStep, Step
 from greenworker.errors import SettingsError
-from greenworker.records import record
 
 StepClass = type[Step[Any]]
 Base = TypeVar("Base")

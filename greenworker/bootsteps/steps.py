@@ -144,7 +144,7 @@ class ConsumerStep(StartStopStep[Parent]):
         return cls.get_consumers is not ConsumerStep.get_consumers
 
     def start(self, parent: Parent) -> None:
-        """Make the consumers. They begin to consume when all steps have started: see consumer/visitors."""
+        """Make the consumers. They begin to consume when all steps have started: see consumer/custom_consumers."""
         super().start(parent)
         if self.takes_messages():
             channel = parent.connection.channel()  # type: ignore[attr-defined]  # only consumers have such steps

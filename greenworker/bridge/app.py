@@ -14,16 +14,16 @@ from typing import Any
 from celery import signals, states
 from celery.app.trace import setup_worker_optimizations
 
-from greenworker import units
 from greenworker.app.periodic import PeriodicTask
-from greenworker.bridge.backends import PATIENCE
+from greenworker.base import units
 from greenworker.bridge.client import CeleryClient
+from greenworker.bridge.config.settings import tell_project, with_project
 from greenworker.bridge.databases import share_connections
 from greenworker.bridge.execution import ENGINE
-from greenworker.bridge.results import CeleryResults, share_backend
+from greenworker.bridge.results.backends import PATIENCE
+from greenworker.bridge.results.store import CeleryResults, share_backend
 from greenworker.bridge.schedules import as_section, periodic_tasks
 from greenworker.bridge.sending import send_through
-from greenworker.bridge.settings import tell_project, with_project
 from greenworker.bridge.shortcuts import take_shortcuts
 from greenworker.bridge.signals import WorkerSignals
 from greenworker.bridge.tasks import task_of

@@ -18,7 +18,7 @@ from kombu.entity import Exchange, Queue, maybe_delivery_mode
 from kombu.serialization import dumps
 
 from greenworker.app.app import App
-from greenworker.bridge.queues import queue_spec, route
+from greenworker.bridge.config.queues import queue_spec, route
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.protocol import compression as compressions

@@ -32,7 +32,7 @@ from weakref import WeakSet, ref
 from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
 
-from greenworker.execution.release import uses_django
+from greenworker.middleware.release import uses_django
 
 if TYPE_CHECKING:
     DatabaseWrapper = Any

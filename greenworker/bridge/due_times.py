@@ -15,7 +15,7 @@ from typing import Any
 from celery import schedules as celerys
 from celery.beat import DEFAULT_MAX_INTERVAL
 
-from greenworker import units
+from greenworker.base import units
 from greenworker.schedules import Crontab, Schedule, every
 
 SECOND = timedelta(seconds=1)

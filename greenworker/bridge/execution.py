@@ -24,22 +24,20 @@ from celery.app import trace
 from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
-from greenworker.bridge.backends import PATIENCE
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import PlainTracer, count, is_plain
 from greenworker.bridge.requests import CeleryRequest
-from greenworker.bridge.results import CeleryResults
+from greenworker.bridge.results.backends import PATIENCE
+from greenworker.bridge.results.batched import document_writer
+from greenworker.bridge.results.store import CeleryResults
 from greenworker.bridge.stacks import find_active
 from greenworker.bridge.tasks import let_interrupt
-from greenworker.bridge.written_results import document_writer
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
-from greenworker.execution.companions import Moments
-from greenworker.execution.engine import Engine
 from greenworker.execution.executor import NOTHING, TaskExecutor, stopped
-from greenworker.execution.hooks import HOOK_TIMEOUT
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.links import Link, Links
+from greenworker.execution.middleware import Moments
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -51,12 +49,14 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.pool import Run
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import UNSENDABLE, Disposal, Settler
-from greenworker.execution.task_log import TaskLog
+from greenworker.middleware.hooks import HOOK_TIMEOUT
+from greenworker.middleware.task_log import TaskLog
+from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage
+from greenworker.worker.engine import Engine
 
 ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first version of Celery whose Request.on_timeout sends task_failure
 

@@ -16,7 +16,7 @@ from celery.utils.collections import AttributeDict
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
-from greenworker.app.commands import NodeCommands
+from greenworker.app.remote.commands import NodeCommands
 from greenworker.bootsteps import Step
 from greenworker.bridge.senders import SentWorker
 from greenworker.control.command_table import COMMANDS

@@ -15,9 +15,9 @@ from celery.app import defaults
 from celery.app.log import TaskFormatter
 from celery.utils.log import ColorFormatter
 
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.service.logs import Handler, colored, lock_handlers_of_the_app
 from greenworker.settings.model import Settings
-from greenworker.worker.logs import Handler, colored, lock_handlers_of_the_app
 
 TASK_LOGGER = "celery.task"
 HIJACKED = ("celery", TASK_LOGGER, "celery.redirected")

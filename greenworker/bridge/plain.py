@@ -30,8 +30,8 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
-from greenworker.bridge.backends import NoBackend
 from greenworker.bridge.requests import CeleryRequest
+from greenworker.bridge.results.backends import NoBackend
 from greenworker.bridge.shortcuts import quick_repr
 from greenworker.bridge.stacks import find_runs
 from greenworker.protocol.message import TaskMessage

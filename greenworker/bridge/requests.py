@@ -29,7 +29,7 @@ from greenworker.protocol.message import Envelope, TaskMessage, embed, encode_ta
 if TYPE_CHECKING:
     from greenworker.execution.interruption import TimeLimits
     from greenworker.execution.links import Link
-    from greenworker.execution.pool import Run
+    from greenworker.pool.base import Run
     from greenworker.results.record import Record
 
 

@@ -18,12 +18,12 @@ from dateutil.tz import tzlocal  # type: ignore[import-untyped]
 
 from greenworker.app.client import Client
 from greenworker.app.periodic import OtherSchedulerError, PeriodicTask, task_id
-from greenworker.app.routes import over, said_by_operator
+from greenworker.app.send.routes import over, said_by_operator
 from greenworker.app.signature import Signature
+from greenworker.base.records import record
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.due_times import Fractions, InZone, schedule_of
 from greenworker.broker.publisher import Outgoing
-from greenworker.records import record
 from greenworker.schedules import Unusable, time_zone
 from greenworker.settings.named import PeriodicSettings
 from greenworker.settings.table import PERIODIC

@@ -236,7 +236,7 @@ class SteppedConsumer(SentConsumer):
 
     @property
     def connection(self) -> Any:
-        """See consumer/visitors."""
+        """See consumer/custom_consumers."""
         return self._consumer.connection
 
 

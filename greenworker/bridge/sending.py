@@ -22,8 +22,8 @@ from typing import Any
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
 
-from greenworker.app import outages
 from greenworker.app.context import CURRENT
+from greenworker.app.send import outages
 from greenworker.bridge.client import CeleryClient, is_task, outgoing_task
 from greenworker.bridge.requests import own_request
 from greenworker.errors import BrokerError

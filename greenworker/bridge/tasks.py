@@ -20,8 +20,8 @@ from greenworker.bridge.requests import CeleryRequest, CeleryTask
 from greenworker.bridge.strategies import project_strategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.hooks import before_start_timed_out
 from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
+from greenworker.middleware.hooks import before_start_timed_out
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
+from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError
-from greenworker.records import record
 
 
 @record

@@ -14,8 +14,8 @@ from urllib.parse import quote
 from amqp.exceptions import AccessRefused, NotAllowed, UnexpectedFrame
 from kombu.connection import Connection
 
+from greenworker.base.records import record
 from greenworker.errors import BrokerError, StateFolderError
-from greenworker.records import record
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.urls import PARAMETERS, parameters_of
 

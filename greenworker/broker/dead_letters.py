@@ -22,10 +22,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from greenworker.base.clock import Clock
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Fate, Replacer
-from greenworker.clock import Clock
 from greenworker.protocol.dead_letters import dead_letter, without_body
 from greenworker.protocol.message import Envelope
 

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
+from greenworker.base.records import record
 from greenworker.protocol.message import Envelope
-from greenworker.records import record
 
 __all__ = ["ACK", "Binding", "Channel", "Delivery", "Envelope", "QueueSpec", "ReadBefore", "Settlement", "Unread"]
 

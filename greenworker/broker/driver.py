@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, kombu_url, open_first
 from greenworker.errors import BrokerError, SettingsError, UsageError
-from greenworker.records import record
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.urls import scheme_of
 

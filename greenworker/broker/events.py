@@ -18,12 +18,12 @@ from typing import Any
 
 from kombu.clocks import LamportClock
 
-from greenworker import units
+from greenworker.base import units
+from greenworker.base.threads import IDLE_INTERVAL, LoopThread
 from greenworker.broker.drivers import driver_behind
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import BrokerError, PublishError, RefusedError, StateFolderError
 from greenworker.protocol.events import EXCHANGE, EncodedEvent, encode_event, encode_events, is_of_task
-from greenworker.threads import IDLE_INTERVAL, LoopThread
 
 logger = logging.getLogger(__name__)
 

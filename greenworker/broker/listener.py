@@ -21,12 +21,12 @@ from typing import Any
 from amqp.exceptions import ResourceLocked
 from kombu.messaging import Consumer
 
+from greenworker.base.clock import backoff
+from greenworker.base.records import record
+from greenworker.base.threads import LoopThread
 from greenworker.broker.drivers import driver_over
 from greenworker.broker.listening import TURN, ListeningConnection
-from greenworker.clock import backoff
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
-from greenworker.records import record
-from greenworker.threads import LoopThread
 
 logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
+from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.errors import PublishError
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

@@ -26,12 +26,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
+from greenworker.base.clock import backoff
+from greenworker.base.records import record
+from greenworker.base.threads import IDLE_INTERVAL, QueueThread
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing, Publisher, Replacement
-from greenworker.clock import backoff
 from greenworker.errors import EncodeError, PublishError, RefusedError
-from greenworker.records import record
-from greenworker.threads import IDLE_INTERVAL, QueueThread
 
 logger = logging.getLogger(__name__)
 

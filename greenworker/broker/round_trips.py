@@ -27,10 +27,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from greenworker.broker.links import WAIT_STEPS, not_confirmed, not_published
+from greenworker.broker.connection_pool import WAIT_STEPS, not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError, RefusedError
-from greenworker.green.greens import is_patched
+from greenworker.green.backends import is_patched
 
 MOST_TOGETHER = 500  # messages on a shared trip; more would save nothing, and the first caller would wait longer
 CROWD = 20  # callers; fewer are not worth a second trip

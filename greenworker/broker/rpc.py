@@ -23,6 +23,7 @@ from amqp.exceptions import ChannelError
 from kombu.entity import Exchange, Queue
 from kombu.messaging import Consumer
 
+from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.driver import Driver
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -31,7 +32,6 @@ from greenworker.protocol.results import READY_STATES, SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
 from greenworker.results.store import ResultsOptions, WrittenResults, final, is_final
 from greenworker.settings.secrets import mask
-from greenworker.threads import LoopThread
 
 logger = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
+from greenworker.base.records import record
 from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec
-from greenworker.records import record
 
 # Where so many bytes of messages may be here, the first ones are fetched as all others. With less, they are fetched
 # carefully: their size is not known yet, and an earlier process may have died of them.

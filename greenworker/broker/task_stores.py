@@ -19,11 +19,14 @@ from functools import cache
 from pathlib import Path
 from typing import Protocol
 
-from greenworker import units
-from greenworker.clock import boot_id
-from greenworker.records import record
+from greenworker.base import units
+from greenworker.base.clock import boot_id
+from greenworker.base.records import record
 
-REVOKED, ORDERS = "revoked", "orders"  # topics of RevokeStores: tasks, and what all nodes were told (protocol/orders)
+REVOKED, ORDERS = (
+    "revoked",
+    "orders",
+)  # topics of RevokeStores: tasks, and what all nodes were told (protocol/control_state)
 LIMIT = 50_000  # ids, and as many stamps, that a store keeps; if there are more, it drops the oldest
 
 
@@ -68,7 +71,7 @@ class Start:
 
     ``deaths``: how many processes had died before that while the task ran; one less if the death of ``process`` is not
     to be counted, because another task was the cause. ``alone``: whether the task was the only
-    suspect that ran in the process (see execution/crashes.py).
+    suspect that ran in the process (see middleware/poison.py).
     """
 
     deaths: int

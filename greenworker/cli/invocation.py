@@ -9,9 +9,9 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
-from greenworker.records import record
+from greenworker.base.records import record
+from greenworker.service.early_signals import END_SIGNALS, hold_signals
 from greenworker.settings.early import has_place, place_descriptor
-from greenworker.worker.early_signals import END_SIGNALS, hold_signals
 
 REPEATED = "_GREENWORKER_REPEATED"  # set in the environment of a process that was restarted in this way
 BEGUN = "_GREENWORKER_BEGUN"  # set for all processes that one command has started, but the first

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from greenworker.green.patching import Audit
 
 COMMANDS = {
-    "worker": "greenworker.cli.worker_command",
-    "call": "greenworker.cli.call",
-    "status": "greenworker.cli.status",
-    "inspect": "greenworker.cli.inspect",
-    "control": "greenworker.cli.control",
-    "reload": "greenworker.cli.reload",
-    "events": "greenworker.cli.events",
-    "dead": "greenworker.cli.dead",
-    "purge": "greenworker.cli.purge",
-    "beat": "greenworker.cli.beat",
-    "check-config": "greenworker.cli.check_config",
-    "print-config": "greenworker.cli.print_config",
+    "worker": "greenworker.cli.commands.worker",
+    "call": "greenworker.cli.commands.call",
+    "status": "greenworker.cli.commands.status",
+    "inspect": "greenworker.cli.commands.inspect",
+    "control": "greenworker.cli.commands.control",
+    "reload": "greenworker.cli.commands.reload",
+    "events": "greenworker.cli.commands.events",
+    "dead": "greenworker.cli.commands.dead",
+    "purge": "greenworker.cli.commands.purge",
+    "beat": "greenworker.cli.commands.beat",
+    "check-config": "greenworker.cli.commands.check_config",
+    "print-config": "greenworker.cli.commands.print_config",
 }
 
 

@@ -49,7 +49,7 @@ def ini_of_project(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
     """What an INI file can say of the app's settings (those with an origin), and remarks on the others."""
     if _celery(app) is None:
         return app.settings, ()
-    from greenworker.bridge import ini  # as above
+    from greenworker.bridge.config import ini  # as above
 
     return ini.for_ini(cast(Any, app))
 
@@ -64,7 +64,7 @@ def start_notes(app: App, settings: Settings) -> Iterable[str]:
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge import setting_report  # as above
+    from greenworker.bridge.config import report as setting_report  # as above
 
     return setting_report.start_notes(settings, celery)
 
@@ -74,7 +74,7 @@ def project_lines(app: App, settings: Settings) -> Iterable[str]:
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge import setting_report  # as above
+    from greenworker.bridge.config import report as setting_report  # as above
 
     return setting_report.project_lines(settings, celery)
 

@@ -9,14 +9,14 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from greenworker import units
-from greenworker.app.broadcast import by_node
-from greenworker.app.commands import DEFAULT_TIMEOUT, Group, NodeCommand
-from greenworker.app.control import Control, revoked_by
-from greenworker.cli.answers import error_of, is_unknown, make_console, show_answers
+from greenworker.app.remote.broadcast import by_node
+from greenworker.app.remote.commands import DEFAULT_TIMEOUT, Group, NodeCommand
+from greenworker.app.remote.control import Control, revoked_by
+from greenworker.base import units
 from greenworker.cli.main import COMMANDS
 from greenworker.cli.output import tell, warn
 from greenworker.cli.project import SHOWN, client_app
+from greenworker.cli.replies import error_of, is_unknown, make_console, show_answers
 from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, UsageError

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from greenworker import units
+from greenworker.base import units
 
 
 def json_or_text(text: str) -> Any:

@@ -10,10 +10,10 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import ConsumerStep
 from greenworker.bootsteps.order import load_class
 from greenworker.errors import BrokerError
-from greenworker.threads import LoopThread
 
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer

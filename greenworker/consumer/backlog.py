@@ -13,12 +13,12 @@ from dataclasses import asdict, replace
 from typing import Any, ClassVar
 
 from greenworker.app.services import connection_options
+from greenworker.base.records import record
+from greenworker.base.threads import let_others_run
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.drivers import open_any
 from greenworker.consumer.actor import Actor
 from greenworker.execution.request import Request, Stage
-from greenworker.records import record
-from greenworker.threads import let_others_run
 
 logger = logging.getLogger(__name__)
 

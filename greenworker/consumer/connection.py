@@ -6,11 +6,11 @@ import logging
 from typing import TYPE_CHECKING, ClassVar
 
 from greenworker.app.services import connection_options
+from greenworker.base.clock import Reminder, backoff
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_source
 from greenworker.broker.source import Source, SourceOptions
-from greenworker.clock import Reminder, backoff
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.secrets import mask_url
 

@@ -24,6 +24,7 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.services import connection_options, order_store, revoke_store
+from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import StepError
 from greenworker.broker.connection import ConnectionLostError
@@ -32,21 +33,20 @@ from greenworker.broker.drivers import open_any
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
-from greenworker.clock import backoff
-from greenworker.consumer.orders import Orders
+from greenworker.consumer.control_state import Orders
+from greenworker.consumer.custom_consumers import Visitors
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, needs_delays
 from greenworker.consumer.strategy import Intake
-from greenworker.consumer.visitors import Visitors
 from greenworker.control.cluster import Cluster
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.ledger import COME_AGAIN_TIMEOUT
-from greenworker.execution.pool import Pool
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import STORE_TIMEOUT, SharedRevokes
+from greenworker.pool.base import Pool
+from greenworker.protocol.control_state import Order, last_orders
 from greenworker.protocol.display import bounded_repr
-from greenworker.protocol.orders import Order, last_orders
 from greenworker.settings.checks import LONGEST_QUEUE_NAME_BYTES
 
 logger = logging.getLogger(__name__)
@@ -162,7 +162,7 @@ class Consumer:
 
     @property
     def connection(self) -> Any:
-        """A ``kombu.Connection`` for steps alone, to take other programs' messages: see consumer/visitors.
+        """A ``kombu.Connection`` for steps alone, to take other programs' messages: see consumer/custom_consumers.
 
         Raises BrokerError.
         """

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
-from greenworker.app.broadcast import Broadcast, ask
+from greenworker.app.remote.broadcast import Broadcast, ask
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.listener import Subscription
 from greenworker.consumer.consumer import Consumer

@@ -7,8 +7,8 @@ import platform
 from typing import TYPE_CHECKING, ClassVar
 
 import greenworker
+from greenworker.base.clock import Ticker
 from greenworker.bootsteps import ConsumerStep
-from greenworker.clock import Ticker
 from greenworker.signals import heartbeat_sent
 
 if TYPE_CHECKING:

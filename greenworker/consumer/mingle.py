@@ -15,15 +15,15 @@ import time
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from greenworker.app.broadcast import Broadcast, asking, node_queue
+from greenworker.app.remote.broadcast import Broadcast, asking, node_queue
 from greenworker.app.services import connection_options
+from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.drivers import driver_over, open_any
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import BrokerError, StateFolderError
+from greenworker.protocol.control_state import last_orders
 from greenworker.protocol.fields import MAX_CLOCK
-from greenworker.protocol.orders import last_orders
-from greenworker.threads import LoopThread
 
 logger = logging.getLogger(__name__)
 

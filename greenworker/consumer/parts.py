@@ -8,22 +8,22 @@ from typing import Any
 from kombu.clocks import LamportClock
 
 from greenworker.app.app import App
+from greenworker.base.clock import Timer
+from greenworker.base.records import record
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.publisher import Publisher
-from greenworker.clock import Timer
 from greenworker.consumer.strategy import TaskServices
 from greenworker.control.node import Worker
-from greenworker.execution.loop_watch import LoopWatch
-from greenworker.execution.pool import Pool
-from greenworker.execution.pool_size import PoolSize
+from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
-from greenworker.execution.task_limits import TaskLimits
 from greenworker.green.base import LoopWaiter
-from greenworker.records import record
+from greenworker.pool.base import Pool
+from greenworker.pool.size import PoolSize
 from greenworker.results.store import ResultStore
 from greenworker.settings import Settings
+from greenworker.watchdog.loop_monitor import LoopWatch
 
 
 @record
@@ -53,7 +53,7 @@ class WorkerParts:
     # What operators have changed on this node
     revocations: Revocations
     paused_queues: StateTable
-    told: StateTable  # see consumer/orders
+    told: StateTable  # see consumer/control_state
     task_limits: TaskLimits
 
     # Other nodes and clients

@@ -35,9 +35,9 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import driver_of
 from greenworker.broker.source import AMPLE_BYTES, Source
 from greenworker.errors import BrokerError, GreenworkerError
-from greenworker.execution.pool import Pool
 from greenworker.execution.state_table import StateTable
-from greenworker.protocol.orders import QUEUE, now
+from greenworker.pool.base import Pool
+from greenworker.protocol.control_state import QUEUE, now
 
 logger = logging.getLogger(__name__)
 

@@ -13,21 +13,21 @@ from typing import Any, Protocol
 
 from greenworker.app.app import App
 from greenworker.app.task import Task
+from greenworker.base.clock import Clock
+from greenworker.base.records import record
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
-from greenworker.clock import Clock
 from greenworker.errors import AppError, MalformedMessage, NotRegistered, UnsignedMessage
-from greenworker.execution.companions import Companions
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Companions
 from greenworker.execution.request import Request, identity_of
 from greenworker.execution.settlement import Settler
 from greenworker.protocol.dead_letters import MALFORMED, UNSIGNED
 from greenworker.protocol.message import Limits, TaskMessage, decode_sheltered, decode_task, readable_part
-from greenworker.protocol.repeat_marks import SENT_AGAIN
+from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.shelter import SHELTERED_BYTES
 from greenworker.protocol.signing import check_signature
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """The agent ``throttle``: takes slots away while the loop is late or memory is short, and gives them back afterwards.
 
 The loop can be late because it has too many tasks, or because a single task blocks it; fewer slots only help with the
-first. The two are told apart by the share of late beats (execution/load): beats come at regular times, so that share is
+first. The two are told apart by the share of late beats (watchdog/lag): beats come at regular times, so that share is
 the share of time in which the loop is busy. Slots are taken away only if that is 90% or more.
 """
 
@@ -12,10 +12,10 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from greenworker.base.memory import resident_bytes
+from greenworker.base.records import record
 from greenworker.consumer.actor import Actor
-from greenworker.execution.load import percentile
-from greenworker.execution.memory import resident_bytes
-from greenworker.records import record
+from greenworker.watchdog.lag import percentile
 
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer

@@ -20,16 +20,16 @@ from uuid import NAMESPACE_URL, uuid5
 from kombu.clocks import LamportClock
 
 from greenworker.app.app import App
-from greenworker.app.events import event_queue
 from greenworker.app.options import SendOptions
+from greenworker.app.remote.events import event_queue
+from greenworker.base.clock import Clock, Ticker, Timer
+from greenworker.base.records import record
 from greenworker.broker.events import EventDispatcher
-from greenworker.clock import Clock, Ticker, Timer
 from greenworker.control.elections import DONE, Act, Duty, Elections
 from greenworker.errors import BrokerError, MalformedMessage, StateFolderError
 from greenworker.protocol.events import NodeEvent, decode_node_event
-from greenworker.protocol.repeat_marks import sent_again
+from greenworker.protocol.redelivery import sent_again
 from greenworker.protocol.serialization import JSON
-from greenworker.records import record
 from greenworker.signals import node_join, node_leave, node_lost
 
 logger = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from greenworker.app.commands import NodeCommand
+from greenworker.app.remote.commands import NodeCommand
 from greenworker.control import control_commands, inspect_commands
 
 # The names that clients before Celery 5 use

@@ -9,7 +9,7 @@ import logging
 from collections import Counter
 from typing import Annotated, Any
 
-from greenworker.app.commands import (
+from greenworker.app.remote.commands import (
     COUNT,
     DURATION,
     FEWEST,
@@ -27,9 +27,9 @@ from greenworker.app.commands import (
     NodeCommands,
     stamps,
 )
-from greenworker.app.lost_work import tell_revoked
-from greenworker.app.unique import lock_claim
-from greenworker.clock import SystemClock
+from greenworker.app.send.stale_locks import tell_revoked
+from greenworker.app.send.unique import lock_claim
+from greenworker.base.clock import SystemClock
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError
 from greenworker.execution.request import Request

@@ -30,8 +30,8 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from greenworker.base.records import record
 from greenworker.protocol.events import NodeEvent
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

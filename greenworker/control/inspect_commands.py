@@ -1,6 +1,6 @@
 """The remote-control commands that describe a node and the tasks that it has.
 
-Clients, the command line and docs/operating.md get a command from its signature and docstring (app/commands has
+Clients, the command line and docs/operating.md get a command from its signature and docstring (app/remote/commands has
 the rules), in the order of this file: run scripts/check --fix after a change. For that, annotations must be objects, so
 there is no ``from __future__ import annotations`` here.
 """
@@ -22,18 +22,18 @@ from kombu.connection import Connection
 from kombu.entity import Exchange, Queue
 
 import greenworker
-from greenworker.app.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
+from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
+from greenworker.base.memory import resident_bytes
+from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
 from greenworker.control.node import Node
 from greenworker.errors import GreenworkerError
-from greenworker.execution.memory import resident_bytes
 from greenworker.execution.request import Request, Stage
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.model import BrokerSettings
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import mask_url
-from greenworker.units import MIB
 
 commands = NodeCommands()
 

@@ -24,15 +24,15 @@ from typing import Any
 
 from kombu import matcher
 
-from greenworker.app.broadcast import node_queue
-from greenworker.app.commands import NO_COMMAND, NodeCommand
+from greenworker.app.remote.broadcast import node_queue
+from greenworker.app.remote.commands import NO_COMMAND, NodeCommand
 from greenworker.broker.drivers import driver_of
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, EncodeError, GreenworkerError, MalformedMessage, StateFolderError
+from greenworker.protocol.control_state import ordered_by
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.orders import ordered_by
 from greenworker.protocol.pidbox import REPLY_EXCHANGE, Command, decode_command, encode_reply
 
 logger = logging.getLogger(__name__)

@@ -15,14 +15,14 @@ from greenworker.broker.events import EventDispatcher
 from greenworker.control.cluster import Cluster
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.loop_watch import LoopWatch
-from greenworker.execution.pool import Pool
-from greenworker.execution.pool_size import PoolSize
+from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
-from greenworker.execution.task_limits import TaskLimits
-from greenworker.protocol.orders import Order
+from greenworker.pool.base import Pool
+from greenworker.pool.size import PoolSize
+from greenworker.protocol.control_state import Order
 from greenworker.settings import Settings
+from greenworker.watchdog.loop_monitor import LoopWatch
 
 
 class Worker(Protocol):
@@ -49,7 +49,7 @@ class Queues(Protocol):
 
 
 class Orders(Protocol):
-    """What all nodes were told about queues and limits; see consumer/orders."""
+    """What all nodes were told about queues and limits; see consumer/control_state."""
 
     @property
     def known(self) -> Sequence[Order]: ...

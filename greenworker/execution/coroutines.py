@@ -9,11 +9,11 @@ import threading
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
-from greenworker.clock import Timer
+from greenworker.base.clock import Timer
 from greenworker.green.base import Library
 
 if TYPE_CHECKING:
-    from greenworker.execution.event_loop import Around, EventLoop
+    from greenworker.execution.asyncio_loop import Around, EventLoop
 
 
 class CoroutineRunner:
@@ -54,7 +54,7 @@ class CoroutineRunner:
             loop.stop()
 
     def _make_loop(self) -> EventLoop:
-        from greenworker.execution.event_loop import EventLoop
+        from greenworker.execution.asyncio_loop import EventLoop
 
         with self._guard:
             self._loop = self._loop or EventLoop(self._library, self._timer, self._block_after, self._around)

@@ -16,19 +16,19 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from greenworker.base.clock import Clock, Timer, TimerEntry
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing
-from greenworker.clock import Clock, Timer, TimerEntry
-from greenworker.execution.companions import Companions
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Companions
 from greenworker.execution.outcome import Revoked
-from greenworker.execution.pool import Pool, PoolClosedError
-from greenworker.execution.rate_limits import RateLimits, SharedRate, TokenBucket
 from greenworker.execution.request import SUBMIT, WAITING, Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
+from greenworker.limits.rate_limits import RateLimits, SharedRate, TokenBucket
+from greenworker.pool.base import Pool, PoolClosedError
 
 logger = logging.getLogger(__name__)
 

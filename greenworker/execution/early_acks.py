@@ -16,11 +16,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
+from greenworker.base.clock import Timer
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import ACK, Envelope
 from greenworker.broker.source import Source
 from greenworker.broker.virtual import encode_message, own_properties
-from greenworker.clock import Timer
 from greenworker.errors import EncodeError
 from greenworker.execution.inflight import ACK_SENT, ACK_STORED, SESSION, STARTED, Entry, InflightFile
 from greenworker.execution.outcome import Rejected

@@ -21,14 +21,14 @@ from typing import Any
 
 from greenworker.app.context import CURRENT
 from greenworker.app.retries import deciding_exception
+from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import ACK, Settlement
-from greenworker.clock import Clock, Timer
 from greenworker.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution import coroutines
-from greenworker.execution.companions import Companions, Moments
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OnOverdue, OnStuck, TimeLimits
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Companions, Moments
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -40,12 +40,12 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.pool import Run
 from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, START, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.settlement import Settler
+from greenworker.pool.base import Run
 from greenworker.protocol.display import shortened, text_of
-from greenworker.protocol.repeat_marks import SENT_AGAIN
+from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.tracebacks import traceback_text
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ _PACKAGE = Path(__file__).parents[1]
 NOTHING = Succeeded(None)  # what most tasks return, made once
 AROUND_BODIES = frozenset({__file__, str(_PACKAGE / "bridge" / "tasks.py")})  # what calls a body
 # By their names, since they import asyncio.
-_AROUND_COROUTINES = frozenset({str(_PACKAGE / "execution" / "event_loop.py"), str(_PACKAGE / "green" / "hosts.py")})
+_AROUND_COROUTINES = frozenset({str(_PACKAGE / "execution/asyncio_loop.py"), str(_PACKAGE / "green/aio/runners.py")})
 _OWN_FILES = AROUND_BODIES | _AROUND_COROUTINES | {coroutines.__file__}
 
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from greenworker.clock import boot_id
+from greenworker.base.clock import boot_id
 
 logger = logging.getLogger(__name__)
 

@@ -18,11 +18,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.clock import Clock, Timer, TimerEntry
+from greenworker.base.clock import Clock, Timer, TimerEntry
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
 from greenworker.execution.outcome import Outcome, TimedOut
-from greenworker.execution.pool import Run
 from greenworker.execution.request import Request
+from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)
 

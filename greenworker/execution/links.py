@@ -18,19 +18,19 @@ from typing import Any
 from greenworker.app import links
 from greenworker.app.app import App
 from greenworker.app.options import SendOptions
-from greenworker.app.sending import id_of
+from greenworker.app.send.messages import id_of
 from greenworker.app.signature import Signature
+from greenworker.base.clock import Clock
+from greenworker.base.records import record
 from greenworker.broker.delivery import Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
-from greenworker.clock import Clock
 from greenworker.errors import EncodeError, TaskLostError
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.results import FAILURE, ResultMeta
-from greenworker.records import record
 from greenworker.results.record import unstorable
 from greenworker.results.store import ResultStore
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import field
 from typing import Any, ClassVar
 
+from greenworker.base.records import record
 from greenworker.errors import Reject, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
-from greenworker.records import record
 
 
 class Outcome:

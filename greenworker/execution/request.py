@@ -17,14 +17,14 @@ from greenworker.app.options import RunOptions
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.errors import Retry
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent
-from greenworker.protocol.repeat_marks import RETURNED, returned
+from greenworker.protocol.redelivery import RETURNED, returned
 
 if TYPE_CHECKING:
     from greenworker.app.task import Task
-    from greenworker.clock import TimerEntry
+    from greenworker.base.clock import TimerEntry
     from greenworker.execution.inflight import Entry
     from greenworker.execution.outcome import Outcome
-    from greenworker.execution.pool import Run
+    from greenworker.pool.base import Run
 
 
 class Stage(enum.Enum):

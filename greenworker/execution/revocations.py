@@ -12,12 +12,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 
+from greenworker.base.threads import QueueThread
 from greenworker.broker.task_stores import RevokedTasks, RevokeStore
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.state_table import StateTable
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.stamps import stamps_of
-from greenworker.threads import QueueThread
 
 logger = logging.getLogger(__name__)
 

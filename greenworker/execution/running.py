@@ -15,9 +15,9 @@ from greenworker.execution.executor import with_place
 from greenworker.execution.interruption import interrupt
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Outcome, PutBack, Revoked, TimedOut
-from greenworker.execution.pool import Pool, Run
 from greenworker.execution.request import FINISH, RUNNING, IllegalStageError, Request
 from greenworker.execution.settlement import Settler
+from greenworker.pool.base import Pool, Run
 from greenworker.protocol.stamps import stamps_of
 
 logger = logging.getLogger(__name__)

@@ -19,13 +19,13 @@ from collections.abc import Callable, Mapping, Sequence
 from greenworker.app.app import App
 from greenworker.app.registry import Registry
 from greenworker.app.retries import retry_message
+from greenworker.app.send.unique import free_lock
 from greenworker.app.task import Task
-from greenworker.app.unique import free_lock
+from greenworker.base.clock import Clock
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Fate, Replacer
-from greenworker.clock import Clock
 from greenworker.errors import (
     EncodeError,
     NotRegistered,
@@ -33,9 +33,9 @@ from greenworker.errors import (
     StateFolderError,
     TaskLostError,
 )
-from greenworker.execution.companions import Companion, Companions
 from greenworker.execution.ledger import HELD_BACK, Ledger
 from greenworker.execution.links import Link, Links, children
+from greenworker.execution.middleware import Companion, Companions
 from greenworker.execution.outcome import (
     Failed,
     Ignored,

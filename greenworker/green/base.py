@@ -8,7 +8,7 @@ gevent, eventlet and plain threads. A Library adds what each of them does in its
 * HubCaller lets native threads call functions in the hub, the library's event loop.
 * ``original`` returns functions as they were before patching.
 
-``green/greens.py`` picks the Library for a pool.
+``green/backends.py`` picks the Library for a pool.
 """
 
 from __future__ import annotations

@@ -30,8 +30,8 @@ from greenlet import GreenletExit, getcurrent
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 from greenworker.green.patching import let_threads_inherit
+from greenworker.green.run_queue import Turns
 from greenworker.green.timeouts import TIMEOUTS, cancel_pending, noting_start
-from greenworker.green.turns import Turns
 from greenworker.green.waiting import HubWaiter
 
 

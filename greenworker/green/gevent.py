@@ -31,8 +31,8 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 from greenworker.green.patching import let_threads_inherit
+from greenworker.green.run_queue import LONGEST_TURN, Turns
 from greenworker.green.timeouts import TIMEOUTS, cancel_pending, noting_start
-from greenworker.green.turns import LONGEST_TURN, Turns
 from greenworker.green.waiting import HubWaiter
 
 READ = 1  # libev's EV_READ

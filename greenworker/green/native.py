@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any
 
+from greenworker.base.threads import without_gc
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
-from greenworker.threads import without_gc
 
 
 class NativeWaiter:

@@ -242,8 +242,8 @@ def _switch_psycogreen_on() -> None:
 
 
 def _mend_asyncio(pool: str) -> None:
-    from greenworker.green.event_loops import mend
-    from greenworker.green.greens import library
+    from greenworker.green.aio.loops import mend
+    from greenworker.green.backends import library
 
     mend(library(pool))
 
@@ -255,7 +255,7 @@ def _mend_processes(pool: str) -> None:
 
 
 def _replace_uvloop() -> None:
-    from greenworker.green.event_loops import replace_uvloop
+    from greenworker.green.aio.loops import replace_uvloop
 
     replace_uvloop()
 

@@ -15,9 +15,9 @@ from typing import Any
 
 from kombu.utils.json import dumps
 
-from greenworker import units
+from greenworker.base import units
+from greenworker.base.records import record
 from greenworker.errors import EncodeError
-from greenworker.records import record
 
 MAX_RUNNING_FORMS = '"5", "2 per header tenant" or "2 per argument customer"'
 UNIQUE_FORMS = '"by args for 1h" or "by argument order for 10m"'

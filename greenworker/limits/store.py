@@ -11,7 +11,7 @@ A store keeps four things:
   empty. If the mark is another one now, the store refuses: the place stays with its holder, who looks into the queue
   again. So no message is forgotten there.
 * For the place of a unique task, where its work is (Work); and which queues were emptied, and which tasks revoked. So a
-  sender who finds the place taken can tell whether the work is still there (app/lost_work.py).
+  sender who finds the place taken can tell whether the work is still there (app/send/stale_locks.py).
 
 Each start of a rate has an exact time and is given out only once. Starts are given out in advance, but at most for the
 next HORIZON seconds. So a killed worker wastes few of them, and each worker that asks gets its turn. As long as some
@@ -26,8 +26,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import field
 from typing import Protocol
 
-from greenworker import units
-from greenworker.records import record
+from greenworker.base import units
+from greenworker.base.records import record
 
 EVER = 3_650 * units.DAY  # ``within`` for all side queues, even those of an app that is started again after years
 FORGET_AFTER = 60.0  # seconds without a change (lease_timeout, if that is more) after which a side queue may be deleted

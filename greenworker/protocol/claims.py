@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from greenworker.records import record
+from greenworker.base.records import record
 
 CLAIM_HEADER = "x-greenworker-project"
 NO_CODE = "-"  # the sender has no code for the task, only its name and arguments

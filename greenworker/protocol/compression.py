@@ -14,10 +14,10 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
+from greenworker.base.threads import Pacer
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol.display import bounded_text, shown
 from greenworker.protocol.slices import joined, slices
-from greenworker.threads import Pacer
 
 HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # imported where a message is packed by it: 0.4 MB
 

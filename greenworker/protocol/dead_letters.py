@@ -12,11 +12,11 @@ from dataclasses import asdict, replace
 from datetime import datetime
 from typing import Any
 
+from greenworker.base.records import record
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import BROKER_HEADERS, Envelope, decode_task
-from greenworker.protocol.repeat_marks import RETURNED, SENT_AGAIN
-from greenworker.records import record
+from greenworker.protocol.redelivery import RETURNED, SENT_AGAIN
 
 REASON_HEADER = "x-greenworker-reason"
 KIND_HEADER = "x-greenworker-kind"

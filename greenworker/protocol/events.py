@@ -18,10 +18,10 @@ from json.encoder import encode_basestring_ascii as _quoted
 from time import altzone, localtime, time, time_ns, timezone
 from typing import Any
 
+from greenworker.base.records import record
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.fields import MAX_CLOCK, required_text, wrong
 from greenworker.protocol.message import Envelope, TaskMessage
-from greenworker.records import record
 
 EXCHANGE = "celeryev"
 OF_NODES = "worker-"

@@ -13,10 +13,10 @@ from typing import Any
 import kombu.serialization
 from kombu.serialization import registry
 
+from greenworker.base.records import record
+from greenworker.base.threads import Pacer
 from greenworker.protocol.large_values import LARGE_CHARS, PIECE_CHARS, Parts, size_of
 from greenworker.protocol.slices import PacedFile, Piece, joined, slices
-from greenworker.records import record
-from greenworker.threads import Pacer
 
 PACED_BYTES = 16_384  # of YAML, which take a tenth of a second
 _MSGPACK_HEADER = struct.Struct(">BI")  # of more than 65,535 bytes

@@ -16,10 +16,10 @@ from typing import Any
 
 from kombu.utils.json import JSONEncoder
 
+from greenworker.base.threads import let_others_run
 from greenworker.protocol.large_values import PIECE_CHARS, Parts, size_of
 from greenworker.protocol.shelter import without_full_collections
 from greenworker.protocol.slices import joined
-from greenworker.threads import let_others_run
 
 _SPACE = re.compile(r"[ \t\n\r]*")
 _COLON = re.compile(r"[ \t\n\r]*:[ \t\n\r]*")

@@ -1,4 +1,4 @@
-"""The header with which the message of a unique task names its lock (app/unique.py)."""
+"""The header with which the message of a unique task names its lock (app/send/unique.py)."""
 
 from __future__ import annotations
 

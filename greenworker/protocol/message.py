@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Protocol, TypeGuard
 
+from greenworker.base.records import record
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol import compression as compressions
 from greenworker.protocol.display import bounded_repr, shown
@@ -49,7 +50,6 @@ from greenworker.protocol.serialization import (
     quick_json,
 )
 from greenworker.protocol.shelter import Shelter, without_full_collections
-from greenworker.records import record
 
 MAX_BODY_BYTES = 128 * 1024 * 1024
 MAX_HEADERS = 1000

@@ -11,12 +11,12 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from greenworker.base.records import record
 from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.serialization import decode, encode
-from greenworker.records import record
 
 NAMESPACE = "celery"  # Celery's ``control_exchange``
 REPLY_EXCHANGE = f"reply.{NAMESPACE}.pidbox"

@@ -24,13 +24,13 @@ from kombu.exceptions import SerializerNotInstalled
 from kombu.serialization import dumps, loads, registry
 from kombu.utils.json import JSONEncoder, object_hook
 
+from greenworker.base.threads import let_others_run
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
 from greenworker.protocol import large_json
 from greenworker.protocol.display import bounded_text, shown
 from greenworker.protocol.large_formats import PACED_BYTES, paced_reader, paced_writer
 from greenworker.protocol.large_values import LARGE_CHARS, compiled, size_of
 from greenworker.protocol.slices import joined
-from greenworker.threads import let_others_run
 
 try:
     import msgspec

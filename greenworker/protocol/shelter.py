@@ -21,9 +21,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from greenworker.base.records import record
+from greenworker.base.threads import Pacer, QueueThread
 from greenworker.protocol.large_values import LARGE_CHARS, compiled, size_of
-from greenworker.records import record
-from greenworker.threads import Pacer, QueueThread
 
 SHELTERED_BYTES = 32_768  # of a body; a smaller one is not worth a Shelter
 CROWD_CHARS = 8 * 2**20  # of all values that a process has, from which on they are hidden

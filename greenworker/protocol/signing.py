@@ -14,10 +14,10 @@ from typing import Any
 
 from kombu.serialization import dumps
 
+from greenworker.base.threads import let_others_run
 from greenworker.errors import EncodeError, UnsignedMessage
 from greenworker.protocol.message import PROTOCOL_HEADERS, Envelope
 from greenworker.protocol.slices import SLICE_BYTES, slices
-from greenworker.threads import let_others_run
 
 SIGNATURE_HEADER = "x-greenworker-signature"
 

@@ -10,7 +10,7 @@ import io
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from greenworker.threads import Pacer, let_others_run
+from greenworker.base.threads import Pacer, let_others_run
 
 SLICE_BYTES = 3 * 2**20  # a multiple of 3 and 4, so that slices fit together in base64
 

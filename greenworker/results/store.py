@@ -14,10 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from greenworker.base.records import record
 from greenworker.errors import MalformedMessage, ResultsError, ResultTimeoutError
 from greenworker.protocol.results import READY_STATES, ResultMeta, decode_meta
 from greenworker.protocol.serialization import decode, encode
-from greenworker.records import record
 from greenworker.results.record import Record, make_record
 from greenworker.results.writer import IDLE_LIMIT, ResultsWriter, Spill
 

@@ -25,9 +25,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import IO, Protocol
 
+from greenworker.base.threads import QueueThread
 from greenworker.errors import ResultsError
 from greenworker.results.record import Record, RefusedRecordError, stand_in
-from greenworker.threads import QueueThread
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
-from greenworker.records import record
+from greenworker.base.records import record
 from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
 from greenworker.settings.named import LONGEST_NAME_BYTES, PeriodicSettings, QueueSettings

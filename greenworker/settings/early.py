@@ -37,7 +37,7 @@ def wants_supervisor(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
 
 
 def has_place(environ: Mapping[str, str]) -> bool:
-    """Whether a supervisor has started this process: see worker/place.py."""
+    """Whether a supervisor has started this process: see service/ipc.py."""
     try:
         # In a worker that a task has started, which inherits the environment, the descriptor is closed.
         return stat.S_ISSOCK(os.fstat(place_descriptor(environ)).st_mode)

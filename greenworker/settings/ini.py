@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from greenworker.records import record
+from greenworker.base.records import record
 
 CONFIG_FLAGS = ("-C", "--config")
 CONFIG_VARIABLE = "GREENWORKER_CONFIG"

@@ -15,9 +15,9 @@ from dataclasses import field
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from greenworker import units
-from greenworker.control_groups import processors
-from greenworker.records import record
+from greenworker.base import units
+from greenworker.base.cgroups import processors
+from greenworker.base.records import record
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Literal
 
-from greenworker import units
-from greenworker.records import record
+from greenworker.base import units
+from greenworker.base.records import record
 from greenworker.settings.kinds import (
     Address,
     Boolean,

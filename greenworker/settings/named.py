@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from greenworker import schedules, units
-from greenworker.records import record
+from greenworker import schedules
+from greenworker.base import units
+from greenworker.base.records import record
 from greenworker.schedules import Schedule
 from greenworker.settings.kinds import Arguments, Boolean, Choice, Duration, Integer, Text, one_word, optional, setting
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from greenworker.records import record
+from greenworker.base.records import record
 from greenworker.settings import table
 from greenworker.settings.ini import COMMENT, CONTROL, Document, Entry, SourceFile, normal_key, read_ini
 from greenworker.settings.model import Origin

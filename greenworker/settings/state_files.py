@@ -19,8 +19,8 @@ import pwd
 import stat
 from pathlib import Path
 
+from greenworker.base.records import record
 from greenworker.errors import StateFolderError
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import MISSING, Field, fields
 from typing import Any
 
-from greenworker.records import record
+from greenworker.base.records import record
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.kinds import Column, Kind, Switches
 from greenworker.settings.model import (

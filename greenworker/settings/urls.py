@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from urllib.parse import parse_qsl, quote, unquote
 
-from greenworker.records import record
+from greenworker.base.records import record
 from greenworker.settings.kinds import Kind
 from greenworker.settings.secrets import MASK
 

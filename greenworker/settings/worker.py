@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from greenworker import units
-from greenworker.records import record
+from greenworker.base import units
+from greenworker.base.records import record
 from greenworker.settings.kinds import (
     MOST_SLOTS,
     Boolean,

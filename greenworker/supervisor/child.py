@@ -1,4 +1,4 @@
-"""One worker process, as its supervisor sees it. ``worker/place.py`` says what the two tell each other."""
+"""One worker process, as its supervisor sees it. ``service/ipc.py`` says what the two tell each other."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from greenworker.worker.place import REPORT_INTERVAL, Place, Report
+from greenworker.service.ipc import REPORT_INTERVAL, Place, Report
 
 logger = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class Child:
             self.busy_at = self.reported_at = time.monotonic()
 
     def ask(self, question: str, **arguments: Any) -> Future[Any]:
-        """Ask it something (worker/inspector.py has the questions). Does not wait; whoever does needs a timeout.
+        """Send the worker a request (see worker/process/inspector.py) without waiting for the reply.
 
         Raises OSError if it has ended, or reads nothing any more.
         """

@@ -24,13 +24,13 @@ from datetime import UTC, datetime
 from typing import Any
 from uuid import uuid4
 
+from greenworker.base.units import format_duration, format_size
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, SettingsError
+from greenworker.service.early_signals import END_SIGNALS, HARMLESS, EarlySignals, on_terminal
+from greenworker.service.ipc import FAMILY, REPORT_INTERVAL, SHORTEST_RELOAD, WORKER_EXITED, Report
+from greenworker.service.systemd import Service
 from greenworker.settings import Settings
 from greenworker.supervisor.child import Begin, Child
-from greenworker.units import format_duration, format_size
-from greenworker.worker.early_signals import END_SIGNALS, HARMLESS, EarlySignals, on_terminal
-from greenworker.worker.place import FAMILY, REPORT_INTERVAL, SHORTEST_RELOAD, WORKER_EXITED, Report
-from greenworker.worker.systemd import Service
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from greenworker.app.publishers import SignallingPublisher
+from greenworker.app.send.publishers import SignallingPublisher
 from greenworker.app.task import Task
 from greenworker.broker.publisher import Outgoing, Peek, Publisher, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task

@@ -11,8 +11,8 @@ from typing import Self
 from greenworker.app.app import App
 from greenworker.settings import Settings
 from greenworker.worker.controller import WorkController
+from greenworker.worker.process.signals import End
 from greenworker.worker.shutdown import HANG_TIMEOUT
-from greenworker.worker.signals import End
 from greenworker.worker.steps import STEPS
 
 START_TIMEOUT = 10.0

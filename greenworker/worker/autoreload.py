@@ -13,10 +13,10 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import Step
 from greenworker.errors import SettingsError
-from greenworker.threads import LoopThread
-from greenworker.worker.restart import Trial
+from greenworker.worker.process.restart import Trial
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
@@ -86,7 +86,7 @@ def _watch(*folders: str, **options: Any) -> Iterator[Any]:
 class Autoreload(Step["WorkController"]):
     """Starts the worker again when a module of the project has changed, with ``--reload``.
 
-    It only asks the worker to end: ``cli/worker`` starts the new process when this worker has ended.
+    It only asks the worker to end: ``cli/run_worker`` starts the new process when this worker has ended.
     """
 
     name: ClassVar[str] = "autoreload"

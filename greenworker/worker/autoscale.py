@@ -11,13 +11,13 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from greenworker.base.clock import Ticker, Timer
 from greenworker.bootsteps import StartStopStep
-from greenworker.clock import Ticker, Timer
-from greenworker.execution.load import percentile
-from greenworker.execution.loop_watch import LoopWatch
-from greenworker.execution.pool import Pool
-from greenworker.execution.pool_size import PoolSize
+from greenworker.pool.base import Pool
+from greenworker.pool.size import PoolSize
 from greenworker.settings.kinds import SlotRange
+from greenworker.watchdog.lag import percentile
+from greenworker.watchdog.loop_monitor import LoopWatch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -16,35 +16,35 @@ from typing import Any
 from kombu.clocks import LamportClock
 
 from greenworker.app.app import App
+from greenworker.base.clock import Clock, SystemClock, Timer
+from greenworker.base.memory import bytes_left, resident_bytes
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.order import user_steps
 from greenworker.broker.delivery import QueueSpec
-from greenworker.clock import Clock, SystemClock, Timer
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
 from greenworker.execution.dispatch import Dispatcher
-from greenworker.execution.engine import Engine
 from greenworker.execution.ledger import FORGOTTEN_ACKS, UNPROVEN_AGE, Ledger
-from greenworker.execution.loop_watch import LoopWatch
-from greenworker.execution.measures import Measures
-from greenworker.execution.memory import bytes_left, resident_bytes
-from greenworker.execution.pool import CAPABILITIES, Pool
-from greenworker.execution.pool_size import PoolSize
-from greenworker.execution.preemption import Occupant, preemption
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.state_table import StateTable
+from greenworker.green.backends import library
 from greenworker.green.base import Library
-from greenworker.green.greens import library
+from greenworker.middleware.metrics import Measures
+from greenworker.pool.base import CAPABILITIES, Pool
+from greenworker.pool.size import PoolSize
+from greenworker.service.early_signals import END_SIGNALS
+from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.signals import worker_init, worker_ready, worker_shutdown, worker_shutting_down
-from greenworker.worker.early_signals import END_SIGNALS
-from greenworker.worker.guardian import Guardian
-from greenworker.worker.place import REPORT_INTERVAL, Report
-from greenworker.worker.restart import Restarts, Try
+from greenworker.watchdog.guardian import Guardian
+from greenworker.watchdog.loop_monitor import LoopWatch
+from greenworker.watchdog.preemption import Occupant, preemption
+from greenworker.worker.engine import Engine
+from greenworker.worker.process.restart import Restarts, Try
+from greenworker.worker.process.signals import WORK_SIGNALS, End, EndSignals, Hangup, SignalListener
 from greenworker.worker.shutdown import Shutdown
-from greenworker.worker.signals import WORK_SIGNALS, End, EndSignals, Hangup, SignalListener
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class WorkController:
     loop_watch: LoopWatch
     revocations: Revocations
     paused_queues: StateTable
-    told: StateTable  # see consumer/orders
+    told: StateTable  # see consumer/control_state
     changed_limits: StateTable
     logical_clock: LamportClock
     consumer: Consumer

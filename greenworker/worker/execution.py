@@ -15,28 +15,28 @@ from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.events import EventBuffer, EventDispatcher
 from greenworker.broker.replacer import Replacer
 from greenworker.consumer.strategy import TaskServices
-from greenworker.execution.companions import Companion, Companions
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.crashes import Crashes
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.hooks import Hooks
 from greenworker.execution.interruption import TimedCalls
-from greenworker.execution.limit_calls import LimitCalls
+from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.links import ERRBACK_TIMEOUT
-from greenworker.execution.max_running import Places
-from greenworker.execution.rate_limits import RateLimits, SharedRate
-from greenworker.execution.release import DJANGO, Releases, find_releases, uses_django
-from greenworker.execution.removed_limits import RemovedLimits
+from greenworker.execution.middleware import Companion, Companions
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler, StartedResults
-from greenworker.execution.task_events import TaskEvents
-from greenworker.execution.task_limits import TaskLimits
-from greenworker.execution.task_signals import Signals
-from greenworker.execution.unique_locks import QueueProgress, UniqueLocks
-from greenworker.green.hub_calls import HubCalls
+from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.limits.client import LimitCalls
+from greenworker.limits.rate_limits import RateLimits, SharedRate
+from greenworker.middleware.events import TaskEvents
+from greenworker.middleware.hooks import Hooks
+from greenworker.middleware.max_running import Places
+from greenworker.middleware.poison import Crashes
+from greenworker.middleware.release import DJANGO, Releases, find_releases, uses_django
+from greenworker.middleware.side_queues import RemovedLimits
+from greenworker.middleware.signals import Signals
+from greenworker.middleware.unique import QueueProgress, UniqueLocks
 from greenworker.settings.state import state_directory
 from greenworker.worker.recovery import Recovery, inflight_key
 

@@ -1,7 +1,7 @@
 """The Pool step: makes the pool that ``[worker] pool`` names, and watches the loop that it runs in.
 
 The pools are in ``pool_slots`` (gevent, eventlet, threads) and ``pool_solo``. What they have in common is
-described in ``execution/pool``.
+described in ``pool/base``.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.bootsteps import Step
 from greenworker.errors import StopTask
-from greenworker.execution.blocks import BlockPolicy
-from greenworker.execution.hangs import HangWatch
-from greenworker.execution.loop_watch import LoopWatch
-from greenworker.execution.pool import CAPABILITIES
-from greenworker.execution.pool import Pool as PoolProtocol
-from greenworker.execution.pool_size import PoolSize
 from greenworker.execution.request import Request
 from greenworker.green.base import Library
-from greenworker.worker.pool_slots import SlotPool, ThreadPool
-from greenworker.worker.pool_solo import SoloPool
+from greenworker.pool.base import CAPABILITIES
+from greenworker.pool.base import Pool as PoolProtocol
+from greenworker.pool.size import PoolSize
+from greenworker.pool.slots import SlotPool, ThreadPool
+from greenworker.pool.solo import SoloPool
+from greenworker.watchdog.blocking import BlockPolicy
+from greenworker.watchdog.hangs import HangWatch
+from greenworker.watchdog.loop_monitor import LoopWatch
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController

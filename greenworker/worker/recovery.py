@@ -22,8 +22,8 @@ from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, Entry, InflightFile
 from greenworker.execution.outcome import Failed, Ignored
-from greenworker.execution.pool import Run
 from greenworker.execution.request import SUBMIT, Request
+from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.results.store import ResultStore, is_final
 from greenworker.settings import mask_url

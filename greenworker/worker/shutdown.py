@@ -20,7 +20,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import PutBack
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
-from greenworker.worker.signals import End
+from greenworker.worker.process.signals import End
 
 logger = logging.getLogger(__name__)
 

@@ -22,15 +22,15 @@ from urllib.parse import quote
 
 from kombu.clocks import LamportClock
 
+from greenworker.base.clock import Ticker
+from greenworker.base.threads import let_others_run
 from greenworker.bootsteps import Step
 from greenworker.broker.sqlite.database import DAMAGED, Database, Opening, Schema, primary_code
-from greenworker.clock import Ticker
 from greenworker.errors import StateFolderError
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose
-from greenworker.threads import let_others_run
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController

@@ -15,9 +15,9 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from greenworker.base.clock import Clock
+from greenworker.base.threads import keep_running, let_others_run
 from greenworker.bootsteps import Step
-from greenworker.clock import Clock
-from greenworker.threads import keep_running, let_others_run
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController

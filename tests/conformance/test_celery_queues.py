@@ -15,6 +15,7 @@ from celery import Celery
 from kombu import Exchange, Queue, binding
 from kombu.common import Broadcast
 
+from greenworker.base.clock import SystemClock
 from greenworker.bridge.app import CeleryApp
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.dead_letters import DeadLetters
@@ -23,9 +24,8 @@ from greenworker.broker.drivers import driver_at, make_source
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.replacer import Replacer
 from greenworker.broker.source import Source, SourceOptions
-from greenworker.clock import SystemClock
 from greenworker.execution.ledger import Ledger
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from greenworker.settings import load_settings
 from tests.support.dead_letters import dead_letters
 from tests.support.rabbitmq import RabbitMQ

@@ -22,8 +22,8 @@ from celery.app.control import Control as CeleryControl
 from celery.app.control import Inspect as CeleryInspect
 
 from greenworker import App
-from greenworker.app import control
-from greenworker.app.control import Control, Inspect
+from greenworker.app.remote import control
+from greenworker.app.remote.control import Control, Inspect
 from greenworker.cli.main import run
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import BrokerError

@@ -152,7 +152,7 @@ def test_a_loop_that_was_blocked_longer_than_the_heartbeats_does_not_blame_the_b
     run(
         pool,
         """
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 source = open_source(POOL, URL, got.append, heartbeat=2.0)
 source.start([QueueSpec("q")], 10)
 pump_quiet(source, 1.0)

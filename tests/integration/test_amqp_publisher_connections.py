@@ -90,7 +90,7 @@ def test_an_idle_connection_lives_on_and_an_old_one_is_not_trusted(pool: str, ra
         run(
             pool,
             """
-import greenworker.broker.links as module
+import greenworker.broker.connection_pool as module
 publisher = open_publisher(URL, connections=1, heartbeat=1.0)
 publisher.publish(outgoing(1))
 link = publisher._links._idle.queue[0][0]

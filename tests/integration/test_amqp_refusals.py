@@ -11,12 +11,12 @@ from collections.abc import Iterator
 import pytest
 from kombu.clocks import LamportClock
 
+from greenworker.base.clock import SystemClock
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.events import EventBuffer, EventDispatcher
 from greenworker.broker.publisher import Outgoing, Publisher, Replacement
 from greenworker.broker.replacer import Fate, Replacer
-from greenworker.clock import SystemClock
 from greenworker.execution.ledger import Ledger
 from greenworker.protocol.dead_letters import has_body, read_buried
 from tests.support.amqp_scenes import envelope, open_publisher

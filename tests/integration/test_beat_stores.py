@@ -13,7 +13,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import driver_at
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError, PublishError
-from greenworker.protocol.repeat_marks import SENT_AGAIN
+from greenworker.protocol.redelivery import SENT_AGAIN
 from tests.support.beat import BROKERS, broker_url, take_headers, take_ids
 from tests.support.queue_file import QUEUE, envelope
 from tests.support.worker import wait_until

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from greenworker import App
-from greenworker.execution.pool import CAPABILITIES
-from greenworker.protocol.repeat_marks import SENT_AGAIN
+from greenworker.pool.base import CAPABILITIES
+from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.settings import load_settings
 from tests.support.beat import BROKERS, BeatNode, broker_url, is_whole
 from tests.support.worker import Worker, environment, run, wait_until

@@ -14,9 +14,9 @@ import json, logging, logging.config, os, sys
 from celery import Celery, signals
 from celery.utils.log import get_task_logger
 from greenworker.bridge.logs import begin_logging
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from greenworker.settings import load_settings
-from greenworker.worker.logs import set_up
+from greenworker.service.logs import set_up
 
 OWN = {
     "version": 1,

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from greenworker.app.control import Control
+from greenworker.app.remote.control import Control
 from tests.support.scene import BROKERS, LIGHT, OpenScene
 from tests.support.worker import wait_until
 

@@ -87,7 +87,7 @@ def test_the_least_limit_of_memory_counts() -> None:
         "threads",
         """
 import resource
-from greenworker.execution.memory import bytes_left
+from greenworker.base.memory import bytes_left
 before = bytes_left()
 resource.setrlimit(resource.RLIMIT_AS, (1_000_000_000, 1_000_000_000))
 print(before > 1_000_000_000 > bytes_left() > 500_000_000)
@@ -128,7 +128,7 @@ print(same, min(turns.count("pack"), turns.count("unpack")) >= 8)
 def test_others_run_while_a_large_message_comes_from_redis_and_goes_back(pool: str, redis_url: str) -> None:
     program = """
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.link import open_link
+from greenworker.broker.redis.connection import open_link
 from greenworker.broker.redis.message import entry_end, pack, read_entry
 from greenworker.protocol.message import Envelope
 

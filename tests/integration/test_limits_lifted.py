@@ -9,8 +9,8 @@ import pytest
 from greenworker.app.services import limit_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
-from greenworker.execution.removed_limits import CHUNK, RemovedLimits
 from greenworker.limits.store import EVER, SideQueue
+from greenworker.middleware.side_queues import CHUNK, RemovedLimits
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker import units
+from greenworker.base import units
 from greenworker.broker.redis.limits import SIDE_QUEUES
 from tests.support.limited_tasks import RATE
 from tests.support.limits import LimitScene, most_at_once, open_limit_scene

@@ -13,7 +13,7 @@ import kombu
 import pytest
 import redis
 
-from greenworker.app.broadcast import Broadcast, make_mailbox, tell
+from greenworker.app.remote.broadcast import Broadcast, make_mailbox, tell
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any, open_connection
 from greenworker.broker.listener import Listener, Subscription

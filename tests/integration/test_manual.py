@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.options import TaskOptions
-from greenworker.app.remote_commands import NAMES
+from greenworker.app.remote.generated import NAMES
 from greenworker.cli import main
 from greenworker.settings.command_line import WORDS
 from greenworker.settings.table import find_row

@@ -10,7 +10,10 @@ from tests.support.worker import REPOSITORY, wait_until
 
 MESSAGES = 12
 MOST_FILES = 12
-ARRANGING = {"broker/amqp/arranger", "broker/amqp/consumption"}  # only where RabbitMQ limits each consumer: from 4 on
+ARRANGING = {
+    "broker/amqp/queue_scheduler",
+    "broker/amqp/consumption",
+}  # only where RabbitMQ limits each consumer: from 4 on
 
 # Each call notes the files of the package in which a function was called since the call before: those that settle one
 # message and bring the next.

@@ -10,7 +10,7 @@ from sqlite3 import OperationalError, connect
 
 import pytest
 
-from greenworker.app.broadcast import Broadcast, tell
+from greenworker.app.remote.broadcast import Broadcast, tell
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
 from greenworker.settings.urls import database_path

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
-from greenworker.app.broadcast import make_mailbox
+from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.app.services import connection_options
 from greenworker.broker.drivers import driver_over, open_connection
 from greenworker.consumer.consumer import Consumer

@@ -15,8 +15,8 @@ import pytest
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions, LoginRefusedError
 from greenworker.broker.drivers import open_connection
-from greenworker.broker.redis.link import LINK_ERRORS, open_link
-from greenworker.broker.redis.session import Wanted
+from greenworker.broker.redis.connection import LINK_ERRORS, open_link
+from greenworker.broker.redis.consumer.session import Wanted
 from greenworker.errors import BrokerError
 from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates

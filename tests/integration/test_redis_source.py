@@ -13,9 +13,9 @@ import pytest
 from redis.exceptions import ResponseError
 
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
-from greenworker.broker.redis.intake import BATCH
+from greenworker.broker.redis.consumer.prefetch import BATCH
+from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import UNACKED, UNACKED_INDEX
-from greenworker.broker.redis.source import RedisSource
 from greenworker.errors import BrokerError
 from tests.support.greenproc import POOLS, run_patched
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
@@ -69,7 +69,7 @@ import sys, time, json, threading
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_source
 from greenworker.broker.source import SourceOptions
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.redis_scenes import QUEUE, publish
 url = sys.argv[1]
 publish(url, range(300))
@@ -107,7 +107,7 @@ import sys, time, json, threading
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_source
 from greenworker.broker.source import SourceOptions
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.pool_scenes import until
 from tests.support.redis_scenes import QUEUE, open_publisher, outgoing
 from tests.support.redis_server import client

@@ -156,7 +156,7 @@ def test_one_record_of_the_wrong_type_is_given_up_and_the_others_are_stored(
 
 
 def test_a_forgotten_listener_thread_ends(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("greenworker.broker.redis.channels.IDLE_LIMIT", 0.3)
+    monkeypatch.setattr("greenworker.broker.redis.pubsub.IDLE_LIMIT", 0.3)
     results = make()
     with pytest.raises(ResultTimeoutError):
         results.wait("1", 0.1)

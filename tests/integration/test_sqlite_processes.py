@@ -31,7 +31,7 @@ LATENCIES = """
 import json, sys, threading, time, pathlib
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.source import SqliteSource
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.queue_file import QUEUE
 pool, path, count = sys.argv[1], pathlib.Path(sys.argv[2]), int(sys.argv[3])
 took, ticks = [], [0]

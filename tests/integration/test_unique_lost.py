@@ -19,10 +19,10 @@ import redis
 from amqp import Message
 
 from greenworker import App
-from greenworker.app.broadcast import Broadcast, tell
 from greenworker.app.project import Project
+from greenworker.app.remote.broadcast import Broadcast, tell
+from greenworker.app.send.unique import add_lock
 from greenworker.app.services import connection_options, limit_store
-from greenworker.app.unique import add_lock
 from greenworker.broker.amqp import search as amqp_search
 from greenworker.broker.amqp.search import FEW
 from greenworker.broker.drivers import open_any

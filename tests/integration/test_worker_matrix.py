@@ -10,7 +10,7 @@ from dataclasses import fields
 
 import pytest
 
-from greenworker.execution.pool import CAPABILITIES
+from greenworker.pool.base import CAPABILITIES
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import wait_until
 
@@ -66,7 +66,7 @@ def skip_without(pool: str, capability: str) -> None:
     """Skip what the pool's row in the capability table says it cannot do, naming the row."""
     assert capability in {field.name for field in fields(CAPABILITIES[pool])}
     if not getattr(CAPABILITIES[pool], capability):
-        pytest.skip(f"execution/pool.CAPABILITIES[{pool!r}]: {capability}=False")
+        pytest.skip(f"pool/base.CAPABILITIES[{pool!r}]: {capability}=False")
 
 
 def test_cell_on_the_embedded_broker(embedded: tuple[str, Scene], request: pytest.FixtureRequest) -> None:

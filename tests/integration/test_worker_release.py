@@ -40,7 +40,7 @@ ENDS = {
 RELEASING = """
 import threading
 from greenworker import App
-from greenworker.execution import release
+from greenworker.middleware import release
 from tests.support.journal import note
 
 release.RELEASE_TIMEOUT = 0.2  # read when the worker is made, which is after this import

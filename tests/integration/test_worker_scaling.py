@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from greenworker.execution.load import percentile
+from greenworker.watchdog.lag import percentile
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.worker import Worker, wait_until
 from tests.support.worker_parts import WATCH

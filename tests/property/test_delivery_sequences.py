@@ -25,14 +25,14 @@ from greenworker.consumer.strategy import Intake, TaskServices
 from greenworker.errors import Retry
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.max_running import Places
 from greenworker.execution.outcome import Outcome, Rejected, Retried, Succeeded
-from greenworker.execution.pool import CAPABILITIES
-from greenworker.execution.rate_limits import RateLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.limits.notation import parse_max_running
+from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import SideQueue
+from greenworker.middleware.max_running import Places
+from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import make_executor

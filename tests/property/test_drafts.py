@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greenworker import App
-from greenworker.app import sending
-from greenworker.app.drafts import Drafts
+from greenworker.app.send import messages as sending
+from greenworker.app.send.templates import Drafts
 from greenworker.settings.model import SecuritySettings, Settings, TaskSettings
 from greenworker.settings.named import QueueSettings, RouteSettings
 from tests.support.recording import FixedClock

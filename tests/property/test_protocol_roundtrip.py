@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from kombu.utils.json import dumps as kombu_dumps
 from kombu.utils.json import loads as kombu_loads
 
-from greenworker.app.drafts import Drafts
 from greenworker.app.options import SendOptions
+from greenworker.app.send.templates import Drafts
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, MalformedMessage, UnsignedMessage
 from greenworker.protocol.dead_letters import (

@@ -11,8 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Replacement
+from greenworker.broker.redis.consumer.session import Wanted
 from greenworker.broker.redis.keys import SESSIONS
-from greenworker.broker.redis.session import Wanted
 from tests.support.amqp_scenes import number_of
 from tests.support.redis_scenes import Consumer, Keys, open_publisher, outgoing
 from tests.support.worker import wait_until

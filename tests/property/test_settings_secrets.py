@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from greenworker.cli import check_config, print_config
+from greenworker.cli.commands import check_config, print_config
 from greenworker.errors import SettingsError
 from greenworker.settings import table
 from greenworker.settings.command_line import parse_arguments

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greenworker.errors import LimitStoreError
-from greenworker.execution.rate_limits import ASK_AGAIN, SharedRate
+from greenworker.limits.rate_limits import ASK_AGAIN, SharedRate
 from greenworker.limits.store import HORIZON, Starts, next_starts
 from tests.support.clocks import FakeClock, FakeTimer
 

@@ -12,9 +12,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Replacement
+from greenworker.broker.sqlite.maintenance import release_dead_sessions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions
-from greenworker.broker.sqlite.upkeep import release_dead_sessions
 from tests.support.queue_file import Consumer, outgoing
 
 CONSUMERS = 3

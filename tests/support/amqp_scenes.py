@@ -16,7 +16,7 @@ from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.broker.drivers import make_source, open_connection
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.source import SourceOptions
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 
 DEADLINE = 30.0
 

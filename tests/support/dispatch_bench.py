@@ -11,17 +11,17 @@ from typing import Any
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
-from greenworker.execution.companions import Companion, Moments
-from greenworker.execution.crashes import Crashes
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Companion, Moments
 from greenworker.execution.outcome import Outcome, Succeeded
-from greenworker.execution.pool import CAPABILITIES, PoolClosedError
-from greenworker.execution.rate_limits import RateLimits, SharedRate
 from greenworker.execution.request import Move, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
+from greenworker.limits.rate_limits import RateLimits, SharedRate
+from greenworker.middleware.poison import Crashes
+from greenworker.pool.base import CAPABILITIES, PoolClosedError
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import RecordingSource, in_force, make_app, make_executor, make_request
 

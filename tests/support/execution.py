@@ -10,9 +10,9 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
 from greenworker.broker.publisher import Outgoing, Peek, Replacement
-from greenworker.execution.companions import Companion, Companions
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Companion, Companions
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.protocol.message import TaskMessage, encode_task

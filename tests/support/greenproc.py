@@ -26,7 +26,7 @@ _POOL_SCENE = """
 import contextvars, gc, logging, threading, time
 logging.disable()
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
-from greenworker.execution.pool import CAPABILITIES, PoolClosedError, RunState
+from greenworker.pool.base import CAPABILITIES, PoolClosedError, RunState
 from tests.support.pool_scenes import Gate, started_pool, until
 """
 

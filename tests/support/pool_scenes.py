@@ -6,8 +6,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from greenworker.execution.pool import Pool
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.pool.base import Pool
 from greenworker.worker.pool import make_pool
 
 

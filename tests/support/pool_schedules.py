@@ -22,8 +22,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
-from greenworker.execution.pool import Run, RunState
-from greenworker.worker.pool_slots import SlotPool
+from greenworker.pool.base import Run, RunState
+from greenworker.pool.slots import SlotPool
 from tests.support.pool_scenes import started_pool
 
 TICK = 0.001

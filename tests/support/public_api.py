@@ -140,8 +140,8 @@ def _exit_codes() -> Iterator[Entry]:
 
 def _routes() -> Iterator[Entry]:
     """The server lists them in its answer to an unknown path."""
-    from greenworker.supervisor.server import BadRequestError, Request
-    from greenworker.supervisor.site import Site
+    from greenworker.supervisor.web.routes import Site
+    from greenworker.supervisor.web.server import BadRequestError, Request
 
     site = Site(mock.Mock(), mock.Mock(), lambda: None)
     for method in ("GET", "POST"):
@@ -152,7 +152,7 @@ def _routes() -> Iterator[Entry]:
 
 
 def _metrics() -> Iterator[Entry]:
-    from greenworker.supervisor.metrics import METRICS
+    from greenworker.supervisor.web.metrics import METRICS
 
     for row in METRICS:
         yield from ((f"metric {row.name}", item) for item in (f"({row.kind})", *row.labels))

@@ -12,10 +12,10 @@ from typing import Any
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing, PublisherOptions
+from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import PARKED, UNACKED, UNACKED_INDEX, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.publisher import RedisPublisher
-from greenworker.broker.redis.source import RedisSource
 from greenworker.broker.source import SourceOptions
 from greenworker.green.native import NativeWaiter
 from tests.support.amqp_scenes import envelope, number_of

@@ -16,8 +16,8 @@ from greenworker.execution.links import Links
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler, StartedResults
-from greenworker.execution.task_events import TaskEvents
-from greenworker.execution.task_log import TaskLog
+from greenworker.middleware.events import TaskEvents
+from greenworker.middleware.task_log import TaskLog
 from tests.support.clocks import FakeClock
 from tests.support.execution import RecordingEvents, RecordingResults, RecordingSource, in_force, make_app, make_request
 

@@ -8,8 +8,8 @@ import contextvars
 import socket
 import threading
 
-from greenworker.green.event_loops import MAX_THREADS
-from greenworker.green.greens import library
+from greenworker.green.aio.loops import MAX_THREADS
+from greenworker.green.backends import library
 from tests.support.worker import wait_until
 
 LOOPS, CALLS = 4, 25

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from greenworker.clock import Reminder, Ticker, backoff
+from greenworker.base.clock import Reminder, Ticker, backoff
 from tests.support.clocks import FakeClock, FakeTimer
 
 

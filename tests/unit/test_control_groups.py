@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.control_groups import memory_limits, processors
+from greenworker.base.cgroups import memory_limits, processors
 
 VERSION_2 = "0::/kubepods/pod/container\n"
 VERSION_1 = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from greenworker.records import record
+from greenworker.base.records import record
 
 
 @record

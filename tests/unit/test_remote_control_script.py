@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import pytest
 
-from greenworker.app.commands import COUNT, ID, NAME, Argument, Group, NodeCommand, NodeCommands
+from greenworker.app.remote.commands import COUNT, ID, NAME, Argument, Group, NodeCommand, NodeCommands
 from scripts.remote_control import method
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from greenworker import threads
-from greenworker.threads import LoopThread, QueueThread
+from greenworker.base import threads
+from greenworker.base.threads import LoopThread, QueueThread
 from tests.support.stress import stress_thread
 from tests.support.worker import wait_until
 

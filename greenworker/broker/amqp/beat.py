@@ -25,18 +25,18 @@ from typing import Any
 import amqp
 from amqp.exceptions import AMQPError, ChannelError, NotFound
 
+from greenworker.base.records import record
+from greenworker.base.threads import let_others_run
 from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.beat import BeatOptions, Progress, Tick
 from greenworker.broker.connection import ConnectionOptions, open_first
+from greenworker.broker.connection_pool import not_published
 from greenworker.broker.delivery import Envelope, QueueSpec
-from greenworker.broker.links import not_published
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError
-from greenworker.protocol.repeat_marks import sent_again
-from greenworker.records import record
-from greenworker.threads import let_others_run
+from greenworker.protocol.redelivery import sent_again
 
 QUEUE_PREFIX = "greenworker.beat."
 Route = tuple[str, str]  # exchange, routing key

@@ -16,11 +16,11 @@ from typing import Any
 
 from amqp.exceptions import NotFound
 
+from greenworker.base.records import record
 from greenworker.broker.amqp.channel import Received
 from greenworker.broker.amqp.codec import make_decoder
 from greenworker.broker.amqp.connection import Connection
 from greenworker.errors import BrokerError
-from greenworker.records import record
 
 BLOCK = 2_000  # messages over one channel, unless that would take more than CHANNELS
 CHANNELS = 1_000

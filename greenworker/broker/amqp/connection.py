@@ -38,7 +38,7 @@ from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
 from greenworker.broker.amqp.codec import wire
-from greenworker.broker.lifeline import Lifeline
+from greenworker.broker.heartbeat_writer import Lifeline
 from greenworker.green.base import LoopWaiter
 
 CHUNK_BYTES = 32_768  # some forty ordinary messages; with four times as many, each takes a quarter more CPU time

@@ -28,14 +28,14 @@ from typing import Any
 
 from amqp.exceptions import ChannelError
 
-from greenworker.broker.amqp.arranger import PATIENCE, Arranger
+from greenworker.base.clock import backoff
 from greenworker.broker.amqp.channel import ConsumeRefusedError, Reception, SideChannel, TaskChannel
 from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import MissingQueueError, declare, is_classic, try_to_consume
 from greenworker.broker.amqp.delays import DelayTopology
+from greenworker.broker.amqp.queue_scheduler import PATIENCE, Arranger
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.source import AMPLE_BYTES
-from greenworker.clock import backoff
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)

@@ -14,14 +14,14 @@ from typing import Any
 
 from amqp.exceptions import ChannelError, NotFound
 
+from greenworker.base.records import record
+from greenworker.base.threads import Pacer
 from greenworker.broker.amqp.browse import Browser
 from greenworker.broker.amqp.channel import UNREADABLE
 from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import queue_arguments
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import BrokerError
-from greenworker.records import record
-from greenworker.threads import Pacer
 
 ONE_BY_ONE = 100  # messages, after which the others may be consumed: that is ten times as fast, and takes thousands
 SMALL_BYTES = 16_384  # what the first ones may have on average for that

@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 from amqp.exceptions import AMQPError, ChannelError, PreconditionFailed
 from amqp.spec import Basic
 
+from greenworker.base.clock import backoff
 from greenworker.broker.amqp.codec import LONGEST_NAME, make_encoder
 from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
@@ -32,10 +33,9 @@ from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.peek import Peeker
 from greenworker.broker.amqp.search import Searches
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.links import Blockade, Links, not_confirmed, not_published
+from greenworker.broker.connection_pool import Blockade, Links, not_confirmed, not_published
 from greenworker.broker.publisher import PEEK_TIMEOUT, Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.round_trips import RoundTrips
-from greenworker.clock import backoff
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import shown
 

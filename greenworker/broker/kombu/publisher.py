@@ -16,8 +16,8 @@ from kombu.entity import Exchange
 from kombu.messaging import Producer
 
 from greenworker.broker.connection import queue_depth
+from greenworker.broker.connection_pool import not_confirmed, not_published
 from greenworker.broker.kombu.source import kombu_queue
-from greenworker.broker.links import not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
 from greenworker.errors import BrokerError
 

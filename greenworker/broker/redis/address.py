@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from urllib.parse import parse_qsl, unquote
 
-from greenworker.records import record
+from greenworker.base.records import record
 from greenworker.settings.urls import is_encrypted
 
 REDIS_PORT, SENTINEL_PORT = 6379, 26379

@@ -17,10 +17,10 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.beat import BeatOptions, LeaseOverError, Progress, Tick
 from greenworker.broker.connection import ConnectionOptions, open_first
-from greenworker.broker.links import not_published
+from greenworker.broker.connection_pool import not_published
 from greenworker.broker.publisher import PublisherOptions
+from greenworker.broker.redis.connection import LINK_ERRORS, TEMPORARY, Command, Link, code_of, meaning_of, open_link
 from greenworker.broker.redis.keys import OWN_PREFIX
-from greenworker.broker.redis.link import LINK_ERRORS, TEMPORARY, Command, Link, code_of, meaning_of, open_link
 from greenworker.broker.redis.publisher import addressed
 from greenworker.broker.redis.scripts import Argument, Script
 from greenworker.errors import BrokerError, PublishError

@@ -11,8 +11,8 @@ from redis.exceptions import ResponseError
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.dead_letters import Letter
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
 from greenworker.broker.redis.keys import queue_key, queue_keys
-from greenworker.broker.redis.link import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
 from greenworker.broker.redis.message import pack, priority_of, unpack
 from greenworker.broker.redis.scripts import MOVE
 from greenworker.errors import BrokerError

@@ -56,7 +56,7 @@ class RedisDriver(Driver):
         return RedisListening(connection)
 
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
-        from greenworker.broker.redis.source import RedisSource
+        from greenworker.broker.redis.consumer.source import RedisSource
 
         return RedisSource(self.urls[0], self.connecting, on_delivery, waiter, options)
 

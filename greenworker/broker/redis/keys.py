@@ -16,8 +16,8 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import Sequence
 
+from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.records import record
 
 PRIORITY_STEPS = (0, 3, 6, 9)  # kombu's: a queue has a list for each, and 0 is delivered first
 SEPARATOR = "\x06\x16"  # kombu's, between parts of a key or of a binding

@@ -17,8 +17,8 @@ from greenworker.broker.connection import ConnectionOptions, with_parameters
 from greenworker.broker.driver import KombuAddress
 from greenworker.broker.listening import TURN, ListeningConnection
 from greenworker.broker.redis.address import Address, Login, parse_address
+from greenworker.broker.redis.connection import open_link, refusal
 from greenworker.broker.redis.keys import Layout
-from greenworker.broker.redis.link import open_link, refusal
 from greenworker.broker.redis.scripts import TAKE_ONE
 
 REPLY_TIMEOUT = 60.0  # seconds until a message that was taken comes again, if its reply has not arrived

@@ -21,11 +21,11 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
-from greenworker import units
+from greenworker.base import units
 from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.redis.connection import meaning_of
+from greenworker.broker.redis.connection_pool import RedisLinks
 from greenworker.broker.redis.keys import OWN_PREFIX
-from greenworker.broker.redis.link import meaning_of
-from greenworker.broker.redis.links import RedisLinks
 from greenworker.broker.redis.scripts import Script, ScriptCall
 from greenworker.errors import BrokerError, LimitBrokerError, LimitStoreError
 from greenworker.limits.store import (

@@ -12,11 +12,11 @@ from itertools import chain
 from typing import Any
 from uuid import uuid4
 
+from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, ReadBefore
 from greenworker.broker.redis.keys import KOMBUS, Layout, queue_key
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of, own_properties
 from greenworker.protocol.slices import SLICE_BYTES, Piece, joined, slices
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

@@ -27,20 +27,13 @@ from uuid import uuid4
 
 from redis.exceptions import ResponseError
 
+from greenworker.base.clock import backoff
+from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
+from greenworker.broker.connection_pool import Blockade, Links, not_confirmed, not_published
 from greenworker.broker.delivery import Delivery, Settlement
-from greenworker.broker.links import Blockade, Links, not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement
-from greenworker.broker.redis.keys import (
-    PARKED,
-    UNACKED,
-    UNACKED_INDEX,
-    bindings_key,
-    fanout_channel,
-    published_key,
-    queue_key,
-)
-from greenworker.broker.redis.link import (
+from greenworker.broker.redis.connection import (
     LINK_ERRORS,
     TEMPORARY,
     Command,
@@ -51,15 +44,22 @@ from greenworker.broker.redis.link import (
     meaning_of,
     open_link,
 )
+from greenworker.broker.redis.consumer.source import RedisSource
+from greenworker.broker.redis.keys import (
+    PARKED,
+    UNACKED,
+    UNACKED_INDEX,
+    bindings_key,
+    fanout_channel,
+    published_key,
+    queue_key,
+)
 from greenworker.broker.redis.message import pack, priority_of
 from greenworker.broker.redis.routing import FANOUT, bind_calls, matching_queues
 from greenworker.broker.redis.scripts import PUBLISH, Argument
 from greenworker.broker.redis.search import Searches
-from greenworker.broker.redis.source import RedisSource
 from greenworker.broker.round_trips import RoundTrips
-from greenworker.clock import backoff
 from greenworker.errors import BrokerError, PublishError
-from greenworker.records import record
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
 from greenworker.broker.redis.keys import PARKED, queue_keys
-from greenworker.broker.redis.link import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
 from greenworker.broker.redis.scripts import CLEAR
 from greenworker.errors import BrokerError
 

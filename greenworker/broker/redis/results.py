@@ -19,9 +19,9 @@ from collections.abc import Mapping, Sequence
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.channels import RedisChannels
-from greenworker.broker.redis.link import meaning_of
-from greenworker.broker.redis.links import RedisLinks
+from greenworker.broker.redis.connection import meaning_of
+from greenworker.broker.redis.connection_pool import RedisLinks
+from greenworker.broker.redis.pubsub import RedisChannels
 from greenworker.broker.redis.scripts import Script, ScriptCall
 from greenworker.errors import ResultsAwayError, ResultsError
 from greenworker.protocol.results import ResultMeta

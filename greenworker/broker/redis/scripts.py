@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from greenworker.records import record
+from greenworker.base.records import record
 
 Argument = str | bytes | int | float
 

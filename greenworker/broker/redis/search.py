@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from redis.exceptions import ResponseError
 
 from greenworker.broker.publisher import CLOCKS_DIFFER, LATE, SEARCH_TIMEOUT, Doubts
+from greenworker.broker.redis.connection import Link, checked, meaning_of
 from greenworker.broker.redis.keys import PARKED, queue_keys
-from greenworker.broker.redis.link import Link, checked, meaning_of
 from greenworker.broker.redis.scripts import Script
 from greenworker.errors import BrokerError
 from greenworker.protocol.locks import LOCK_HEADER

@@ -14,9 +14,9 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, open_first
+from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
+from greenworker.broker.redis.connection_pool import RedisLinks
 from greenworker.broker.redis.keys import OWN_PREFIX, start_key
-from greenworker.broker.redis.link import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
-from greenworker.broker.redis.links import RedisLinks
 from greenworker.broker.task_stores import KEPT, LIMIT, REVOKED, RevokedTasks, Start
 from greenworker.errors import BrokerError
 

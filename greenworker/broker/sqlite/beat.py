@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from uuid import uuid4
 
+from greenworker.base.clock import boot_id
 from greenworker.broker.beat import BeatOptions, LeaseOverError, Progress, Tick
 from greenworker.broker.publisher import PublisherOptions
-from greenworker.broker.sqlite.bell import Ringer
 from greenworker.broker.sqlite.publisher import put_messages
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions, Transaction
-from greenworker.clock import boot_id
+from greenworker.broker.sqlite.wakeup import Ringer
 from greenworker.errors import BrokerError, GreenworkerError, PublishError, StateFolderError
 from greenworker.settings.state_files import wake_folder
 

@@ -26,9 +26,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+from greenworker.base.records import record
 from greenworker.errors import GreenworkerError, StateFolderError
-from greenworker.green.greens import in_native_thread
-from greenworker.records import record
+from greenworker.green.backends import in_native_thread
 from greenworker.settings.state_files import Purpose, cannot_open, check_access, create_files
 
 logger = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from pathlib import Path
 from greenworker.broker.dead_letters import Letter
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.sqlite.bell import Ringer
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
 from greenworker.broker.sqlite.store import Claimed, QueueStore, Row, StoreOptions, Transaction, declare
+from greenworker.broker.sqlite.wakeup import Ringer
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.settings.state_files import wake_folder
 

@@ -1,6 +1,6 @@
 """The limits store in an SQLite file beside the embedded broker's. Each call is one short transaction.
 
-Leases use the monotonic clock, like those of consumers (broker/sqlite/upkeep.py), because corrections of the wall
+Leases use the monotonic clock, like those of consumers (broker/sqlite/maintenance.py), because corrections of the wall
 clock do not affect it. It starts anew at each boot, but the lock of a waiting task has to survive a boot, as the task's
 message does. So the end of each lease is also kept in wall-clock time, to work out what is left of it after a boot.
 """
@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from greenworker.base.clock import boot_id
 from greenworker.broker.sqlite.database import Database, Opening, Schema
-from greenworker.clock import boot_id
 from greenworker.errors import LimitStoreError
 from greenworker.limits.store import (
     IN_USE_AFTER,

@@ -24,12 +24,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from greenworker import units
+from greenworker.base import units
+from greenworker.base.records import record
+from greenworker.base.threads import let_others_run
 from greenworker.broker.source import Project
 from greenworker.broker.sqlite.store import AFTER_SIDE, CHUNK, SIDE, Claimed, QueueStore, Transaction, side_queue
 from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, Claim, read_claim
-from greenworker.records import record
-from greenworker.threads import let_others_run
 
 logger = logging.getLogger(__name__)
 

@@ -12,11 +12,11 @@ from typing import TypeVar
 
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
-from greenworker.broker.sqlite.bell import Ringer
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
 from greenworker.broker.sqlite.database import FILES_CLOSED
 from greenworker.broker.sqlite.source import SqliteSource
 from greenworker.broker.sqlite.store import CHUNK, QueueStore, Row, StoreOptions, Transaction, declare
+from greenworker.broker.sqlite.wakeup import Ringer
 from greenworker.errors import BrokerError, PublishError, StateFolderError
 from greenworker.settings.state_files import wake_folder
 

@@ -22,6 +22,7 @@ from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, ReadBefore, Settlement
 from greenworker.broker.source import SourceOptions, room_by_queue
 from greenworker.broker.sqlite.database import LARGE_BYTES
+from greenworker.broker.sqlite.maintenance import Upkeep
 from greenworker.broker.sqlite.projects import Foreign, Projects, take_all_back
 from greenworker.broker.sqlite.store import (
     CHUNK,
@@ -33,7 +34,6 @@ from greenworker.broker.sqlite.store import (
     declare,
     parse_tag,
 )
-from greenworker.broker.sqlite.upkeep import Upkeep
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.green.base import LoopWaiter

@@ -20,14 +20,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from greenworker.base.records import record
+from greenworker.base.threads import let_others_run
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Column, Database, Opening, TransactionBlock
 from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.errors import BrokerError
 from greenworker.protocol.locks import LOCK_HEADER
-from greenworker.records import record
 from greenworker.settings.state_files import BROKER_FILE
-from greenworker.threads import let_others_run
 
 CHUNK = 100  # rows that one transaction changes at most
 CLAIM_BYTES = 2 * 1024 * 1024  # once a batch has more bytes of bodies than this, it takes no further message

@@ -28,10 +28,10 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from greenworker.broker.listening import ListeningConnection
-from greenworker.broker.sqlite.bell import Ringer
 from greenworker.broker.sqlite.content import pack_head, priority_of, time_to_live_of
+from greenworker.broker.sqlite.maintenance import Upkeep
 from greenworker.broker.sqlite.store import CHUNK, Claimed, Queue, QueueStore, Row, StoreOptions, Transaction, queue_of
-from greenworker.broker.sqlite.upkeep import Upkeep
+from greenworker.broker.sqlite.wakeup import Ringer
 from greenworker.broker.virtual import decode_message
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.state_files import BROKER_FILE, cannot_open, wake_folder

@@ -28,12 +28,12 @@ import msgpack
 from amqp.exceptions import AMQPError
 from amqp.method_framing import frame_handler
 
-from greenworker.app.commands import ArgumentsError
+from greenworker.app.remote.commands import ArgumentsError
 from greenworker.broker.amqp.beat import stock_message
 from greenworker.broker.amqp.channel import Settlements, _QueueSink
 from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import Connection
-from greenworker.broker.redis.link import LINK_ERRORS
+from greenworker.broker.redis.connection import LINK_ERRORS
 from greenworker.broker.redis.message import entry_end, pack, read_entry, unpack
 from greenworker.broker.redis.replies import Replies
 from greenworker.control.command_table import COMMANDS, CURRENT
@@ -48,14 +48,14 @@ from greenworker.protocol.pidbox import REPLY_EXCHANGE, decode_command, encode_r
 from greenworker.protocol.results import ResultMeta, decode_meta, encode_meta
 from greenworker.protocol.serialization import decode, encode
 from greenworker.protocol.signing import check_signature, sign
+from greenworker.service.ipc import Report
 from greenworker.settings import load_settings
 from greenworker.settings.kinds import Address
-from greenworker.supervisor.access import Access
-from greenworker.supervisor.overview import Overview
-from greenworker.supervisor.server import HttpServer
-from greenworker.supervisor.site import Site
-from greenworker.supervisor.totals import Totals
-from greenworker.worker.place import Report
+from greenworker.supervisor.web.access import Access
+from greenworker.supervisor.web.overview import Overview
+from greenworker.supervisor.web.routes import Site
+from greenworker.supervisor.web.server import HttpServer
+from greenworker.supervisor.web.totals import Totals
 
 ACCEPT = ("json", "yaml", "msgpack")  # all that cannot run anything
 LIMITS = Limits(max_body_bytes=100_000, max_headers=100, max_depth=50)

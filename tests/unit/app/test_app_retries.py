@@ -19,7 +19,7 @@ from greenworker.app.context import CURRENT, TaskContext
 from greenworker.app.retries import autoretry, backoff, inherited_arguments, retry_message, should_autoretry
 from greenworker.errors import Ignore, StopTask
 from greenworker.protocol.message import TaskMessage
-from greenworker.protocol.repeat_marks import RETURNED
+from greenworker.protocol.redelivery import RETURNED
 from tests.support.recording import NOW, RecordingPublisher
 
 MESSAGE = TaskMessage(

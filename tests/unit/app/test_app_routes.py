@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from greenworker import App
-from greenworker.app.routes import find_section
+from greenworker.app.send.routes import find_section
 from greenworker.errors import AppError, Retry
 from greenworker.settings.model import Settings
 from greenworker.settings.named import QueueSettings, RouteSettings

@@ -14,9 +14,9 @@ import celery
 import pytest
 
 from greenworker import App
-from greenworker.app import drafts
 from greenworker.app.context import CURRENT, TaskContext, running
-from greenworker.app.sending import new_id
+from greenworker.app.send import templates as drafts
+from greenworker.app.send.messages import new_id
 from greenworker.errors import EncodeError
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task
 from greenworker.settings.model import Origin, Settings, TaskSettings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.app.broadcast import by_node
+from greenworker.app.remote.broadcast import by_node
 
 
 def test_two_nodes_with_one_name_are_told(caplog: pytest.LogCaptureFixture) -> None:

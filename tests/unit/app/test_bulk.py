@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from greenworker import App, BulkError
-from greenworker.app.bulk import CHUNK
+from greenworker.app.send.bulk import CHUNK
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, LimitStoreError, PublishError
 from greenworker.limits.store import Answer, Claim, LimitStore

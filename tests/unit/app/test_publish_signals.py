@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from greenworker import App
-from greenworker.app.publishers import SignallingPublisher
+from greenworker.app.send.publishers import SignallingPublisher
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.errors import PublishError
 from greenworker.protocol.dead_letters import dead_letter

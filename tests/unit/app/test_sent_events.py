@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from greenworker import App
-from greenworker.app.publishers import EventfulPublisher
+from greenworker.app.send.publishers import EventfulPublisher
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BulkError, PublishError
 from greenworker.settings import Settings

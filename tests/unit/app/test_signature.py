@@ -15,7 +15,7 @@ import pytest
 import greenworker
 from greenworker import App, Signature
 from greenworker.app import process
-from greenworker.app.sending import MalformedSignatureError, plain_links
+from greenworker.app.send.messages import MalformedSignatureError, plain_links
 from greenworker.errors import AppError, NotRegistered
 from tests.support.recording import Project, RecordingPublisher
 

@@ -8,7 +8,7 @@ import pytest
 
 from greenworker import App, Retry, Task
 from greenworker.app.hooks import ExceptionInfo
-from greenworker.app.publishers import decode_call
+from greenworker.app.send.publishers import decode_call
 from greenworker.settings.model import Settings, TaskSettings
 from tests.support.recording import Project
 

@@ -13,9 +13,9 @@ import pytest
 
 from greenworker import crontab
 from greenworker.app.app import App
-from greenworker.app.publishers import decode_call
+from greenworker.app.send.publishers import decode_call
+from greenworker.app.send.unique import free_lock
 from greenworker.app.services import limit_store
-from greenworker.app.unique import free_lock
 from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
 from greenworker.signals import before_task_publish

@@ -21,11 +21,11 @@ from greenworker.bridge.plain import why_celerys
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.broker.delivery import Settlement
 from greenworker.errors import AppError
-from greenworker.execution.companions import Companions
-from greenworker.execution.hooks import HOOK_TIMEOUT
 from greenworker.execution.interruption import interrupt
+from greenworker.execution.middleware import Companions
 from greenworker.execution.outcome import Failed, Outcome, PutBack, Rejected, Succeeded, TimedOut
 from greenworker.execution.request import Stage
+from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.settings import load_settings
 from tests.support.clocks import FakeClock, FakeTimer

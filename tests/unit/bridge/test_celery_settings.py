@@ -16,8 +16,16 @@ import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
 
-from greenworker.bridge.setting_report import is_used, project_lines, start_notes, without_effect
-from greenworker.bridge.settings import COMBINED, REFUSED, TAKEN, USED, WITHOUT_EFFECT, tell_project, with_project
+from greenworker.bridge.config.report import is_used, project_lines, start_notes, without_effect
+from greenworker.bridge.config.settings import (
+    COMBINED,
+    REFUSED,
+    TAKEN,
+    USED,
+    WITHOUT_EFFECT,
+    tell_project,
+    with_project,
+)
 from greenworker.errors import SettingsError
 from greenworker.settings import Settings, load_settings
 from greenworker.settings.kinds import SlotRange

@@ -17,10 +17,10 @@ from celery.schedules import crontab, solar
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
+from greenworker.base.clock import SystemClock
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.bridge.app import CeleryApp
-from greenworker.bridge.ini import for_ini
-from greenworker.clock import SystemClock
+from greenworker.bridge.config.ini import for_ini
 from greenworker.settings import Settings, load_settings
 from greenworker.settings.printing import given_text
 

@@ -18,7 +18,7 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from greenworker.app.periodic import OtherSchedulerError
-from greenworker.app.publishers import decode_call
+from greenworker.app.send.publishers import decode_call
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.bridge.app import CeleryApp
 from greenworker.broker.publisher import Outgoing

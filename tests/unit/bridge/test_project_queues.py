@@ -12,8 +12,8 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from greenworker.bridge.app import CeleryApp
-from greenworker.bridge.queues import with_queues
-from greenworker.bridge.servers import with_broker
+from greenworker.bridge.config.queues import with_queues
+from greenworker.bridge.config.servers import with_broker
 from greenworker.errors import AppError, SettingsError
 from greenworker.settings import Settings, load_settings
 

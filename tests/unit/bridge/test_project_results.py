@@ -15,9 +15,9 @@ from celery.app.task import Context
 from celery.backends.cache import CacheBackend
 from celery.exceptions import Reject
 
-from greenworker.bridge import backends
-from greenworker.bridge.backends import MOST_FAULTS, PATIENCE, Clients, Outage
-from greenworker.bridge.results import CeleryResults, share_backend
+from greenworker.bridge.results import backends
+from greenworker.bridge.results.backends import MOST_FAULTS, PATIENCE, Clients, Outage
+from greenworker.bridge.results.store import CeleryResults, share_backend
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 
 LATER = 0.05  # seconds until a result comes for which somebody waits

@@ -17,7 +17,7 @@ from greenworker.bridge import databases
 from greenworker.bridge.app import CeleryApp, TaskContexts
 from greenworker.bridge.plain import may_look
 from greenworker.bridge.requests import CeleryRequest
-from greenworker.bridge.written_results import DocumentWriter, document_writer
+from greenworker.bridge.results.batched import DocumentWriter, document_writer
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.results.writer import BATCH
 from greenworker.settings import load_settings

@@ -62,7 +62,7 @@ def test_a_worker_loads_the_code_for_its_own_broker_alone(url: str, client: str,
         from greenworker.broker.publisher import PublisherOptions
         from greenworker.broker.source import SourceOptions
         from greenworker.errors import GreenworkerError
-        from greenworker.green.greens import library
+        from greenworker.green.backends import library
 
         url = sys.argv[1]
         driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
@@ -114,7 +114,7 @@ from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.drivers import driver_at, make_source
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.source import SourceOptions
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from greenworker.settings.urls import BROKER_URLS
 
 [url], queue, got = BROKER_URLS.parse(sys.argv[1]), QueueSpec("letters"), []

@@ -20,7 +20,7 @@ from greenworker.broker.kombu.source import KombuSource
 from greenworker.broker.listener import Listener
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.errors import BrokerError, PublishError
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 
 CONNECTING = ConnectionOptions()
 

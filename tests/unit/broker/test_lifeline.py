@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from greenworker.broker.lifeline import Lifeline
+from greenworker.broker.heartbeat_writer import Lifeline
 
 SIGN = b"[sign]"
 

@@ -18,7 +18,9 @@ from greenworker.broker.drivers import driver_at, make_source, open_connection
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.redis import publisher as publisher_module
 from greenworker.broker.redis.address import Address, Login, parse_address
-from greenworker.broker.redis.bell import _prefixes
+from greenworker.broker.redis.connection import code_of, meaning_of
+from greenworker.broker.redis.consumer.session import News, Session, Wanted
+from greenworker.broker.redis.consumer.wakeup import _prefixes
 from greenworker.broker.redis.keys import (
     PRIORITY_STEPS,
     SEPARATOR,
@@ -31,10 +33,8 @@ from greenworker.broker.redis.keys import (
     tag_of,
 )
 from greenworker.broker.redis.kombu import kombu_redis_url
-from greenworker.broker.redis.link import code_of, meaning_of
 from greenworker.broker.redis.message import Received, entry_end, pack, priority_of, read_entry, unpack
 from greenworker.broker.redis.routing import matching_queues, topic_pattern
-from greenworker.broker.redis.session import News, Session, Wanted
 from greenworker.broker.source import SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.native import NativeWaiter

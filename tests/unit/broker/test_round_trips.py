@@ -8,8 +8,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
+from greenworker.broker.connection_pool import not_published
 from greenworker.broker.delivery import Envelope
-from greenworker.broker.links import not_published
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.round_trips import CROWD, RoundTrips
 from greenworker.errors import EncodeError, PublishError

@@ -10,8 +10,8 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
+from greenworker.broker.sqlite.maintenance import Session, has_dead_sessions, release_dead_sessions
 from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
-from greenworker.broker.sqlite.upkeep import Session, has_dead_sessions, release_dead_sessions
 from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
 from tests.support.worker import wait_until
 

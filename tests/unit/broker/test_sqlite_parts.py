@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.sqlite.bell import Bell, Ringer
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
 from greenworker.broker.sqlite.source import QueueOrder
 from greenworker.broker.sqlite.store import parse_tag, topic_matches
+from greenworker.broker.sqlite.wakeup import Bell, Ringer
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.errors import EncodeError
 from tests.support.queue_file import envelope

@@ -247,7 +247,7 @@ def test_the_writer_belongs_to_no_task(pool: str, path: Path) -> None:
         pool,
         """
 import contextvars, pathlib, threading
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from greenworker.protocol.results import ResultMeta, SUCCESS
 from greenworker.broker.sqlite.results import SqliteResults
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore

@@ -15,7 +15,7 @@ import pytest
 from kombu.exceptions import ChannelError
 
 import greenworker.broker.sqlite  # noqa: F401 - registers the transport
-from greenworker.app.broadcast import make_mailbox
+from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_connection

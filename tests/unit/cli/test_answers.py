@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from greenworker.cli.answers import Output, show_answers, span
 from greenworker.cli.remote import exit_code
+from greenworker.cli.replies import Output, show_answers, span
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE
 
 UNKNOWN = {"error": "KeyError('slow')"}  # as Celery's nodes say it

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from greenworker.cli.call import QUIET_TIME
+from greenworker.cli.commands.call import QUIET_TIME
 from greenworker.cli.main import run
 from tests.support.worker import wait_until
 
@@ -153,7 +153,7 @@ def test_a_wait_for_the_broker_is_told_on_a_terminal(
     state: Path, monkeypatch: pytest.MonkeyPatch, stream: type[io.StringIO], told: int
 ) -> None:
     assert QUIET_TIME <= 2
-    monkeypatch.setattr("greenworker.cli.call.QUIET_TIME", 0.05)
+    monkeypatch.setattr("greenworker.cli.commands.call.QUIET_TIME", 0.05)
     monkeypatch.setattr("sys.stderr", stream())
     began = time.monotonic()
     assert run(["call", "shop.add", "-b", "amqp://me:secret@127.0.0.1:1//", "--broker-publish-timeout", "400ms"]) == 69

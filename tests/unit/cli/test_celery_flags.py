@@ -10,8 +10,8 @@ import celery.bin.celery
 import celery.bin.worker
 import pytest
 
-from greenworker.cli import worker_command
 from greenworker.cli.celery_flags import without_effect
+from greenworker.cli.commands import worker as worker_command
 from greenworker.cli.main import parse
 from greenworker.errors import SettingsError
 from greenworker.settings import Settings, load_settings, settings_from

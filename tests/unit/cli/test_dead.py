@@ -14,7 +14,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.dead_letters import Letter
 from greenworker.broker.drivers import driver_at
 from greenworker.broker.publisher import Outgoing, PublisherOptions
-from greenworker.cli.dead import Found, matching
+from greenworker.cli.commands.dead import Found, matching
 from greenworker.cli.main import run
 from greenworker.protocol.dead_letters import dead_letter, read_buried
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from greenworker.cli import events
-from greenworker.cli.events import OTHERS, EventView, Rate, line_of
+from greenworker.cli.commands import events
+from greenworker.cli.commands.events import OTHERS, EventView, Rate, line_of
 from tests.support.clocks import FakeClock
 
 

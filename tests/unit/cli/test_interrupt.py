@@ -23,7 +23,7 @@ sys.exit(main())
 """
 
 
-@pytest.mark.parametrize("module", ["greenworker.cli.main", "greenworker.cli.status", "kombu"])
+@pytest.mark.parametrize("module", ["greenworker.cli.main", "greenworker.cli.commands.status", "kombu"])
 def test_ctrl_c_while_a_command_imports(module: str) -> None:
     program = PROGRAM.replace("sys.argv[1]", repr(module))
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=False)

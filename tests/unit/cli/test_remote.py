@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from greenworker.app.commands import Group
+from greenworker.app.remote.commands import Group
 from greenworker.cli.remote import arguments_of, find_command, own_arguments
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import UsageError

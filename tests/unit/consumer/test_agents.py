@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
+from greenworker.base.memory import resident_bytes
 from greenworker.consumer import actor as actor_module
 from greenworker.consumer.actor import SHIPPED, Actor, ActorThread, Agent, find_agent
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.throttle import Load, ThrottleRule
 from greenworker.errors import BrokerError, SettingsError
-from greenworker.execution.memory import resident_bytes
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
-from greenworker.app.broadcast import make_mailbox
+from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
 from greenworker.broker.listener import Subscription

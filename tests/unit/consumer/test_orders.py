@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.consumer.orders import MOST_ORDERS, Orders
+from greenworker.consumer.control_state import MOST_ORDERS, Orders
 from greenworker.errors import GreenworkerError
 from greenworker.execution.state_table import StateTable
-from greenworker.protocol.orders import Order, last_orders, ordered_by
+from greenworker.protocol.control_state import Order, last_orders, ordered_by
 
 EARLY, LATE = "2026-01-01T00:00:00.000+00:00", "2100-01-01T00:00:00.000+00:00"
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from greenworker.clock import SystemClock
+from greenworker.base.clock import SystemClock
 from greenworker.consumer.strategy import DefaultStrategy, TaskServices
-from greenworker.execution.companions import Companions
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import Companions
 from tests.support.execution import make_request
 
 

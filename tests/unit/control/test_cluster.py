@@ -19,7 +19,7 @@ from greenworker.control.elections import DONE, Act
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.events import NodeEvent, decode_node_event
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.repeat_marks import SENT_AGAIN
+from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.signals import node_lost
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import RecordingEvents, RecordingPublisher, make_app

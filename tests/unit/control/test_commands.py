@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from greenworker import App
-from greenworker.app.commands import ArgumentsError, NodeCommand
-from greenworker.app.remote_commands import NAMES
+from greenworker.app.remote.commands import ArgumentsError, NodeCommand
+from greenworker.app.remote.generated import NAMES
 from greenworker.control import command_table, inspect_commands
 from greenworker.control.inspect_commands import MOST_TOLD
 from greenworker.errors import AppError

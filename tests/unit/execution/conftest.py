@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 
 
 @pytest.fixture(scope="module")

@@ -17,10 +17,10 @@ def test_a_look_at_ten_thousand_greenlets_takes_under_ten_milliseconds(pool: str
         pool,
         """
 import logging, os, threading, time
-from greenworker.clock import SystemClock
-from greenworker.execution.blocks import LOOK_INTERVAL, BlockWatch, BlockPolicy
-from greenworker.execution.load import Lag
-from greenworker.green.greens import library
+from greenworker.base.clock import SystemClock
+from greenworker.watchdog.blocking import LOOK_INTERVAL, BlockWatch, BlockPolicy
+from greenworker.watchdog.lag import Lag
+from greenworker.green.backends import library
 from greenworker.worker.timer import HeapTimer
 from tests.support.worker import wait_until
 
@@ -57,10 +57,10 @@ def test_signs_of_life_end_when_a_block_has_lasted_too_long(pool: str) -> None:
         pool,
         """
 import time
-from greenworker.clock import SystemClock
-from greenworker.execution import blocks
-from greenworker.execution.load import Lag
-from greenworker.green.greens import library
+from greenworker.base.clock import SystemClock
+from greenworker.watchdog import blocking as blocks
+from greenworker.watchdog.lag import Lag
+from greenworker.green.backends import library
 from greenworker.worker.timer import HeapTimer
 
 clock, alive = SystemClock(), []
@@ -94,8 +94,8 @@ def test_native_threads_go_on_when_nobody_reads_standard_error(pool: str, reader
         pool,
         f"""
 import logging, os
-from greenworker.execution.stacks import log_without_locks
-from greenworker.green.greens import library
+from greenworker.green.stacks import log_without_locks
+from greenworker.green.backends import library
 
 logging.basicConfig()
 reading, writing = os.pipe()

@@ -10,7 +10,7 @@ SETUP = """
 import asyncio, contextvars, logging, socket, threading, time
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.pool_scenes import started_pool, until
 LIB = library(POOL)
 runner = CoroutineRunner(LIB)

@@ -9,9 +9,9 @@ import pytest
 
 from greenworker.broker.task_stores import Start, is_alive, this_process
 from greenworker.errors import BrokerError
-from greenworker.execution.crashes import FEW, VERDICT_INTERVAL, VERDICT_LOOKS, WATCH_TIME, Crashes
 from greenworker.execution.outcome import Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
+from greenworker.middleware.poison import FEW, VERDICT_INTERVAL, VERDICT_LOOKS, WATCH_TIME, Crashes
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import make_app, make_request
 

@@ -11,10 +11,10 @@ from greenworker.broker.sqlite.task_stores import SqliteStarts
 from greenworker.broker.task_stores import Start, this_process
 from greenworker.execution.executor import FAULT_DELAY
 from greenworker.execution.outcome import Outcome, PutBack, Revoked, Succeeded, TimedOut
-from greenworker.execution.pool import CAPABILITIES
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.running import CannotTerminateError
-from greenworker.protocol.repeat_marks import RETURNED
+from greenworker.pool.base import CAPABILITIES
+from greenworker.protocol.redelivery import RETURNED
 from tests.support.dispatch_bench import Bench
 from tests.support.execution import make_request
 from tests.support.worker import wait_until

@@ -13,9 +13,9 @@ import pytest
 from greenworker import App, Ignore, Reject, Task
 from greenworker.errors import StopTask, TimeLimitExceeded
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.hooks import HOOK_TIMEOUT, Hooks
 from greenworker.execution.interruption import interrupt
 from greenworker.execution.outcome import Failed, Ignored, Outcome, PutBack, Rejected, Retried, Succeeded, TimedOut
+from greenworker.middleware.hooks import HOOK_TIMEOUT, Hooks
 from greenworker.settings import Settings
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import SteppedRun, in_force, make_executor, make_request, raising
@@ -232,8 +232,8 @@ def test_on_green_threads_it_is_ended_where_it_waits_and_hits_nobody_else(pool: 
     scene = """
     import logging, threading, time
     from greenworker import App, Task
-    from greenworker.clock import SystemClock
-    from greenworker.execution.hooks import Hooks
+    from greenworker.base.clock import SystemClock
+    from greenworker.middleware.hooks import Hooks
     from greenworker.execution.outcome import Succeeded
     from greenworker.worker.timer import HeapTimer
     from tests.support.execution import SteppedRun, make_request, raising

@@ -15,9 +15,9 @@ import pytest
 from greenworker.app.app import App
 from greenworker.broker.events import EventBuffer
 from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry, SoftTimeLimitExceeded, StopTask
-from greenworker.execution.companions import Companions
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import CLEANUP_TIMEOUT, LOCKING_TIMEOUT, SETTLE_DELAY, interrupt
+from greenworker.execution.middleware import Companions
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -29,9 +29,9 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.preemption import SIGNAL, preemption
 from greenworker.execution.request import Request
 from greenworker.settings import Settings
+from greenworker.watchdog.preemption import SIGNAL, preemption
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import make_executor, make_request, raising
 

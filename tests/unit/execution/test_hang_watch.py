@@ -1,13 +1,13 @@
-"""What counts as a loop that hangs (execution/hangs.py)."""
+"""What counts as a loop that hangs (watchdog/hangs.py)."""
 
 import signal
 import threading
 
 import pytest
 
-from greenworker.execution.hangs import HangWatch
-from greenworker.execution.preemption import SIGNAL, Occupant
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.watchdog.hangs import HangWatch
+from greenworker.watchdog.preemption import SIGNAL, Occupant
 
 SECONDS = 30
 

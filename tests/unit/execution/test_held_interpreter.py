@@ -8,10 +8,10 @@ from tests.support.greenproc import run_patched
 
 WATCHED = """
 import os, subprocess, sys, threading, time
-from greenworker.clock import SystemClock
-from greenworker.execution.blocks import BlockPolicy, BlockWatch
-from greenworker.execution.load import Lag
-from greenworker.green.greens import library
+from greenworker.base.clock import SystemClock
+from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
+from greenworker.watchdog.lag import Lag
+from greenworker.green.backends import library
 from greenworker.worker.timer import HeapTimer
 from tests.support.worker import wait_until
 

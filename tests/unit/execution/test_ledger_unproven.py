@@ -10,8 +10,8 @@ import pytest
 
 from greenworker.broker.delivery import Envelope, Settlement
 from greenworker.consumer.strategy import DefaultStrategy, Intake, TaskServices
-from greenworker.execution.companions import Companions
 from greenworker.execution.ledger import UNPROVEN_AGE, Ledger
+from greenworker.execution.middleware import Companions
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.execution import RecordingSource, make_app, make_delivery, make_request

@@ -164,7 +164,7 @@ def test_an_errback_that_hangs_is_ended_and_the_slot_goes_on(pool: str) -> None:
     """Its time is its own: the task's limits are over. The one after it is called, and nothing hits the next task."""
     scene = """
     import logging, threading, time
-    from greenworker.clock import SystemClock
+    from greenworker.base.clock import SystemClock
     from greenworker.execution.interruption import TimedCalls
     from greenworker.execution.ledger import Ledger
     from greenworker.execution.links import Links

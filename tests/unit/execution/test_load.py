@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.execution.load import BEAT_INTERVAL, IDLE_AFTER, IDLE_INTERVAL, WINDOW, Lag, percentile
+from greenworker.watchdog.lag import BEAT_INTERVAL, IDLE_AFTER, IDLE_INTERVAL, WINDOW, Lag, percentile
 from tests.support.clocks import FakeClock, FakeTimer
 
 

@@ -13,12 +13,12 @@ import pytest
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import LimitStoreError
-from greenworker.execution.limit_calls import LimitCalls
-from greenworker.execution.max_running import ASK_AGAIN, CHORES_TIME, FullKey, FullKeys, Places
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Request, Stage
+from greenworker.limits.client import LimitCalls
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.store import EVER, LISTED, LimitStoreOptions, SideQueue
+from greenworker.middleware.max_running import ASK_AGAIN, CHORES_TIME, FullKey, FullKeys, Places
 from greenworker.protocol.message import Envelope
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock, FakeTimer

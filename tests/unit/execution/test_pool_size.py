@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.execution.pool import CAPABILITIES
-from greenworker.execution.pool_size import PoolSize, ResizeError
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.pool.base import CAPABILITIES
+from greenworker.pool.size import PoolSize, ResizeError
 from greenworker.settings.kinds import SlotRange
 from greenworker.worker.pool import make_pool
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.execution.rate_limits import RateLimits, TokenBucket
 from greenworker.limits.notation import parse_rate
+from greenworker.limits.rate_limits import RateLimits, TokenBucket
 from tests.support.clocks import FakeClock
 
 

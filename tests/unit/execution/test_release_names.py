@@ -11,7 +11,7 @@ import sqlalchemy
 from sqlalchemy import orm
 
 from greenworker.errors import SettingsError
-from greenworker.execution.release import find_releases
+from greenworker.middleware.release import find_releases
 from greenworker.settings import load_settings
 
 MODULE = "release_names_module"

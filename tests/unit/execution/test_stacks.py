@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from greenworker.execution.preemption import body_on
-from greenworker.execution.stacks import describe, remedy, stack_of
+from greenworker.green.stacks import describe, remedy, stack_of
+from greenworker.watchdog.preemption import body_on
 
 
 def test_the_innermost_frame_is_first() -> None:

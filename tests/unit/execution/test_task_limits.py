@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from greenworker.errors import NotRegistered
-from greenworker.execution.rate_limits import RateLimits, TokenBucket
+from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.state_table import StateTable
-from greenworker.execution.task_limits import TaskLimits
+from greenworker.limits.rate_limits import RateLimits, TokenBucket
 from tests.support.clocks import FakeClock
 from tests.support.execution import make_app
 

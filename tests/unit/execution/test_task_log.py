@@ -11,10 +11,10 @@ import pytest
 
 from greenworker.app.context import worker_context
 from greenworker.execution.outcome import Failed, Outcome, PutBack, Succeeded
-from greenworker.execution.task_log import TaskLog
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.middleware.task_log import TaskLog
+from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
-from greenworker.worker.logs import set_up
 from tests.support.execution import make_request
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from greenworker import signals
-from greenworker.execution.companions import Companions
-from greenworker.execution.task_signals import Signals
+from greenworker.execution.middleware import Companions
+from greenworker.middleware.signals import Signals
 from tests.support.clocks import FakeClock
 
 

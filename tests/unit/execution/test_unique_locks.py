@@ -9,13 +9,13 @@ import pytest
 
 from greenworker import App
 from greenworker.app.context import TaskContext
-from greenworker.app.unique import add_lock
+from greenworker.app.send.unique import add_lock
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import Retry
-from greenworker.execution.limit_calls import LimitCalls
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
-from greenworker.execution.unique_locks import UniqueLocks
+from greenworker.limits.client import LimitCalls
 from greenworker.limits.store import Claim, LimitStoreOptions
+from greenworker.middleware.unique import UniqueLocks
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.settings import Settings
 from tests.support.clocks import FakeClock

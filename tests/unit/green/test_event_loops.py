@@ -12,7 +12,7 @@ SETUP = """
 import asyncio, hashlib, logging, os, queue, signal, socket, subprocess, threading, time
 import greenlet
 from concurrent.futures import ThreadPoolExecutor
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.pool_scenes import until
 def side_by_side(count, call):
     outcome = [None] * count

@@ -8,7 +8,7 @@ from tests.support.greenproc import GREEN_POOLS, run_patched
 
 SCENE = """
 import contextvars, threading
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.worker import wait_until
 LIB = library(POOL)
 LIB.install_context_inheritance(); LIB.install_context_inheritance()

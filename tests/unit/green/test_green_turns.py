@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.green.turns import LONGEST_TURN, Turns
+from greenworker.green.run_queue import LONGEST_TURN, Turns
 from tests.support.greenproc import GREEN_POOLS, run_patched
 
 
@@ -87,7 +87,7 @@ def test_whoever_is_due_waits_for_one_computing_job_at_most(pool: str) -> None:
         pool,
         """
         import time
-        from greenworker.green.greens import library
+        from greenworker.green.backends import library
         from greenworker.worker.pool import make_pool
 
         ends, going_on = [], True

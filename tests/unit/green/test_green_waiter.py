@@ -8,7 +8,7 @@ from tests.support.greenproc import POOLS, run_patched
 
 SETUP = """
 import os, socket, threading, time
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from tests.support.pool_scenes import until
 LIB = library(POOL)
 waiter = LIB.make_waiter()

@@ -9,8 +9,8 @@ from tests.support.greenproc import GREEN_POOLS, POOLS, run_patched
 SETUP = """
 import asyncio, contextvars, threading
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.green.hub_calls import HubCalls
-from greenworker.green.greens import library
+from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.backends import library
 LIB = library(POOL)
 runner, calls, get_ident = CoroutineRunner(LIB), HubCalls(LIB), LIB.original("_thread", "get_ident")
 home, variable = get_ident(), contextvars.ContextVar("variable", default=None)

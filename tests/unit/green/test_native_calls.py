@@ -6,7 +6,7 @@ from tests.support.greenproc import each_pool, green_pools, run_patched
 
 BEGIN = """
 import threading, time
-from greenworker.green.greens import in_native_thread, library
+from greenworker.green.backends import in_native_thread, library
 native = library(POOL).original
 """
 

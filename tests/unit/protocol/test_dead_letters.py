@@ -11,7 +11,7 @@ import pytest
 from greenworker.protocol import dead_letters
 from greenworker.protocol.dead_letters import HISTORY_HEADER, MAX_HISTORY, dead_letter, read_buried, revived
 from greenworker.protocol.message import Envelope, TaskMessage, decode_task, encode_task
-from greenworker.protocol.repeat_marks import sent_again
+from greenworker.protocol.redelivery import sent_again
 
 AT = datetime(2031, 1, 2, 3, 4, 5, tzinfo=UTC)
 

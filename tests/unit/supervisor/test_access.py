@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from greenworker.settings.kinds import Address
-from greenworker.supervisor.access import Access
-from greenworker.supervisor.server import BadRequestError, Request
+from greenworker.supervisor.web.access import Access
+from greenworker.supervisor.web.server import BadRequestError, Request
 
 TOKEN = "0123456789abcdef"
 LOCAL, PUBLIC, UNIX = Address("127.0.0.1", 9270), Address("0.0.0.0", 9270), Address(path="/run/web")

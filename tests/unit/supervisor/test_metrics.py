@@ -12,14 +12,14 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.openmetrics import parser as openmetrics
 
 from greenworker.errors import Retry
-from greenworker.execution.measures import Measures
 from greenworker.execution.outcome import Failed, Outcome, PutBack, Rejected, Retried, Revoked, Succeeded
-from greenworker.protocol.measures import BOUNDS, MOST_SERIES, quantile
-from greenworker.supervisor.exposition import OPENMETRICS, Exposition
-from greenworker.supervisor.metrics import METRICS
-from greenworker.supervisor.overview import Overview
-from greenworker.supervisor.totals import HISTORY, POINT_INTERVAL, Totals
-from greenworker.worker.place import Report
+from greenworker.middleware.metrics import Measures
+from greenworker.protocol.metrics import BOUNDS, MOST_SERIES, quantile
+from greenworker.service.ipc import Report
+from greenworker.supervisor.web.exposition import OPENMETRICS, Exposition
+from greenworker.supervisor.web.metrics import METRICS
+from greenworker.supervisor.web.overview import Overview
+from greenworker.supervisor.web.totals import HISTORY, POINT_INTERVAL, Totals
 
 DONE = Succeeded(None)
 

@@ -16,9 +16,9 @@ import pytest
 
 from greenworker.errors import SettingsError
 from greenworker.settings.kinds import Address
-from greenworker.supervisor import server as serving
-from greenworker.supervisor.http import Certificate
-from greenworker.supervisor.server import HttpServer, Request, Response
+from greenworker.supervisor.web import server as serving
+from greenworker.supervisor.web.server import HttpServer, Request, Response
+from greenworker.supervisor.web.setup import Certificate
 from tests.support import amqp_certificates
 from tests.support.worker import wait_until
 

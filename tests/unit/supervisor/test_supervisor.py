@@ -12,9 +12,9 @@ from dataclasses import replace
 import pytest
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
+from greenworker.service.systemd import Service
 from greenworker.settings.model import GuardianSettings, Settings
 from greenworker.supervisor.supervisor import Supervisor
-from greenworker.worker.systemd import Service
 
 # Tells the same report again and again, until its end.
 WORKER = """

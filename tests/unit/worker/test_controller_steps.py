@@ -22,7 +22,7 @@ from greenworker.consumer.evloop import Evloop
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.consumer.steps import Revokes, Tasks
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
-from greenworker.execution.pool import PoolClosedError
+from greenworker.pool.base import PoolClosedError
 from greenworker.settings import load_settings
 from greenworker.signals import worker_shutting_down
 from greenworker.worker.autoreload import Autoreload

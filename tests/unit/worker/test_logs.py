@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.app.context import CURRENT, TaskContext
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
-from greenworker.worker.logs import set_up
 
 
 @pytest.fixture(autouse=True)

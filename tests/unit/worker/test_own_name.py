@@ -11,8 +11,8 @@ import pytest
 
 from greenworker.consumer.control import NameTakenError
 from greenworker.settings import load_settings
-from greenworker.worker import own_name
-from greenworker.worker.own_name import OwnName
+from greenworker.worker.process import node_name as own_name
+from greenworker.worker.process.node_name import OwnName
 
 HOST = socket.gethostname()
 PLAIN, SECOND, THIRD = (f"greenworker{number}@{HOST}" for number in ("", "-2", "-3"))

@@ -163,7 +163,7 @@ def test_close_refuses_new_jobs_and_stop_cancels_those_that_wait(pool: str) -> N
     pool_scene(
         pool,
         """
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 from greenworker.worker.pool import make_pool
 pool = make_pool(POOL, library(POOL), 1, wake=lambda: None)
 pool.stop()                                            # before start

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.errors import StopTask
-from greenworker.execution.pool import Pool, PoolClosedError, Run, RunState
-from greenworker.green.greens import library
+from greenworker.green.backends import library
+from greenworker.pool.base import Pool, PoolClosedError, Run, RunState
 from greenworker.worker.pool import make_pool
 
 

@@ -8,10 +8,10 @@ import threading
 import pytest
 
 from greenworker.errors import StopTask
-from greenworker.execution.pool import CAPABILITIES, Run
 from greenworker.green.base import Owner, SlotBody, SlotHandle
 from greenworker.green.native import NativeRunner
-from greenworker.worker.pool_slots import ThreadPool
+from greenworker.pool.base import CAPABILITIES, Run
+from greenworker.pool.slots import ThreadPool
 from tests.support.pool_scenes import Gate, started_pool, until
 
 

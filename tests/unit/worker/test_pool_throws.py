@@ -144,7 +144,7 @@ def test_a_timeout_that_a_job_left_running_does_not_hit_the_next(pool: str) -> N
         """
 import importlib, greenlet
 Timeout = importlib.import_module(POOL).Timeout
-from greenworker.green.greens import library
+from greenworker.green.backends import library
 for _ in range(2):
     library(POOL).note_timeouts()  # twice is as good as once
 pool, served, hit = started_pool(POOL, 1), [], []

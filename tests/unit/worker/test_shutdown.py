@@ -11,8 +11,8 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import PutBack
 from greenworker.execution.request import Request, Stage
 from greenworker.worker import shutdown as module
+from greenworker.worker.process.signals import End
 from greenworker.worker.shutdown import HANG_TIMEOUT, Shutdown
-from greenworker.worker.signals import End
 from tests.support.execution import make_request
 
 WAIT = 10.0

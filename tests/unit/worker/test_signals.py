@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from greenworker.worker.signals import End, EndSignals
+from greenworker.worker.process.signals import End, EndSignals
 from tests.support.greenproc import POOLS, run_patched
 
 TERM, INT, QUIT = signal.SIGTERM, signal.SIGINT, signal.SIGQUIT
@@ -14,9 +14,9 @@ WARM, COLD = End.WARM, End.COLD
 
 PARTS = """
     import os, queue, signal, sys, time
-    from greenworker.green.greens import library
-    from greenworker.worker.guardian import Guardian
-    from greenworker.worker.signals import END_SIGNALS, SignalListener
+    from greenworker.green.backends import library
+    from greenworker.watchdog.guardian import Guardian
+    from greenworker.worker.process.signals import END_SIGNALS, SignalListener
 
     LIBRARY = library(POOL)
     acted = queue.Queue()
@@ -94,7 +94,7 @@ def test_action_that_fails_does_not_end_the_listener(pool: str) -> None:
 STUCK = (
     PARTS
     + """
-    from greenworker.worker import guardian as guarding
+    from greenworker.watchdog import guardian as guarding
 
     def end(exit_code, main_thread, poll):
         import traceback
@@ -158,7 +158,7 @@ def test_last_words_name_the_culprit_and_need_no_lock() -> None:
         PARTS
         + """
     import logging, threading
-    from greenworker.worker.logs import set_up
+    from greenworker.service.logs import set_up
     from greenworker.settings.model import LogSettings
 
     os.dup2(1, 2)  # what is said on standard error is what this test looks at

@@ -1,4 +1,4 @@
-"""What systemd is told (worker/systemd.py)."""
+"""What systemd is told (service/systemd.py)."""
 
 import contextlib
 import socket
@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.worker.place import Report
-from greenworker.worker.systemd import Service
+from greenworker.service.ipc import Report
+from greenworker.service.systemd import Service
 
 
 def test_systemd_is_told_of_each_change(tmp_path):

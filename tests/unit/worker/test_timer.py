@@ -118,7 +118,7 @@ def test_running_it_wakes_for_an_earlier_deadline_survives_failures_and_stops(po
         """
         import logging, threading, time
         logging.disable()
-        from greenworker.clock import SystemClock
+        from greenworker.base.clock import SystemClock
         from greenworker.worker.timer import HeapTimer
         from tests.support.pool_scenes import until
         timer = HeapTimer(SystemClock())

@@ -25,7 +25,7 @@ def test_what_few_workers_need_is_imported_where_it_is_needed() -> None:
     printed = run_patched(
         "gevent",
         """
-        import greenworker.cli.worker
+        import greenworker.cli.run_worker
         print(*sorted(set(sys.argv[1:]) & set(sys.modules)))
         """,
         *WHERE_NEEDED,
@@ -37,7 +37,7 @@ def test_a_supervisor_takes_little_memory() -> None:
     """It needs 20 MB; with the app and kombu, which it can do without, it would be 34."""
     code = """
 import sys
-import greenworker.cli.supervisor
+import greenworker.cli.run_supervisor
 print(sorted({"asyncio", "greenworker.app", "h11", "kombu", "prometheus_client"} & set(sys.modules)))
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)

@@ -1,0 +1,1 @@
+"""The administration client: remote control, events, dead letters and purging."""

@@ -1,0 +1,219 @@
+"""``app.control``: remote control of the nodes that share the App's broker, including Celery's.
+
+Methods have Celery's names and arguments. Most of them are generated, in ``app/remote/generated``, from the functions
+that carry the commands out on a node. Those here have arguments that greenworker's nodes do not use, or not under this
+name. docs/operating.md says what each command does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Protocol, Unpack
+
+from greenworker.app.options import HasSettings
+from greenworker.app.remote.broadcast import Broadcast, BroadcastOptions, Nodes, Replies, Reply, ask, by_node, tell
+from greenworker.app.remote.commands import DEFAULT_TIMEOUT
+from greenworker.app.remote.generated import ControlMethods, InspectMethods
+from greenworker.app.remote.purge import Purge
+from greenworker.app.send.stale_locks import tell_revoked
+from greenworker.app.services import connection_options, order_store, revoke_store
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.drivers import open_any
+from greenworker.broker.task_stores import RevokedTasks
+from greenworker.protocol.control_state import ordered_by
+from greenworker.protocol.stamps import stamps_in
+
+logger = logging.getLogger(__name__)
+
+REPLY_TIMEOUT = 5.0  # seconds that the broker itself may take to answer
+
+
+def revoked_by(command: str, arguments: Mapping[str, Any]) -> RevokedTasks | None:
+    """The tasks that a command revokes; None if it is not a revoking command."""
+    task_id, headers = arguments.get("task_id"), arguments.get("headers")
+    if command in {"revoke", "terminate"} and task_id:
+        return RevokedTasks(ids=[task_id] if isinstance(task_id, str) else list(task_id))
+    if command == "revoke_by_stamped_headers" and headers:
+        return RevokedTasks(stamps=stamps_in(headers) if isinstance(headers, Mapping) else list(headers))
+    return None
+
+
+class HasQueues(HasSettings, Protocol):
+    """An App, for what needs its settings and queues alone."""
+
+    def queue_spec(self, name: str) -> QueueSpec:
+        """The queue as the settings describe it."""
+
+
+class Control(ControlMethods):
+    """Sends commands to the nodes named by ``destination`` (one name or several), or to all.
+
+    A method returns None once the command is sent. With ``reply=True`` it waits for answers, and returns a list with
+    one ``{node: answer}`` for each node. Each call opens a connection, unless it is made within ``connected``. If the
+    broker cannot be reached, all raise BrokerError, or StateFolderError for the embedded broker.
+    """
+
+    def __init__(self, app: HasQueues, connection: Any = None) -> None:
+        self.app = app
+        self._connection = connection
+
+    @contextlib.contextmanager
+    def connected(self) -> Iterator[Control]:
+        """A Control that uses one connection for all its calls. Only one thread or greenlet may use it at a time."""
+        with self._connected() as connection:
+            yield Control(self.app, connection)
+
+    @contextlib.contextmanager
+    def _connected(self) -> Iterator[Any]:
+        if self._connection is not None:
+            yield self._connection
+            return
+        settings = self.app.settings
+        deadline = time.monotonic() + settings.broker.connect_timeout
+        # Without heartbeats, since nobody would send them between calls.
+        options = replace(connection_options(settings), heartbeat=0.0, reply_timeout=REPLY_TIMEOUT)
+        connection = open_any(settings.broker.url, options, deadline)
+        try:
+            yield connection
+        finally:
+            connection.release()
+
+    def broadcast(
+        self,
+        command: str,
+        arguments: Mapping[str, Any] | None = None,
+        destination: Nodes = None,
+        *,
+        reply: bool = False,
+        timeout: float = DEFAULT_TIMEOUT,
+        limit: int | None = None,
+        callback: Callable[[Reply], object] | None = None,
+        pattern: str | None = None,
+        matcher: str | None = None,
+    ) -> Replies:
+        """Send any command, including those that users have added to their nodes.
+
+        With ``reply``, returns the answers that come within ``timeout`` seconds; ends earlier when all nodes of
+        ``destination``, or ``limit`` nodes, have answered. ``callback`` is called with each answer as it comes.
+        ``pattern`` selects nodes by name; ``matcher`` says how it is written, ``glob`` or ``pcre``. Revokes,
+        pauses and limits for all nodes are also kept on the broker, for nodes that start later.
+        """
+        nodes = [destination] if isinstance(destination, str) else destination
+        revokes = None if nodes or pattern else revoked_by(command, arguments or {})
+        if revokes is not None:
+            revoke_store(self.app.settings).add(revokes, REPLY_TIMEOUT)
+            tell_revoked(self.app.settings, revokes.ids)
+        order = None if nodes or pattern else ordered_by(command, arguments or {})
+        if order is not None:
+            order_store(self.app.settings).add(RevokedTasks([str(order)]), REPLY_TIMEOUT)
+        message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
+        with self._connected() as connection:
+            if not reply:
+                tell(connection, message)
+                return None
+            accept = self.app.settings.broker.accept
+            replies: list[Reply] = []
+            for answer in ask(connection, message, timeout=timeout, limit=limit, accept=accept):
+                replies.append(answer)
+                if callback is not None:
+                    callback(answer)
+            return replies
+
+    def inspect(
+        self,
+        destination: Nodes = None,
+        timeout: float = DEFAULT_TIMEOUT,
+        callback: Callable[[Reply], object] | None = None,
+        *,
+        limit: int | None = None,
+        pattern: str | None = None,
+        matcher: str | None = None,
+    ) -> Inspect:
+        """The commands that only ask: ``app.control.inspect().active()``."""
+        options = {"timeout": timeout, "callback": callback, "limit": limit, "pattern": pattern, "matcher": matcher}
+        return Inspect(self, destination, options)
+
+    def ping(
+        self, destination: Nodes = None, timeout: float = DEFAULT_TIMEOUT, *, limit: int | None = None
+    ) -> list[Reply]:
+        """``[{node: {"ok": "pong"}}, ...]``, one for each node that answers."""
+        return self.broadcast("ping", destination=destination, reply=True, timeout=timeout, limit=limit) or []
+
+    def purge(self, queues: Sequence[str] | None = None) -> int:
+        """Delete what waits for the tasks of ``queues``; returns how many messages there were.
+
+        Without ``queues``, these are the ones in ``[worker] queues``. It does the same as ``greenworker purge``: see
+        app/remote/purge. Running tasks go on.
+        """
+        names = self.app.settings.worker.taken_queues if queues is None else queues
+        purge = Purge(self.app.settings, [self.app.queue_spec(name) for name in names])
+        try:
+            deleted = purge.run().total()
+        finally:
+            purge.close()
+        for note in purge.notes:
+            logger.warning("Not all was deleted: %s", note)
+        return deleted
+
+    discard_all = purge
+
+    def add_consumer(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        exchange_type: str = "direct",
+        routing_key: str | None = None,
+        *,
+        options: Mapping[str, Any] | None = None,
+        destination: Nodes = None,
+        **broadcast_options: Unpack[BroadcastOptions],
+    ) -> Replies:
+        """Start to take tasks from a queue. ``options`` are those of a kombu Queue, for Celery's nodes."""
+        way = {"exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
+        return self.broadcast(
+            "add_consumer", {"queue": queue, **way, **(options or {})}, destination, **broadcast_options
+        )
+
+    def pool_restart(
+        self,
+        modules: Sequence[str] | None = None,
+        reload: bool = False,
+        reloader: str | None = None,
+        destination: Nodes = None,
+        **options: Unpack[BroadcastOptions],
+    ) -> Replies:
+        """Restart the pool. Celery's nodes import ``modules``; with ``reload``, they reload those imported before."""
+        arguments = {"modules": modules, "reload": reload, "reloader": reloader}
+        return self.broadcast("pool_restart", arguments, destination, **options)
+
+
+class Inspect(InspectMethods):
+    """Each method sends one command and returns ``{node: answer}``, or None if no node answered, as in Celery.
+
+    If ``destination`` is a single name, and not a list, the method returns just that node's answer. A node that fails
+    to answer the question returns ``{"error": text}``. All methods raise what Control's do.
+    """
+
+    def __init__(self, control: Control, destination: Nodes, options: Mapping[str, Any]) -> None:
+        """``options`` are those of Control.broadcast."""
+        self._control = control
+        self._destination = destination
+        self._options = options
+
+    def ask(self, command: str, **arguments: Any) -> Any:
+        """Send any command, including those that users have added to their nodes."""
+        replies = self._control.broadcast(command, arguments, self._destination, reply=True, **self._options)
+        if not replies:
+            return None
+        answers = by_node(replies)
+        return answers.get(self._destination) if isinstance(self._destination, str) else answers
+
+    registered_tasks = InspectMethods.registered
+
+    def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:
+        """Draw the references to ``n`` objects of a type; the answer names the image file on the node."""
+        return self.ask("objgraph", num=n, max_depth=max_depth, type=type)

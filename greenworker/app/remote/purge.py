@@ -1,0 +1,157 @@
+"""Deletes what waits for the tasks of some queues, wherever that is: on the queues themselves, in the side queues of
+``max_running``, held back by the broker until it is due, and in workers that wait for a slot, an ETA or a rate limit.
+
+While this goes on, messages move from one of these places to another: a worker takes some off a queue, or has the
+broker hold them back. So all places are looked into again until nothing was found.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from greenworker.app.remote.broadcast import Broadcast, ask, by_node, node_queue
+from greenworker.app.remote.commands import DEFAULT_TIMEOUT, NO_COMMAND
+from greenworker.app.send.stale_locks import tell_emptied
+from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options
+from greenworker.base.records import record
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.drivers import driver_over
+from greenworker.broker.listener import can_broadcast
+from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
+from greenworker.limits.store import all_side_queues
+from greenworker.settings import Settings
+
+ROUNDS = 10  # at most; whoever sends all the time would keep it busy for ever
+DROP = "drop_waiting"  # the nodes' command
+UNKNOWN = {f"KeyError({DROP!r})", NO_COMMAND.format(DROP)}  # the answers of nodes that do not have it
+DROP_TIMEOUT = 30.0  # seconds for workers to delete what they have
+
+
+@record
+class Place:
+    """Where messages of ``queue`` waited: there, unless ``where`` says something else."""
+
+    queue: str
+    where: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.queue}, {self.where}" if self.where else self.queue
+
+
+class Purge:
+    """Used once, by one caller. All methods raise BrokerError, or StateFolderError for the embedded broker.
+
+    ``waiting``: how many messages are on each queue, side queues included; None for a queue that does not exist.
+    ``notes``: what could not be looked into, and why; complete when ``run`` returns.
+    """
+
+    def __init__(self, settings: Settings, queues: Sequence[QueueSpec]) -> None:
+        """Connect to the broker, and count what is on the queues."""
+        self.notes: list[str] = []
+        self._settings = settings
+        self._specs = queues
+        self._queues = [queue.name for queue in queues]
+        self._purger = driver_for(settings).purger(publisher_options(settings))
+        try:
+            names = [*self._queues, *self._side_queues()]
+            self.waiting = dict(zip(names, self._purger.count(names), strict=True))
+        except BaseException:
+            self._purger.close()
+            raise
+
+    def run(self) -> Counter[Place]:
+        """Delete it all; returns how many messages there were at each place."""
+        deleted: Counter[Place] = Counter()
+        with _Nodes(self._settings, self._queues) as nodes:
+            for _ in range(ROUNDS):
+                found = self.purge_broker() + nodes.drop()
+                deleted += found
+                if not (found and nodes.names):  # without workers, nothing moves
+                    break
+            self.notes += nodes.notes
+        return deleted
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._purger.close()
+
+    def purge_broker(self) -> Counter[Place]:
+        """Delete what is on the broker, and not what workers have taken; returns the same as ``run``."""
+        held_back = self._purger.purge_delayed(self._specs)  # first, because it goes to the queues
+        deleted = Counter({Place(queue, "held back until it was due"): count for queue, count in held_back.items()})
+        names = [name for name, count in self.waiting.items() if count is not None]
+        for name, count in zip(names, self._purger.purge(names), strict=True):
+            deleted[Place(name)] += count
+        tell_emptied(self._settings, list(dict.fromkeys([*self._queues, *(place.queue for place in +deleted)])))
+        return +deleted
+
+    def _side_queues(self) -> list[str]:
+        """The side queues in which limits have put aside messages of the queues."""
+        store = limit_store(self._settings)
+        if store is None:
+            return []
+        try:
+            return [side.name for side in all_side_queues(store) if side.origin in self._queues]
+        except StateFolderError:
+            return []  # no worker has created the file yet, so there are no side queues
+        except LimitStoreError as exc:
+            self.notes.append(f"what limits have put aside is not deleted, for it cannot be looked for: {exc}")
+            return []
+        finally:
+            store.close()
+
+
+class _Nodes:
+    """The workers that listen to remote control. ``names``: those that may still have something."""
+
+    def __init__(self, settings: Settings, queues: Sequence[str]) -> None:
+        self.names: list[str] = []
+        self.notes: list[str] = []
+        self._settings = settings
+        self._queues = queues
+        self._connection: Any = None
+
+    def __enter__(self) -> _Nodes:
+        options = connection_options(self._settings)
+        self._connection = driver_for(self._settings).connect(time.monotonic() + options.connect_timeout)
+        others = self._count()
+        if others != 0:
+            replies = ask(self._connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=others)
+            self.names = list(by_node(list(replies)))
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._connection.release()
+
+    def drop(self) -> Counter[Place]:
+        """Have them delete what they wait to run; returns how many messages each had."""
+        if not self.names:
+            return Counter()
+        broadcast = Broadcast(DROP, {"queues": list(self._queues)}, self.names)
+        answers = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT)))
+        deleted: Counter[Place] = Counter()
+        for name in self.names:
+            answer = answers.get(name, {"error": f"no answer within {DROP_TIMEOUT:g} s"})
+            counts = answer.get("ok") if isinstance(answer, dict) else None
+            if isinstance(counts, dict):
+                deleted.update({Place(queue, f"waiting in {name}"): int(count) for queue, count in counts.items()})
+            else:
+                reason = answer.get("error") if isinstance(answer, dict) else answer
+                if reason in UNKNOWN:
+                    reason = "it is Celery's, or an older version"
+                self.notes.append(f"{name} keeps the messages that it has taken: {reason!s:.200}")
+                self.names = [each for each in self.names if each != name]
+        return deleted
+
+    def _count(self) -> int | None:
+        """How many there are; None if there are some, and nobody knows how many."""
+        if not can_broadcast(self._connection.default_channel):
+            return 0
+        listening = driver_over(self._connection).listening(self._connection)
+        try:
+            return listening.count_others(node_queue("nobody"))
+        except listening.errors as exc:
+            raise BrokerError(f"it is not known whether workers listen: {exc}") from exc

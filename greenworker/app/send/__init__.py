@@ -1,0 +1,1 @@
+"""Sending tasks: building messages, routing, bulk sends and unique locks."""

@@ -1,0 +1,135 @@
+"""Many tasks sent together: a chunk of them shares one round trip to the broker, in place of one each.
+
+At most a chunk is in memory at a time, so that the calls may come out of a generator without end.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from greenworker.app.client import Client
+from greenworker.app.result import AsyncResult
+from greenworker.app.send import outages, overrides
+from greenworker.app.send.messages import id_of
+from greenworker.app.send.overrides import calls_made, is_overridden
+from greenworker.app.send.unique import may_lock, publish_locked
+from greenworker.app.signature import Callee, Signature
+from greenworker.broker.publisher import Outgoing
+from greenworker.errors import BulkError, PublishError
+
+CHUNK = 1_000  # messages that are confirmed together: more are not sent faster, and hold more memory
+
+Call = Mapping[str, Any] | Sequence[Any]  # a signature, or (task, args, kwargs, options), of which the task is enough
+_Parts = tuple[str, Sequence[Any] | None, Mapping[str, Any] | None, Mapping[str, Any]]  # name, args, kwargs, options
+
+
+def send_all(app: Client, calls: Iterable[Call]) -> list[AsyncResult]:
+    """Send all ``calls``, in order. See ``App.bulk``."""
+    sent: list[AsyncResult] = []
+    for chunk in _chunks(calls):
+        if app.settings.task.always_eager:
+            sent += [app.send_task(name, args, kwargs, **options) for name, args, kwargs, options in chunk]
+        else:
+            sent += _send_chunk(app, _overridden(app, chunk), sent)
+    return sent
+
+
+def _overridden(app: Client, chunk: list[_Parts]) -> list[_Parts]:
+    """``chunk``, or what the project's own ``apply_async`` and ``send_task`` make of it."""
+    tasks = {name: app.tasks.find(name) for name in {name for name, _, _, _ in chunk}}
+    if not any(is_overridden(app, task) for task in tasks.values()):
+        return chunk
+    made = [each for parts in chunk for each in calls_made(app, tasks[parts[0]], overrides.Call(*parts))]
+    return [(each.name, each.args, each.kwargs, each.options) for each in made]
+
+
+def _send_chunk(app: Client, chunk: Sequence[_Parts], sent: list[AsyncResult]) -> list[AsyncResult]:
+    prepared: list[Outgoing] = []
+    results: list[AsyncResult] = []
+    others: dict[str, str] = {}  # see unique.publish_locked
+    try:
+        # A router is code of the project and may send tasks, too: not while the publisher holds a connection for it.
+        if app.router is not None or _may_lock(app, chunk):
+            prepared += [app.prepare(name, args, kwargs, options) for name, args, kwargs, options in chunk]
+            publish_locked(app, prepared, others, app.outage_timeout)
+            results += [app.result_of(outgoing, others) for outgoing in prepared]
+        else:
+            outages.publish(app.publisher, _made_on_the_way(app, chunk, prepared, results), app.outage_timeout)
+    except PublishError as exc:
+        if len(prepared) < len(chunk):  # a call could not be made a message: raised as for any wrong call
+            raise
+        raise _error(app, chunk, prepared, sent, exc, others=others) from exc
+    return results
+
+
+def _may_lock(app: Client, chunk: Sequence[_Parts]) -> bool:
+    if any("headers" in options for _, _, _, options in chunk):  # the lock of a message that is sent again
+        return True
+    return any(may_lock(app.tasks.find(name), app.settings) for name in {name for name, _, _, _ in chunk})
+
+
+def _made_on_the_way(
+    app: Client, chunk: Sequence[_Parts], prepared: list[Outgoing], results: list[AsyncResult]
+) -> Iterator[Outgoing]:
+    """The messages of ``chunk``, each made when the publisher wants it, so that the broker has something to do sooner.
+
+    Each is added to ``prepared``, and its result to ``results``.
+    """
+    for name, args, kwargs, options in chunk:
+        outgoing = app.prepare(name, args, kwargs, options)
+        prepared.append(outgoing)
+        results.append(app.result_of(outgoing, {}))
+        yield outgoing
+
+
+def _error(
+    app: Client,
+    chunk: Sequence[_Parts],
+    prepared: Sequence[Outgoing],
+    sent: list[AsyncResult],
+    exc: PublishError,
+    *,
+    others: Mapping[str, str],
+) -> BulkError:
+    """The error that has what was ``sent``, with those of ``chunk`` that were, and what was not."""
+    missing = set(map(id_of, prepared if exc.unpublished is None else exc.unpublished))
+    unsent: list[Signature] = []
+    for (name, args, kwargs, options), outgoing in zip(chunk, prepared, strict=True):
+        task_id = id_of(outgoing)
+        if others.get(task_id, task_id) in missing:  # it, or the equal task that was to run for both
+            unsent.append(Signature(name, args, kwargs, {**options, "task_id": task_id}, app=app))
+        else:
+            sent.append(app.result_of(outgoing, others))
+    named = ", ".join(f"{each.task}[{each.options['task_id']}]" for each in unsent[:3])
+    more = f" and {len(unsent) - 3} more" if len(unsent) > 3 else ""
+    error = BulkError(f"{len(sent)} tasks sent, then not {named}{more}: {exc}", sent, unsent)
+    error.unpublished = exc.unpublished
+    return error
+
+
+def _chunks(calls: Iterable[Call]) -> Iterator[list[_Parts]]:
+    iterator = iter(calls)
+    while chunk := [_parts(call) for call in itertools.islice(iterator, CHUNK)]:
+        yield chunk
+
+
+def _parts(call: Call) -> _Parts:
+    if isinstance(call, Mapping):
+        signature = call if isinstance(call, Signature) else Signature(call)
+        return signature.task, signature.args, signature.kwargs, signature.options
+    if isinstance(call, (tuple, list)) and 1 <= len(call) <= 4:
+        parts: list[Any] = [*call, None, None, None]
+        task, args, kwargs, options = parts[:4]
+        return _name(task), args, kwargs, options or {}
+    raise TypeError(f"bulk: expected a signature or (task, args, kwargs, options), got {call!r}")
+
+
+def _name(task: str | Callee) -> str:
+    if isinstance(task, str):
+        return task
+    try:
+        return task.name
+    except AttributeError:
+        raise TypeError(f"bulk: expected a task or its name, got {task!r}") from None

@@ -1,0 +1,275 @@
+"""From the arguments of ``apply_async`` to a TaskMessage: pure, the time and the sender's name are handed in.
+
+Signatures (links, the rest of a chain) travel in it as plain dicts with six keys, which Celery reads and writes, too.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from types import MappingProxyType
+from typing import Any, cast
+
+from kombu.serialization import registry
+
+from greenworker.app.context import TaskContext
+from greenworker.app.options import HasOptions, SendOptions, check_limits, check_names, check_number, check_priority
+from greenworker.app.send.routes import WAY, over
+from greenworker.base.clock import due
+from greenworker.broker.publisher import Outgoing
+from greenworker.errors import MalformedMessage
+from greenworker.protocol import fields
+from greenworker.protocol.message import TaskMessage
+
+NOTHING_ROUTED: Mapping[str, Any] = MappingProxyType({})
+
+ROUTED = (*WAY, "priority")
+
+# Options of a task that travel in its messages, so that every worker sees what the sender meant.
+SENT_ALWAYS = ("queue", "priority", "expires", "ignore_result")
+SENT_WITH_TASK = frozenset({"time_limit", "soft_time_limit", "serializer", "compression"})  # if the definition has them
+
+
+def _as_given(value: Any, option: str) -> Any:
+    """For options that _check_options has looked at."""
+    return value
+
+
+def _links(value: Any, option: str) -> list[dict[str, Any]] | None:
+    return plain_links(value)
+
+
+# Option -> the field of the message that it is for, and what reads it there: as a worker does, which would send what it
+# cannot read to the dead-letter queue.
+_FIELDS: Mapping[str, tuple[str, Callable[[Any, str], object]]] = {
+    "task_id": ("id", functools.partial(fields.required_text, max_bytes=fields.MAX_ID_BYTES)),
+    "root_id": ("root_id", fields.text),
+    "parent_id": ("parent_id", fields.text),
+    "reply_to": ("reply_to", fields.text),
+    "retries": ("retries", fields.whole_number),
+    "ignore_result": ("ignore_result", fields.flag),
+    "group_id": ("group", fields.text),
+    "group_index": ("group_index", fields.whole_number),
+    "shadow": ("shadow", fields.text),
+    "chord": ("chord", fields.mapping),
+    "time_limit": ("time_limit", _as_given),
+    "soft_time_limit": ("soft_time_limit", _as_given),
+    "priority": ("priority", _as_given),
+    "link": ("callbacks", _links),
+    "link_error": ("errbacks", _links),
+    "chain": ("chain", _links),
+}
+
+_VARIANT = {digit: "89ab"[int(digit, 16) % 4] for digit in "0123456789abcdef"}  # of a UUID by RFC 4122
+
+
+def sender_name() -> str:
+    """What this process is called where it sends tasks: as Celery's clients are."""
+    return _sender_name(os.getpid())
+
+
+@functools.lru_cache(maxsize=1)  # the system is asked once in each process
+def _sender_name(pid: int) -> str:
+    return f"gen{pid}@{socket.gethostname()}"
+
+
+def new_id() -> str:
+    """A task's id: a random UUID, as ``uuid.uuid4`` makes it in three times the time."""
+    digits = os.urandom(16).hex()
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
+
+
+def id_of(outgoing: Outgoing) -> str:
+    """The id of the task that ``outgoing`` calls."""
+    task_id: str = outgoing.envelope.headers["id"]
+    return task_id
+
+
+def send_options(
+    name: str, task: HasOptions | None, given: SendOptions, routed: Mapping[str, Any] = NOTHING_ROUTED
+) -> SendOptions:
+    """``given`` over what its route says, that over what the task was defined with (app/send/routes.py).
+
+    Raises TypeError for an unknown option.
+
+    An option that is given as None overrides what this process knows of the task: no expiry, and the time limits that
+    the worker knows. There is no such thing as no queue, so a way or priority of None is none that was given.
+    """
+    chosen: dict[str, Any] = {}
+    if given:
+        check_names(f"task {name}", given, SendOptions.__annotations__)
+        chosen = {key: value for key, value in given.items() if value is not None or key not in ROUTED}
+    own: dict[str, Any] = {}
+    if task is not None:
+        own = {key: value for key, value in task.given.items() if value is not None and key in SENT_WITH_TASK}
+        for key in SENT_ALWAYS:
+            if (value := getattr(task, key)) is not None:
+                own[key] = value
+    if routed:
+        own = over(own, routed)
+    return cast(SendOptions, over(own, chosen) if chosen else own)
+
+
+def new_message(
+    name: str,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    options: SendOptions,
+    *,
+    now: Callable[[], datetime],
+    origin: str,
+    reply_to: str,
+    parent: TaskContext | None,
+) -> TaskMessage:
+    """The message of a new call of task ``name``.
+
+    ``now`` tells the time, ``origin`` names the process, ``reply_to`` is where replies to it go. ``parent`` is the task
+    that a worker runs here, if any.
+
+    Raises TypeError for arguments that are no list or mapping, ValueError for times, limits and links that make no
+    sense.
+    """
+    if not isinstance(name, str) or not name:
+        raise TypeError(f"expected the name of a task, got {name!r}")
+    task_id = options.get("task_id")
+    task_id = str(task_id) if task_id else new_id()  # a UUID is taken, too; other types are refused below
+    message = TaskMessage(task_id, name, _sequence(name, args), _mapping(name, kwargs))
+    message.correlation_id = message.root_id = message.id
+    message.origin, message.reply_to = origin, reply_to
+    if parent is not None:
+        message.root_id, message.parent_id = parent.root_id or parent.id or message.id, parent.id
+    if options:
+        _check_options(name, options)
+        _add_options(message, options, now)
+    return message
+
+
+def _sequence(name: str, args: Any) -> list[Any] | tuple[Any, ...]:
+    if isinstance(args, (list, tuple)):
+        return args
+    if not args:
+        return ()
+    if isinstance(args, (str, bytes)) or not isinstance(args, Sequence):
+        raise TypeError(f"task {name}: args must be a list or tuple, got {type(args).__name__}")
+    return tuple(args)
+
+
+def _mapping(name: str, kwargs: Any) -> dict[str, Any]:
+    if not kwargs:
+        return {}
+    if not isinstance(kwargs, Mapping):
+        raise TypeError(f"task {name}: kwargs must be a mapping, got {type(kwargs).__name__}")
+    return dict(kwargs)
+
+
+def _check_options(name: str, options: SendOptions) -> None:
+    """What makes no sense is refused here, where its author can still mend it."""
+    where = f"task {name}"
+    check_limits(where, options.get("time_limit"), options.get("soft_time_limit"))
+    check_priority(where, options.get("priority"))
+    check_number(f"{where}, countdown", options.get("countdown"))
+
+
+def _add_options(message: TaskMessage, options: SendOptions, now: Callable[[], datetime]) -> None:
+    """Set the fields that the options are for. Those without one say where the message goes, and how it is encoded."""
+    for option, value in options.items():
+        if value is not None and option in _FIELDS:
+            name, read = _FIELDS[option]
+            try:
+                setattr(message, name, read(value, option))
+            except MalformedMessage as exc:
+                raise ValueError(f"task {message.task}, {exc}") from None
+    message.headers = dict(options.get("headers") or {})
+    try:
+        if (when := options.get("countdown") or options.get("eta")) is not None:
+            message.eta = due(when, now())
+            if isinstance(when, datetime) and when.tzinfo is None:
+                _warn_of_zone(message.task, when)
+        if (expires := options.get("expires")) is not None:
+            message.expires = due(expires, now())
+    except ValueError as exc:
+        raise ValueError(f"task {message.task}: {exc}") from None
+
+
+def _warn_of_zone(name: str, eta: datetime) -> None:
+    """Say, once for each line that sends so, that a date without a zone is UTC: it may be meant as local time."""
+    here = eta.replace(tzinfo=UTC).astimezone()
+    if not here.utcoffset():
+        return
+    frame, level = sys._getframe(1), 2
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("greenworker."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(
+        f"task {name}: eta {eta} has no time zone and counts as UTC, which is {here:%Y-%m-%d %H:%M:%S} here. "
+        "For local time use datetime.now().astimezone(), else datetime.now(UTC)",
+        stacklevel=level,
+    )
+
+
+def serializer_of(content_type: str | None) -> str | None:
+    """The name of the serializer that writes ``content_type``; None if there is none."""
+    name: str | None = registry.type_to_name.get(content_type)
+    return name
+
+
+# --- signatures as messages carry them ----------------------------------------------------------------------
+
+
+class MalformedSignatureError(ValueError):
+    """A value was given as a signature, but is not one."""
+
+
+def as_list(links: Any) -> list[Any] | None:
+    """``links`` as a list: a single signature becomes a list of one, None stays None."""
+    if links is None:
+        return None
+    return [links] if isinstance(links, Mapping) else list(links)
+
+
+def plain_links(links: Any) -> list[dict[str, Any]] | None:
+    """One or several signatures, and their links, as plain dicts, which every serializer can write.
+
+    Raises MalformedSignatureError.
+    """
+    if links is None:
+        return None
+    if isinstance(links, str) or not isinstance(links, Iterable):
+        raise MalformedSignatureError(f"expected a signature, such as task.s(), or a list of them; got {links!r}")
+    return [_plain(link) for link in as_list(links) or []]
+
+
+def _plain(link: Any) -> dict[str, Any]:
+    plain = checked_signature(link)
+    options = dict(plain["options"])
+    for name in ("link", "link_error"):
+        if name in options:
+            options[name] = plain_links(options[name])
+    return {**plain, "options": options}
+
+
+def checked_signature(value: Any) -> dict[str, Any]:
+    """The signature with all six keys, whose types are checked. Other keys are kept."""
+    if not isinstance(value, Mapping):
+        raise MalformedSignatureError(f"expected a signature, such as task.s(); got {type(value).__name__} {value!r}")
+    task = value.get("task")
+    if not isinstance(task, str) or not task:
+        raise MalformedSignatureError(f"a signature's task: expected a name, got {task!r}")
+    args, kwargs, options = value.get("args") or (), value.get("kwargs") or {}, value.get("options") or {}
+    if isinstance(args, (str, bytes)) or not isinstance(args, Sequence):
+        raise MalformedSignatureError(f"signature of {task}: args must be a list, got {args!r}")
+    for name, mapping in (("kwargs", kwargs), ("options", options)):
+        if not isinstance(mapping, Mapping) or not all(isinstance(key, str) for key in mapping):
+            raise MalformedSignatureError(f"signature of {task}: {name} must be a mapping of names, got {mapping!r}")
+    return {
+        **value,
+        "args": args,
+        "kwargs": dict(kwargs),
+        "options": dict(options),
+        "subtask_type": value.get("subtask_type"),
+        "immutable": bool(value.get("immutable", False)),
+    }

@@ -1,0 +1,64 @@
+"""Lets a task that publishes wait out a broker outage: if it failed instead, the work it has done would be lost.
+
+The publishers themselves reconnect and retry until their timeout. This module retries what they do not: refusals that
+may pass, which must not hold one of the few connections while they last, and the other steps of sending a task.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from greenworker.base.clock import backoff
+from greenworker.broker.publisher import Outgoing, Publisher
+from greenworker.errors import PublishError
+
+logger = logging.getLogger(__name__)
+
+TASK_PUBLISH_TIMEOUT = 300.0  # seconds; well below the 30 minutes after which RabbitMQ takes a task's message back
+RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
+WARN_AFTER = 5.0  # seconds of retries
+
+Value = TypeVar("Value")
+
+
+def publish(publisher: Publisher, messages: Iterable[Outgoing], timeout: float | None) -> None:
+    """Publish ``messages``. Raises as ``Publisher.publish``.
+
+    ``timeout`` is ``Client.outage_timeout``. Unless it is None, temporary refusals are retried for that long.
+    """
+    if timeout is None:
+        publisher.publish(messages)
+        return
+    left, deadline = list(messages), time.monotonic() + timeout
+
+    def publish_rest() -> None:
+        nonlocal left
+        try:
+            publisher.publish(left, max(RETRY_DELAY, deadline - time.monotonic()))
+        except PublishError as exc:
+            left = list(exc.unpublished or left)
+            raise
+
+    retry(publish_rest, lambda exc: isinstance(exc, PublishError) and exc.temporary, timeout)
+
+
+def retry(call: Callable[[], Value], is_outage: Callable[[Exception], bool], timeout: float | None) -> Value:
+    """Return ``call()``, which is retried for ``timeout`` seconds (None: not at all) while it fails with an outage."""
+    if timeout is None:
+        return call()
+    began, warned = time.monotonic(), False
+    delays = backoff(RETRY_DELAY, RETRY_DELAY_MAX)
+    while True:
+        try:
+            return call()
+        except Exception as exc:
+            waited = time.monotonic() - began
+            if waited >= timeout or not is_outage(exc):
+                raise
+            if waited >= WARN_AFTER and not warned:
+                warned = True
+                logger.warning("Publishing has failed for %.0f s, and is still being retried: %s", waited, exc)
+        time.sleep(min(next(delays), timeout - waited))

@@ -1,0 +1,221 @@
+"""Publishers that tell others what an App sends, each around the publisher that does the work.
+
+All new task messages go through them: calls, bulk, retries, links. Messages that are only moved (dead letters, tasks
+parked until their ETA) have neither signals nor events.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from kombu.clocks import LamportClock
+from kombu.serialization import registry
+
+from greenworker.app.send.messages import sender_name
+from greenworker.broker.drivers import driver_behind
+from greenworker.broker.events import event_message
+from greenworker.broker.publisher import Outgoing, Publisher, Replacement
+from greenworker.errors import BrokerError, EncodeError, PublishError
+from greenworker.protocol import compression as compressions
+from greenworker.protocol.dead_letters import REASON_HEADER
+from greenworker.protocol.events import encode_event
+from greenworker.protocol.message import MAX_BODY_BYTES, Envelope
+from greenworker.protocol.serialization import decode, encode
+from greenworker.protocol.signing import sign
+from greenworker.signals import after_task_publish, before_task_publish
+
+logger = logging.getLogger(__name__)
+
+REPLACED_TIMEOUT = 1.0  # seconds to publish the events of retries, for which no task waits
+
+_HEADERS = ("root_id", "parent_id", "retries", "eta", "expires")  # copied from the task's headers into the event
+
+
+def is_a_task(headers: Mapping[str, Any]) -> bool:
+    """Whether a message with these headers calls a task, and is no dead letter."""
+    return "task" in headers and REASON_HEADER not in headers
+
+
+class SignallingPublisher:
+    """Implements broker/publisher.Publisher: sends the signals before_task_publish and after_task_publish.
+
+    Costs next to nothing if they have no receivers.
+
+    Receivers may change messages that are signed already (App.outgoing); with ``keys`` they are signed again.
+    """
+
+    def __init__(self, publisher: Publisher, keys: Sequence[str] = ()) -> None:
+        self._publisher = publisher
+        self._keys = keys
+        self.can_park, self.shows_messages, self.peek = publisher.can_park, publisher.shows_messages, publisher.peek
+
+    @property
+    def blocked(self) -> str | None:
+        return self._publisher.blocked
+
+    def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
+        if not (before_task_publish.receivers or after_task_publish.receivers):
+            self._publisher.publish(messages, timeout)
+            return
+        messages = list(messages)
+        sent = [signal_before(outgoing, self._keys) for outgoing in messages]
+        try:
+            self._publisher.publish(sent, timeout)
+        except PublishError as exc:
+            exc.unpublished = _originals(exc.unpublished, zip(sent, messages, strict=True))
+            raise
+        for outgoing in sent:
+            signal_after(outgoing)
+
+    def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
+        if not (before_task_publish.receivers or after_task_publish.receivers):
+            self._publisher.replace(replacements, timeout)
+            return
+        parked = [each.moves for each in replacements]
+        given = [each.outgoing for each in replacements]
+        sent = [each if moved else signal_before(each, self._keys) for each, moved in zip(given, parked, strict=True)]
+        told = [replace(each, outgoing=outgoing) for each, outgoing in zip(replacements, sent, strict=True)]
+        try:
+            self._publisher.replace(told, timeout)
+        except PublishError as exc:
+            exc.unpublished = _originals(exc.unpublished, zip(sent, given, strict=True))
+            raise
+        for outgoing, moved in zip(sent, parked, strict=True):
+            if not moved:
+                signal_after(outgoing)
+
+    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+        return self._publisher.may_wait(queue, task_id, sent_at)
+
+    def close(self) -> None:
+        self._publisher.close()
+
+
+def signal_before(outgoing: Outgoing, keys: Sequence[str]) -> Outgoing:
+    """Send before_task_publish. Returns ``outgoing`` with what receivers changed: headers, properties, arguments."""
+    envelope = outgoing.envelope
+    if not before_task_publish.receivers or not is_a_task(envelope.headers):
+        return outgoing
+    headers, properties = dict(envelope.headers), dict(envelope.properties)
+    body = decode_call(envelope)
+    before_task_publish.send(
+        headers["task"],
+        body=body,
+        headers=headers,
+        properties=properties,
+        declare=[outgoing.queue] if outgoing.queue is not None else [],
+        retry_policy={},
+        **_way(outgoing),
+    )
+    changed = Envelope(envelope.body, envelope.content_type, envelope.content_encoding, headers, properties)
+    changed = changed if body == decode_call(envelope) else with_call(changed, body)
+    return replace(outgoing, envelope=sign(changed, keys))
+
+
+def signal_after(outgoing: Outgoing) -> None:
+    """Send after_task_publish."""
+    headers = outgoing.envelope.headers
+    if after_task_publish.receivers and is_a_task(headers):
+        body = decode_call(outgoing.envelope)
+        after_task_publish.send(headers["task"], body=body, headers=dict(headers), **_way(outgoing))
+
+
+def _way(outgoing: Outgoing) -> dict[str, Any]:
+    return {"exchange": outgoing.exchange, "routing_key": outgoing.routing_key}
+
+
+def _originals(
+    unpublished: Sequence[Outgoing] | None, pairs: Iterable[tuple[Outgoing, Outgoing]]
+) -> Sequence[Outgoing] | None:
+    """The messages as the caller handed them in, for those that were not published."""
+    if unpublished is None:
+        return None
+    missing = set(unpublished)
+    return [original for sent, original in pairs if sent in missing]
+
+
+def decode_call(envelope: Envelope) -> tuple[Any, ...]:
+    """``(args, kwargs, embed)`` of a message that this process encoded: whatever its serializer is, it is trusted."""
+    body, packed = envelope.body, envelope.headers.get("compression")
+    if packed:
+        body = compressions.decompress(body, packed, MAX_BODY_BYTES)
+    return tuple(decode(body, envelope.content_type, envelope.content_encoding, (str(envelope.content_type),)))
+
+
+def with_call(envelope: Envelope, call: Sequence[Any]) -> Envelope:
+    """``envelope`` with another call in it, encoded and compressed as the one before. Raises EncodeError."""
+    serializer = registry.type_to_name.get(envelope.content_type)
+    if serializer is None:
+        raise EncodeError(f"no serializer writes {envelope.content_type}")
+    body, _, _ = encode(call, serializer)
+    packed = envelope.headers.get("compression")
+    if packed:
+        body, _ = compressions.compress(body, packed)
+    return replace(envelope, body=body)
+
+
+class EventfulPublisher:
+    """Implements broker/publisher.Publisher: for ``[events] sent``, adds the events task-sent to each batch.
+
+    They are published together with the tasks, and so cost no extra round trip.
+    """
+
+    def __init__(self, publisher: Publisher, broker_url: str) -> None:
+        self._publisher = publisher
+        self._exchange_type = driver_behind(broker_url).events_exchange
+        self._clock = LamportClock()
+        self.can_park, self.shows_messages, self.peek = publisher.can_park, publisher.shows_messages, publisher.peek
+
+    @property
+    def blocked(self) -> str | None:
+        return self._publisher.blocked
+
+    def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
+        messages = list(messages)
+        events = self._events(messages)
+        try:
+            self._publisher.publish([*messages, *events], timeout)
+        except PublishError as exc:
+            if exc.unpublished is None:
+                raise
+            exc.unpublished = [message for message in exc.unpublished if message not in events]
+            if exc.unpublished:
+                raise
+            logger.info("The event task-sent is lost, its tasks are sent: %s", exc)
+
+    def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
+        self._publisher.replace(replacements, timeout)
+        sent = [each.outgoing for each in replacements if each.outgoing.envelope != each.delivery.envelope]
+        try:
+            self._publisher.publish(self._events(sent), REPLACED_TIMEOUT)
+        except BrokerError as exc:
+            logger.info("The event task-sent of %d retries is lost: %s", len(sent), exc)
+
+    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+        return self._publisher.may_wait(queue, task_id, sent_at)
+
+    def close(self) -> None:
+        self._publisher.close()
+
+    def _events(self, messages: Sequence[Outgoing]) -> list[Outgoing]:
+        """One message with the events of the tasks among ``messages``; empty if there are none."""
+        tasks = [message for message in messages if is_a_task(message.envelope.headers)]
+        events = [encode_event("task-sent", _event_fields(task)) for task in tasks]
+        return [event_message(events, sender_name(), self._clock, self._exchange_type)] if events else []
+
+
+def _event_fields(task: Outgoing) -> Mapping[str, Any]:
+    headers = task.envelope.headers
+    return {
+        "uuid": headers["id"],
+        "name": headers["task"],
+        "args": headers.get("argsrepr"),
+        "kwargs": headers.get("kwargsrepr"),
+        **{name: headers.get(name) for name in _HEADERS},
+        "queue": task.queue.name if task.queue is not None else None,
+        "exchange": task.exchange,
+        "routing_key": task.routing_key,
+    }

@@ -1,0 +1,33 @@
+"""How much memory is left for this process: by its control group, by its limits (ulimit), and by the machine."""
+
+from __future__ import annotations
+
+import os
+import resource
+from pathlib import Path
+
+from greenworker.base.cgroups import memory_limits
+
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+def resident_bytes() -> int:
+    """How many bytes of this process are in RAM."""
+    return _pages()[1] * _PAGE_BYTES
+
+
+def bytes_left() -> int:
+    """How many bytes this process may still take, at least 0, if nobody else takes any."""
+    total, resident, data = (_pages()[column] * _PAGE_BYTES for column in (0, 1, 5))
+    left = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES - resident]
+    left += [limit - resident for limit in memory_limits()]
+    for kind, used in ((resource.RLIMIT_AS, total), (resource.RLIMIT_DATA, data)):
+        limit, _ = resource.getrlimit(kind)
+        if limit != resource.RLIM_INFINITY:
+            left.append(limit - used)
+    return max(0, min(left))
+
+
+def _pages() -> list[int]:
+    """total, resident, shared, text, lib, data: see proc(5)."""
+    return [*map(int, Path("/proc/self/statm").read_text().split())]

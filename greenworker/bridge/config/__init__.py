@@ -1,0 +1,1 @@
+"""Translation of a Celery project's configuration into greenworker's settings."""

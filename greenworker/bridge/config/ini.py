@@ -1,0 +1,294 @@
+"""What the settings of a Celery project are in an INI file, with remarks on what that cannot say.
+
+Rules this file keeps:
+
+* With the file, a worker serves the project as without it. What the file could only say differently stays with the
+  project's own code.
+* An App of greenworker's own that has the same tasks finds in the file all that it can use.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from types import MappingProxyType
+from typing import Any
+
+from celery.app.routes import prepare
+from kombu.entity import Exchange
+
+from greenworker.app.periodic import OtherSchedulerError
+from greenworker.app.send.routes import said_by_operator
+from greenworker.bridge.client import CeleryClient
+from greenworker.bridge.config import conf
+from greenworker.bridge.config.report import has_few_slots, misspelt, set_names, without_effect
+from greenworker.bridge.config.servers import LAYOUT, TLS_FILES
+from greenworker.bridge.config.settings import COMBINED, TAKEN, USED, from_project
+from greenworker.bridge.schedules import as_section
+from greenworker.broker.connection import KOMBU_PREFIX
+from greenworker.settings import table
+from greenworker.settings.model import Settings
+from greenworker.settings.named import LimitSettings, QueueSettings, RouteSettings
+from greenworker.settings.printing import sections
+
+Remark = Callable[[str, str], None]  # called with a setting of Celery's, and what becomes of it
+
+# What [broker] can say of ``broker_use_ssl`` and of ``broker_transport_options``.
+TLS = frozenset({*TLS_FILES, "cert_reqs"})
+TRANSPORT = frozenset({*LAYOUT, "queue_order_strategy", "visibility_timeout"})
+SENTINELS = frozenset({"master_name", "sentinel_kwargs"})  # are in the URL
+
+
+def for_ini(app: CeleryClient) -> tuple[Settings, Sequence[tuple[str, str]]]:
+    """The settings in force, with all of the project's that an INI file can have, and remarks on the others.
+
+    What belongs into the file has an origin (``Settings.origin``) other than the default.
+    """
+    remarks: list[tuple[str, str]] = []
+
+    def remark(name: str, text: str) -> None:
+        remarks.append((name, text))
+
+    settings = _for_other_processes(app, remark)
+    for word, name, found in (
+        ("queue", "task_queues", _queues(app, remark)),
+        ("route", "task_routes", _routes(app.celery, remark).items()),
+        ("limit", "task_annotations", _limits(app.celery, remark)),
+        ("beat", "beat_schedule", _periodic(app, remark)),
+    ):
+        settings = _with_sections(settings, word, name, dict(found))
+    settings = _without_unwritable(settings, remark)
+    if has_few_slots(settings):
+        remark(
+            "worker_concurrency",
+            "was probably meant for processes. Green threads are cheap: take concurrency out of this file to run 1000 "
+            "tasks at once",
+        )
+    told = {name for name, _ in remarks}
+    remarks += [(name, _left(name, settings, app.celery)) for name in set_names(app.celery) if name not in told]
+    remarks += [(name, f"unknown to Celery; was {meant} meant?") for name, meant in misspelt(app.celery)]
+    return settings, sorted((name, text) for name, text in remarks if text)
+
+
+def _left(name: str, settings: Settings, celery: Any) -> str:
+    """The remark on a setting of the project of which nothing is told yet; empty if the file has its value."""
+    if name == "broker_transport_options":
+        others = sorted({*celery.conf.broker_transport_options} - TRANSPORT - SENTINELS)
+        return f"{', '.join(others)}: read by Celery's own transport alone" if others else ""
+    if reason := without_effect(name):
+        return f"no effect: {reason}"
+    ours = COMBINED | {taken.name: (taken.section, taken.key) for taken in TAKEN}
+    if name in ours:
+        section, key = ours[name]
+        is_written = not settings.origin(section, key).is_default or name == "broker_use_ssl"
+        return "" if is_written else f"[{section}] {key} cannot say it, so it stays in the project"
+    if any(origin == from_project(name) for origin in settings.origins.values()):
+        return ""
+    instead = next(text for pattern, text in USED.items() if fnmatchcase(name, pattern))
+    return f"read by Celery's own code alone. In an App of greenworker's own: {instead}"
+
+
+# --- [worker], [broker] and the others that a file has once
+
+
+def _for_other_processes(app: CeleryClient, remark: Remark) -> Settings:
+    """The settings in force without what is true in this process alone, and with the origin of all that differs."""
+    settings, celery = app.settings, app.celery
+    urls = tuple(url.removeprefix(KOMBU_PREFIX) for url in settings.broker.url)
+    settings = replace(settings, broker=replace(settings.broker, url=urls))
+    names = settings.worker.queues
+    if celery.conf.worker_direct:
+        names = tuple(name for name in names if not name.endswith(".dq"))
+        remark("worker_direct", "the queue of a node's own is added to [worker] queues while the app is Celery's")
+    aliases = {queue.name: queue.alias for queue in celery.amqp.queues.values() if queue.alias}
+    for alias in aliases.values():  # of a broadcast, whose queue has another name in each process
+        remark("task_queues", f"{alias} is a broadcast, which greenworker's own Apps do not have")
+    names = tuple(aliases.get(name, name) for name in names)
+    settings = replace(settings, worker=replace(settings.worker, queues=names))
+    origins = dict(settings.origins)
+    for key in (*TLS_FILES.values(), "tls_verify", *LAYOUT):
+        row = table.ROW_BY_NAME["broker", key]
+        if settings.origin("broker", key).is_default and row.value_in(settings.broker) != row.default:
+            origins["broker", key] = from_project(
+                "broker_use_ssl" if key.startswith("tls_") else "broker_transport_options"
+            )
+    if settings.worker.queue_order != "shared" and settings.origin("worker", "queue_order").is_default:
+        origins["worker", "queue_order"] = from_project("broker_transport_options")
+    if not settings.origin("broker", "url").is_operators:
+        for name, why in _why_broker_stays(celery):
+            remark(name, f"{why}, so the broker is named by the project alone")
+            origins = {place: origin for place, origin in origins.items() if place[0] != "broker"}
+    return replace(settings, origins=MappingProxyType(origins))
+
+
+def _why_broker_stays(celery: Any) -> Iterator[tuple[str, str]]:
+    """What the project says of its broker and [broker] cannot, by the name of its setting."""
+    project = conf.given(celery)
+    if celery.conf.broker_read_url != celery.conf.broker_write_url:
+        yield "broker_write_url", "there is one [broker] url for reading and writing"
+    if callable(project.get("broker_password")):
+        yield "broker_password", "a function gives it anew for each connection"
+    if project.get("broker_login_method"):
+        yield "broker_login_method", "[broker] has no login method"
+    tls = celery.conf.broker_use_ssl
+    others = {name.removeprefix("ssl_") for name in tls} - TLS if isinstance(tls, Mapping) else ()
+    if others:
+        yield "broker_use_ssl", f"[broker] has no {', '.join(sorted(others))}"
+
+
+def _without_unwritable(settings: Settings, remark: Remark) -> Settings:
+    """``settings`` without the origins of values that only Celery's code can use, such as most result backends."""
+    origins = dict(settings.origins)
+    for name, section, values in sections(settings):
+        for row in section.rows:
+            origin = settings.origin(name, row.key)
+            if origin.kind == "project" and not row.can_be_written(row.value_in(values)):
+                del origins[name, row.key]
+                source = origin.where.partition(" ")[0]
+                remark(source, f"[{name}] {row.key} cannot say it, so it stays in the project")
+    return replace(settings, origins=MappingProxyType(origins))
+
+
+# --- sections of which a file may have several
+
+
+def _with_sections(settings: Settings, word: str, source: str, found: Mapping[str, Any]) -> Settings:
+    """``settings`` with the sections ``[word NAME]`` in ``found``. Those that they have already count."""
+    section = next(each for each in table.NAMED_SECTIONS if each.name == word)
+    own = getattr(settings, section.plural)
+    new = {name: values for name, values in found.items() if name not in own}
+    origins = {
+        (f"{word} {name}", row.key): from_project(source)
+        for name, values in new.items()
+        for row in section.rows
+        if row.value_in(values) != row.default
+    }
+    changes: dict[str, Any] = {section.plural: MappingProxyType({**own, **new})}
+    return replace(settings, **changes, origins=MappingProxyType({**settings.origins, **origins}))
+
+
+def _can_be_header(name: str) -> bool:
+    return len(name) <= 200 and re.fullmatch(r"[^\[\]\s]+( [^\[\]\s]+)*", name) is not None
+
+
+def _queues(app: CeleryClient, remark: Remark) -> Iterator[tuple[str, QueueSettings]]:
+    default = app.celery.amqp.default_exchange.name
+    for queue in {queue.name: queue for queue in app.celery.amqp.queues.values() if not queue.alias}.values():
+        spec, exchange = app.queue_spec(queue.name), queue.exchange
+        arguments = {
+            key: value for key, value in spec.arguments.items() if key not in {"x-queue-type", "x-max-priority"}
+        }
+        section = QueueSettings(
+            type=spec.type,
+            durable=spec.durable,
+            max_priority=spec.max_priority,
+            arguments=arguments,
+            declare=spec.declare,
+        )
+        if queue.bindings or (exchange is not None and exchange != Exchange(exchange.name, exchange.type)):  # type: ignore[no-untyped-call]
+            remark("task_queues", f"the exchange of queue {queue.name} has more to it than [queue NAME] can say")
+        elif exchange is not None and (exchange.type != "direct" or exchange.name not in {"", queue.name, default}):
+            section = replace(
+                section, exchange=exchange.name, exchange_type=exchange.type, routing_key=queue.routing_key or ""
+            )
+        if _can_be_header(queue.name):
+            yield queue.name, section
+
+
+def _routes(celery: Any, remark: Remark) -> Mapping[str, RouteSettings]:
+    """Those of ``task_routes``, up to the first that [route PATTERN] cannot say, such as a function."""
+    given = celery.conf.task_routes or ()
+    found: dict[str, RouteSettings] = {}
+    maps = []
+    for routes in given if isinstance(given, (list, tuple)) else [given]:
+        if not isinstance(routes, (Mapping, list, tuple)):
+            text = f"{_shown(routes)} decides for each call, so it stays in the project, with what follows it"
+            remark("task_routes", f"{text}. In an App of greenworker's own: App(router=function)")
+            break
+        pairs = list(routes.items() if isinstance(routes, Mapping) else routes)
+        by_exchange = [str(pattern) for pattern, target in pairs if _names_only_exchange(target)]
+        if by_exchange:  # a wider pattern with a queue would count for these tasks, too
+            text = f"{', '.join(by_exchange)}: [route PATTERN] names no exchange"
+            remark("task_routes", f"{text}, so these routes stay in the project, with what follows them")
+            break
+        maps.append(routes)
+        for pattern, target in pairs:
+            if isinstance(pattern, re.Pattern) or not _can_be_header(pattern):
+                shown = getattr(pattern, "pattern", pattern)
+                remark(
+                    "task_routes",
+                    f"{shown}: [route PATTERN] has no such pattern; each task that it matches now has a section",
+                )
+                continue
+            others = sorted({*target} - {"queue", "priority"}) if isinstance(target, Mapping) else ()
+            if others:
+                remark("task_routes", f"{pattern}: {', '.join(others)} can be said by the project alone")
+            section = _route(target if isinstance(target, Mapping) else {"queue": target})
+            if section != RouteSettings():
+                found.setdefault(pattern, section)
+    for name, task in celery.tasks.items():
+        if not name.startswith("celery."):
+            routed: Mapping[str, Any] = next(filter(None, (route(name) for route in prepare(maps))), {})
+            found |= _corrected(found, name, routed, task._get_exec_options())
+    return found
+
+
+def _names_only_exchange(target: Any) -> bool:
+    return (
+        isinstance(target, Mapping) and not target.get("queue") and not {"exchange", "routing_key"}.isdisjoint(target)
+    )
+
+
+def _corrected(
+    found: Mapping[str, RouteSettings], name: str, routed: Mapping[str, Any], own: Mapping[str, Any]
+) -> Mapping[str, RouteSettings]:
+    """A section for this task alone, if those that are ``found`` would send it elsewhere than the project does.
+
+    There, a task's ``own`` options count over the routes, and of several patterns that match, the first.
+    """
+    wanted = _route({**routed, **{key: value for key, value in own.items() if value is not None}})
+    said = said_by_operator(found, name)
+    is_right = all(said.get(key, own.get(key)) == getattr(wanted, key) for key in ("queue", "priority"))
+    return {} if is_right else {name: wanted}
+
+
+def _route(options: Mapping[str, Any]) -> RouteSettings:
+    queue = options.get("queue")
+    return RouteSettings(getattr(queue, "name", queue), options.get("priority"))
+
+
+def _limits(celery: Any, remark: Remark) -> Iterator[tuple[str, LimitSettings]]:
+    given = celery.conf.task_annotations or {}
+    if not isinstance(given, Mapping):
+        given = {"*": given}
+    for name, options in given.items():
+        others = sorted({*options} - {"rate_limit"}) if isinstance(options, Mapping) else [_shown(options)]
+        if others:
+            remark("task_annotations", f"{name}: {', '.join(others)} can be said by the project alone")
+        if isinstance(options, Mapping) and "rate_limit" in options and _can_be_header(name):
+            rate = str(options["rate_limit"] or 0)
+            yield name, LimitSettings(rate_limit=rate if "/" in rate else f"{rate}/s")
+
+
+def _periodic(app: CeleryClient, remark: Remark) -> Iterator[tuple[str, Any]]:
+    try:
+        tasks = app.periodic_tasks
+    except OtherSchedulerError as exc:
+        remark("beat_scheduler", str(exc))
+        return
+    for task in tasks:
+        if task.call.task.startswith("celery."):  # tidies up Celery's result backend
+            continue
+        section = as_section(task, app.settings.beat.timezone)
+        if section is not None and _can_be_header(task.name):
+            yield task.name, section
+        else:
+            remark(
+                "beat_schedule", f"{task.name} ({task.schedule.words}): [beat NAME] cannot say it, so it stays there"
+            )
+
+
+def _shown(value: Any) -> str:
+    return value if isinstance(value, str) else str(getattr(value, "__qualname__", type(value).__name__))

@@ -1,0 +1,168 @@
+"""The queues and routes of a Celery project: declared as its own clients declare them, and chosen by its own router.
+
+Celery's own code does what it can do here, since the same code runs in the project's clients: ``app.amqp.queues`` knows
+the queues, ``app.amqp.router`` the routes.
+"""
+
+from __future__ import annotations
+
+import copy
+import socket
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from celery.exceptions import QueueNotFound
+from celery.utils.nodenames import worker_direct
+from kombu.entity import Exchange
+from kombu.transport.base import to_rabbitmq_queue_arguments
+
+from greenworker.app.options import SendOptions
+from greenworker.app.send.routes import WAY, said_by_operator
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.drivers import driver_behind
+from greenworker.errors import AppError, SettingsError
+from greenworker.settings.model import Settings
+from greenworker.settings.named import RouteSettings
+from greenworker.worker.controller import node_name
+
+_DECLARATION = ("type", "durable", "exchange", "max_priority", "arguments")  # keys of [queue NAME]
+
+
+def with_queues(settings: Settings, celery: Any) -> Settings:
+    """``settings`` with the queues that this worker takes tasks from: those of -Q, else those of the project.
+
+    Does what Celery's worker does with -Q, -X and ``worker_direct``, so that ``celery.amqp.queues`` says the same.
+    Raises SettingsError for a queue that the project does not know and may not create.
+    """
+    worker, queues = settings.worker, celery.amqp.queues
+    if not settings.origin("worker", "queues").is_default:
+        try:
+            queues.select(list(worker.queues))
+        except KeyError as exc:
+            raise SettingsError([_unknown(exc.args[0])]) from None
+    queues.deselect(list(worker.exclude_queues))
+    if celery.conf.worker_direct:
+        queues.select_add(worker_direct(node_name(worker.name, socket.gethostname())))
+    # Not the keys: in Celery 5.6 these may be aliases, such as that of a broadcast.
+    names = tuple(queue.name for queue in queues.consume_from.values())
+    return replace(settings, worker=replace(worker, queues=names))
+
+
+def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
+    """The queue of that name: as the project describes it, with what ``[queue NAME]`` says otherwise.
+
+    Raises SettingsError for a queue that the project does not know and may not create.
+    """
+    try:
+        queue = celery.amqp.queues[name]
+    except KeyError:
+        raise SettingsError([_unknown(name)]) from None
+    section = settings.queues.get(name)
+    if section is not None:
+        queue = _changed(celery, settings, queue)
+    arguments = to_rabbitmq_queue_arguments(
+        queue.queue_arguments or {},
+        expires=queue.expires,
+        message_ttl=queue.message_ttl,
+        max_length=queue.max_length,
+        max_length_bytes=queue.max_length_bytes,
+        max_priority=queue.max_priority,
+    )
+    # Celery's clients send to the names of queues, unless their exchange is of another type.
+    by_exchange = queue.exchange is not None and queue.exchange.type != "direct"
+    return QueueSpec(
+        queue.name,
+        type=arguments.get("x-queue-type", "classic"),
+        durable=bool(queue.durable),
+        exchange=queue.exchange.name if by_exchange else "",
+        exchange_type=queue.exchange.type if by_exchange else "direct",
+        routing_key=queue.routing_key if by_exchange else "",
+        max_priority=arguments.get("x-max-priority"),
+        weight=1 if section is None else section.weight,
+        arguments=arguments,
+        dead_letter=section is None or section.dead_letter,
+        declare=not queue.no_declare and (section is None or section.declare),
+        entity=queue,
+        broker_buries=_is_buried_by_broker(celery, settings, queue.name, arguments),
+    )
+
+
+def _is_buried_by_broker(celery: Any, settings: Settings, name: str, arguments: Mapping[str, Any]) -> bool:
+    """See QueueSpec.broker_buries."""
+    if driver_behind(settings.broker.url[0]).has_dead_letter_exchanges:
+        return "x-dead-letter-exchange" in arguments
+    # Of SQS a project may name all queues that there are. Then no other can be used, and none made for dead letters.
+    predefined = (celery.conf.broker_transport_options or {}).get("predefined_queues") or {}
+    return bool(predefined) and f"{name}.dead".replace(".", "-") not in predefined
+
+
+def _changed(celery: Any, settings: Settings, queue: Any) -> Any:
+    """``queue`` with what its section gives. Celery's code in this process then declares it in the same way."""
+    name, section = f"queue {queue.name}", settings.queues[queue.name]
+    given = {key for key in _DECLARATION if not settings.origin(name, key).is_default}
+    if not given:
+        return queue
+    queue = copy.copy(queue)
+    arguments = {**(queue.queue_arguments or {}), **section.arguments}
+    if "type" in given:
+        arguments["x-queue-type"] = section.type
+    if "max_priority" in given:
+        queue.max_priority = section.max_priority
+        arguments.pop("x-max-priority", None)
+    if "durable" in given:
+        queue.durable = section.durable
+    if "exchange" in given:
+        queue.exchange = Exchange(section.exchange, section.exchange_type)  # type: ignore[no-untyped-call]
+        queue.routing_key = section.routing_key or queue.name
+    queue.queue_arguments = arguments
+    celery.amqp.queues[queue.name] = queue
+    return queue
+
+
+def _unknown(name: str) -> str:
+    return (
+        f"queue {name} is not in task_queues of the Celery project, and its task_create_missing_queues is off: add the "
+        "queue there, or leave it out of [worker] queues (-Q)"
+    )
+
+
+def route(  # noqa: PLR0917 - a call, as App.prepare takes it, and what decides
+    celery: Any,
+    name: str,
+    args: Any,
+    kwargs: Any,
+    options: Mapping[str, Any],
+    sections: Mapping[str, RouteSettings],
+) -> Mapping[str, Any]:
+    """``options`` of a call, with the queue (or exchange and routing key) that Celery's client would send it to.
+
+    In order of precedence: ``options``, the ``sections`` [route PATTERN], the task's own options, ``task_routes``, the
+    default queue. Raises AppError if the queue is unknown and may not be created.
+    """
+    task = celery.tasks.get(name)
+    said = {**said_by_operator(sections, name), **options}
+    given = {key: value for key, value in said.items() if value is not None}
+    own = {} if task is None else task._get_exec_options()
+    try:
+        routed = celery.amqp.router.route({**own, **given}, name, args or (), kwargs or {}, task)
+    except QueueNotFound as exc:
+        raise AppError(f"task {name} cannot be sent: {exc}") from exc
+    # Of what the project says, only greenworker's options count, and not delivery_mode, for instance.
+    projects = {key: value for key, value in routed.items() if key in SendOptions.__annotations__}
+    others = {key: value for key, value in {**projects, **options}.items() if key not in WAY}
+    return {**others, **_target(celery, routed)}
+
+
+def _target(celery: Any, routed: Mapping[str, Any]) -> dict[str, Any]:
+    """Where Celery's client would send a message with these options (celery.app.amqp.AMQP.send_task_message)."""
+    queue, exchange, key = routed.get("queue"), routed.get("exchange"), routed.get("routing_key")
+    exchange = getattr(exchange, "name", exchange)
+    kind = routed.get("exchange_type") or (queue.exchange.type if queue is not None and queue.exchange else "direct")
+    if queue is not None:
+        celery.amqp.queues.setdefault(queue.name, queue)  # a route may have a queue that task_queues has not
+        if kind == "direct" and not (exchange and key):
+            return {"queue": queue.name}
+        if kind != "direct" and exchange in {None, queue.exchange.name}:
+            return {"queue": queue.name, "routing_key": key}
+    return {"exchange": exchange or celery.amqp.default_exchange.name, "routing_key": key}

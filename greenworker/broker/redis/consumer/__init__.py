@@ -1,0 +1,1 @@
+"""Consuming from Redis: the source, its connections, its lease and its prefetch accounting."""

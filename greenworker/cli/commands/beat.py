@@ -1,0 +1,164 @@
+"""``greenworker beat``: sends periodic tasks, or lists them. It does not run tasks."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import signal
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, tzinfo
+
+from greenworker.app.app import App
+from greenworker.app.periodic import PeriodicTask
+from greenworker.base.clock import SystemClock
+from greenworker.beat.scheduler import Scheduler, beat_store, leases
+from greenworker.beat.timetable import periodic_tasks
+from greenworker.broker.beat import Progress
+from greenworker.cli.invocation import Invocation
+from greenworker.cli.output import warn, warn_of_settings
+from greenworker.cli.project import load_project, with_missed_file
+from greenworker.errors import EXIT_OK, BrokerError, SettingsError, StateFolderError
+from greenworker.green.backends import library
+from greenworker.schedules import time_zone
+from greenworker.service.early_signals import KEPT
+from greenworker.service.logs import set_up
+from greenworker.settings.command_line import BROKER_SETTINGS, add_arguments, settings_from
+from greenworker.worker.process.restart import NO_RESTART, Trial
+from greenworker.worker.process.signals import Hangup
+
+logger = logging.getLogger(__name__)
+
+COMMAND = "beat"
+SUMMARY = "Send periodic tasks when they are due; --list shows them."
+SHOWN = ("worker.app", *BROKER_SETTINGS, "beat.timezone", "beat.lease_timeout", "log.level", "log.format")
+_TITLES = ("NAME", "TASK", "SCHEDULE", "LAST", "NEXT")
+_END_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+_DESCRIPTION = """\
+Send the periodic tasks of an app when they are due: those of [beat NAME] in the INI file, and those that its code
+schedules. Workers run them. Workers with -B do the same beside their work; of all these nodes one sends at a time, and
+another takes over when it is gone."""
+
+_EPILOG = """\
+signals:
+  TERM, INT  end
+  HUP        start again with new code and settings; if these are wrong, go on
+             as before. On a terminal: end
+
+exit codes: 0 ended by TERM or INT; 64 wrong command line; 69 broker unusable; 78 wrong settings
+
+examples:
+  greenworker beat -A shop.tasks:app -C shop.ini
+  greenworker beat -A shop.tasks:app -C shop.ini --list
+  greenworker beat -A proj                   (a Celery project, with its beat_schedule)
+"""
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments."""
+    parser.description = _DESCRIPTION
+    parser.epilog = _EPILOG
+    parser.add_argument(
+        "--list", action="store_true", help="show each periodic task, its schedule, when it was last and is next due"
+    )
+    add_arguments(parser, shown=SHOWN)
+
+
+def run(namespace: argparse.Namespace) -> int:
+    """Send periodic tasks until a signal comes, or list them; returns the exit code. Raises GreenworkerError."""
+    invocation = Invocation.of_this_process()
+    settings = settings_from(namespace)
+    if settings.worker.app is None:
+        raise SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
+    warn_of_settings(COMMAND, settings)
+    app = load_project(settings.worker.app)
+    app.use_settings(with_missed_file(settings, app, namespace))
+    with app:
+        if invocation.is_trial:
+            return EXIT_OK
+        if namespace.list:
+            return _list(app)
+        set_up(settings.log, library("threads"))  # nothing is patched here
+        restarts = _serve(app, Trial(invocation.try_out))
+    if restarts:
+        invocation.repeat({})
+    return EXIT_OK
+
+
+def _serve(app: App, trial: Trial) -> bool:
+    """Send tasks until a signal comes; returns whether to start again."""
+    scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
+    hangup = Hangup.now()
+    heard = {*_END_SIGNALS, *KEPT} - ({signal.SIGHUP} if hangup is Hangup.IGNORED else set())
+    signal.pthread_sigmask(signal.SIG_BLOCK, heard)  # before threads are started, because they inherit the mask
+    scheduler.start()
+    restarts = False
+    while not restarts:
+        signum = signal.Signals(signal.sigwait(heard))
+        if signum in _END_SIGNALS or (signum is signal.SIGHUP and hangup is Hangup.ENDS):
+            logger.info("Beat: ends, for %s came", signum.name)
+            break
+        if signum is signal.SIGHUP:
+            fault = trial.fault()
+            restarts = fault is None
+            logger.log(*((logging.ERROR, NO_RESTART, fault) if fault else (logging.WARNING, "Beat: starts again")))
+        else:
+            logger.info("Beat: ignores %s", signum.name)
+    scheduler.stop()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)
+    return restarts
+
+
+def _list(app: App) -> int:
+    now = datetime.now(UTC)
+    tasks, problems = periodic_tasks(app, now)
+    for problem in problems:
+        warn(COMMAND, problem)
+    if tasks:
+        print(_table([_TITLES, *_rows(app, tasks, _progress(app, tasks), now)]))
+    else:
+        print(f"{app.name} has no periodic tasks: give it some with [beat NAME] in the INI file, or in its code")
+    return EXIT_OK
+
+
+def _progress(app: App, tasks: Sequence[PeriodicTask]) -> Mapping[str, Progress] | None:
+    """The progress of each periodic task by its name. None, after a warning, if the broker cannot be asked."""
+    known = leases(app, beat_store(app), tasks)
+    try:
+        return known.progress()
+    except (BrokerError, StateFolderError) as exc:
+        warn(COMMAND, f"when they were last due is not known: {exc}")
+        return None
+    finally:
+        known.close()
+
+
+def _rows(
+    app: App, tasks: Sequence[PeriodicTask], progress: Mapping[str, Progress] | None, now: datetime
+) -> list[tuple[str, ...]]:
+    zone = time_zone(app.settings.beat.timezone)
+
+    def shown(moment: datetime | None) -> str:
+        return "never" if moment is None else moment.astimezone(zone).strftime("%Y-%m-%d %H:%M:%S %Z")
+
+    rows: list[tuple[str, ...]] = []
+    for task in tasks:
+        known = None if progress is None else progress.get(task.name)
+        sent = datetime.fromtimestamp(known.sent, UTC) if known is not None and known.sent else None
+        last = "?" if progress is None else shown(sent)
+        rows.append((task.name, task.call.task, task.schedule.words, last, shown(_next(task, known, now, zone))))
+    return rows
+
+
+def _next(task: PeriodicTask, known: Progress | None, now: datetime, zone: tzinfo) -> datetime | None:
+    """When the task is due next. Some schedules of Celery projects count from the last time, and not from 1970."""
+    if known is not None and known.schedule.startswith(str(task.schedule)):
+        found = task.schedule.after(datetime.fromtimestamp(known.done, UTC), zone)
+        if found is None or found > now:
+            return found
+    return task.schedule.after(now, zone)
+
+
+def _table(rows: Sequence[Sequence[str]]) -> str:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)

@@ -1,0 +1,1 @@
+"""asyncio on green threads."""

@@ -1,0 +1,194 @@
+"""Releases Django's database connections, and whatever ``[worker] release`` names, after every task.
+
+Why it is needed: a database library keeps one connection per thread, and each green thread counts as a thread. A
+thousand slots would soon hold a thousand connections, most of them idle.
+
+Rules this file keeps:
+
+* Releases run in the task's slot, after all user code (body, hooks, signals, errbacks), whatever the outcome. They do
+  not wait until the outcome has reached the results store and the broker.
+* An exception in a release is logged and changes nothing. A release that hangs is ended after RELEASE_TIMEOUT, if the
+  pool can interrupt its jobs, and its slot is not used again.
+* What belongs to an asyncio task is released within it, when the coroutine of the task or hook has ended. There it can
+  be awaited, and there ``asyncio.current_task`` is what it was.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import logging
+import operator
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+from greenworker.base.clock import Timer
+from greenworker.errors import SettingsError
+from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
+from greenworker.execution.middleware import Companion
+from greenworker.execution.request import Request
+
+if TYPE_CHECKING:
+    pass
+
+logger = logging.getLogger(__name__)
+
+DJANGO = "django"  # in ``[worker] release``
+RELEASE_TIMEOUT = 10.0  # seconds; a database that has not answered by then is gone
+
+Release = Callable[[], object]
+
+
+class AsyncRelease:
+    """A release that is awaited. ``around`` makes what a coroutine runs in; in the slot there is nothing left to do."""
+
+    def __init__(self, around: Callable[[], AbstractAsyncContextManager[None]], in_slot: Release = int) -> None:
+        self.around = around
+        self._in_slot = in_slot
+
+    def __call__(self) -> object:
+        return self._in_slot()
+
+
+class Releases(Companion):
+    """All releases, in order."""
+
+    def __init__(self, named: Sequence[tuple[str, Release]], timer: Timer, *, limits: bool) -> None:
+        """``limits``: the pool can interrupt a running job."""
+        self._named = named
+        self._around = [(name, release.around) for name, release in named if isinstance(release, AsyncRelease)]
+        self._calls = TimedCalls(timer, RELEASE_TIMEOUT, limits=limits)
+
+    @property
+    def in_force(self) -> bool:
+        return bool(self._named)
+
+    @property
+    def for_coroutines(
+        self,
+    ) -> Callable[[Coroutine[Any, Any, Any], Callable[[], object]], Coroutine[Any, Any, Any]] | None:
+        """``run_and_release``, or None if nothing has to be awaited."""
+        return self.run_and_release if self._around else None
+
+    async def run_and_release(self, body: Coroutine[Any, Any, Any], on_end: Callable[[], object]) -> Any:
+        """Run the coroutine of a task or hook, call ``on_end``, and release what it has used."""
+        import asyncio  # is there already
+
+        entered = []
+        for name, around in self._around:
+            manager = around()
+            await manager.__aenter__()
+            entered.append((name, manager))
+        try:
+            return await body
+        finally:
+            on_end()
+            for name, manager in reversed(entered):
+                try:
+                    async with asyncio.timeout(RELEASE_TIMEOUT):
+                        await manager.__aexit__(None, None, None)
+                except BaseException:  # as below
+                    logger.exception("[worker] release %s failed", name)
+
+    def left(self, request: Request) -> None:
+        run = request.run
+        if not request.started_at or run is None:  # it was given back, and this is not its slot
+            return
+        let_throws_pass()  # a limit may have fired as the body ended
+        for name, release in self._named:
+            try:
+                self._calls.call(release, run)
+            except OvertimeError as exc:
+                logger.error("Task %s: [worker] release %s was ended: %s", request, name, exc)
+            except BaseException:  # even SystemExit, or a shutdown, must not change the task's outcome any more
+                logger.exception("Task %s: [worker] release %s failed", request, name)
+
+
+def uses_django() -> bool:
+    """Whether the project is one of Django's. Some packages, such as Sentry's, import Django without its settings."""
+    return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
+def find_releases(names: Sequence[str]) -> list[tuple[str, Release]]:
+    """The function for each name. Raises SettingsError, which lists all names that cannot be used."""
+    found: list[tuple[str, Release]] = []
+    problems: list[str] = []
+    for name in names:
+        try:
+            found.append((name, _find(name)))
+        except Exception as exc:  # a project's module may raise anything when it is imported
+            problems.append(f"[worker] release: {name}: {type(exc).__name__}: {exc}")
+    if problems:
+        raise SettingsError(problems)
+    return found
+
+
+def _find(name: str) -> Release:
+    if name == DJANGO:
+        return _django()
+    kind, _, rest = name.partition(":")
+    if kind == "sqlalchemy":
+        if not rest:
+            raise ValueError("expected the scoped_session to give back, sqlalchemy:package.module:Session")
+        return _sqlalchemy(_attribute(rest))
+    release = _attribute(name)
+    if not callable(release):
+        raise TypeError(f"expected something to call, got {release!r}")
+    return AsyncRelease(_afterwards(release)) if inspect.iscoroutinefunction(release) else release
+
+
+def _afterwards(release: Callable[[], Awaitable[object]]) -> Callable[[], AbstractAsyncContextManager[None]]:
+    @asynccontextmanager
+    async def around() -> AsyncIterator[None]:
+        yield
+        await release()
+
+    return around
+
+
+def _attribute(name: str) -> Any:
+    module, _, attribute = name.partition(":")
+    return operator.attrgetter(attribute)(importlib.import_module(module))
+
+
+def _django() -> Release:
+    """Closes all database connections that this green thread has opened.
+
+    django.db.close_old_connections would not do: it keeps connections for CONN_MAX_AGE seconds, one in each slot. With
+    Django's own connection pool (OPTIONS: pool), closing returns the connection to the pool, where the next task finds
+    it.
+    """
+    connections = importlib.import_module("django.db").connections
+    tuple(connections)  # raises now, while the operator is there to see it, if Django's settings are missing
+
+    def close_all() -> None:
+        for connection in connections.all(initialized_only=True):
+            connection.close()
+            if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
+                del connections[connection.alias]
+
+    @asynccontextmanager
+    async def in_own_thread() -> AsyncIterator[None]:
+        """Django's async ORM works in a thread (``sync_to_async``). All tasks would share one, and its connection."""
+        from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+
+        async with ThreadSensitiveContext() as context:
+            yield
+            if context in SyncToAsync.context_to_thread_executor:  # it was used
+                await sync_to_async(close_all)()
+
+    return AsyncRelease(in_own_thread, close_all)
+
+
+def _sqlalchemy(session: Any) -> Release:
+    """``scoped_session.remove``, which rolls back what is open and returns the connection to the engine's pool.
+
+    Sessions and connections that the task has made itself are not touched; it should close them (``with Session() as
+    s:``). An async_scoped_session is removed where the coroutine ends.
+    """
+    if not callable(getattr(session, "remove", None)):
+        raise TypeError(f"expected a sqlalchemy.orm.scoped_session, got {session!r}")
+    remove = session.remove
+    return AsyncRelease(_afterwards(remove)) if inspect.iscoroutinefunction(remove) else remove

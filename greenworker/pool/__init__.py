@@ -1,0 +1,1 @@
+"""The pools that tasks run in: their interface, their implementations and their size."""

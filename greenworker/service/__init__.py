@@ -1,0 +1,1 @@
+"""Running as a service: logging, the journal, systemd notifications, and the IPC between supervisor and worker."""

@@ -1,0 +1,1 @@
+"""The supervisor's HTTP server: routes, access control, metrics and the dashboard."""

@@ -1,0 +1,320 @@
+"""A small HTTP server in a thread of its own. h11 reads and writes the protocol, asyncio waits for the sockets.
+
+The rules this file keeps, for the supervisor must go on whoever connects:
+
+* There are at most MOST_CONNECTIONS. One more ends the one that has brought nothing for the longest time, so whoever
+  holds many open keeps nobody else out.
+* Connections take turns, one request each.
+* Every wait for a client has a timeout, and what it may send has a size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import logging
+import os
+import socket
+import ssl
+import threading
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import field
+from http import HTTPStatus
+from pathlib import Path
+from typing import NoReturn
+from urllib.parse import parse_qsl, urlsplit
+
+import h11
+
+from greenworker.base.records import record
+from greenworker.settings.kinds import Address
+
+logger = logging.getLogger(__name__)
+
+MOST_CONNECTIONS = 64
+BACKLOG = 128  # connections that the system keeps until they are taken
+HEADERS_BYTES = 16 * 1024
+BODY_BYTES = 64 * 1024
+IDLE_TIMEOUT = 60.0  # seconds for the next request to begin
+REQUEST_TIMEOUT = 10.0  # seconds for it to be there as a whole, and for its answer to be read
+HANDSHAKE_TIMEOUT = 5.0
+BIND_INTERVAL = 10.0  # seconds between two tries to get an address
+LINGER = 1.0  # seconds
+STOP_TIMEOUT = 2.0
+SOCKET_MODE = 0o660
+
+
+@record
+class Request:
+    """What a client wants. Names of ``headers`` are in lower case. ``client``: its address, for the log."""
+
+    method: str
+    path: str
+    query: Mapping[str, str]
+    headers: Mapping[str, str]
+    body: bytes
+    client: str
+
+
+@record
+class Response:
+    """The answer to it."""
+
+    body: bytes
+    content_type: str = "text/plain; charset=utf-8"
+    status: int = HTTPStatus.OK
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
+class BadRequestError(Exception):
+    """A request is refused. ``status`` is the answer's."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+def refusal(status: int, text: str) -> Response:
+    """An answer that says why there is no other."""
+    headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
+    return Response(json.dumps({"error": text}).encode() + b"\n", "application/json", status, headers)
+
+
+class HttpServer:
+    """``answer`` is called in the server's thread, where it must not wait other than by ``await``.
+
+    ``url``: where it answers; empty until it does. ``tls`` returns what each new connection is to use.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        answer: Callable[[Request], Awaitable[Response]],
+        tls: Callable[[], ssl.SSLContext] | None = None,
+    ) -> None:
+        self.url = ""
+        self._address = address
+        self._answer = answer
+        self._tls = tls
+        self._connections: dict[asyncio.Task[None], None] = {}  # the one that brought something last is the last
+        self._serving: asyncio.Task[None] | None = None
+        self._thread = threading.Thread(target=self._run, name="http", daemon=True)
+
+    def start(self) -> None:
+        """Begin. If the address is in use, the workers go on without, and it is tried again and again: at night, tasks
+        that run unseen are better than none.
+        """
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End all connections. Harmless if it has ended."""
+        if self._serving is not None:
+            with contextlib.suppress(RuntimeError):  # its loop is closed
+                self._serving.get_loop().call_soon_threadsafe(self._serving.cancel)
+            self._thread.join(STOP_TIMEOUT)
+
+    # --- in the server's thread -------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            try:
+                asyncio.run(self._serve())
+            except Exception:  # workers and supervisor go on
+                logger.exception("The HTTP server has failed, and answers no more")
+
+    async def _serve(self) -> None:
+        self._serving = asyncio.current_task()
+        with await self._listen() as listener:
+            scheme = "unix" if self._address.path else "http" if self._tls is None else "https"
+            self.url = f"{scheme}://{self._address.path or Address(*listener.getsockname()[:2])}"
+            logger.info("Answering at %s", self.url)
+            try:
+                await self._accept(listener)
+            finally:
+                if self._address.path and Path(self._address.path).is_socket():
+                    Path(self._address.path).unlink(missing_ok=True)
+
+    async def _accept(self, listener: socket.socket) -> NoReturn:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                connection, client = await loop.sock_accept(listener)
+            except OSError as exc:  # it was gone at once, or this process has too many files open
+                logger.warning("An HTTP connection could not be taken: %s", exc)
+                await asyncio.sleep(1.0)
+                continue
+            task = loop.create_task(self._talk(connection, str(client[0]) if client else "unix"))
+            self._connections[task] = None
+            task.add_done_callback(lambda task: self._connections.pop(task, None))
+            if len(self._connections) > MOST_CONNECTIONS:
+                oldest = next(iter(self._connections))
+                del self._connections[oldest]
+                oldest.cancel()
+            await asyncio.sleep(0)  # for ``sock_accept`` does not wait while more have come
+
+    async def _listen(self) -> socket.socket:
+        told = ""
+        while True:
+            try:
+                return _bound(self._address)
+            except OSError as exc:
+                text = exc.strerror or str(exc)
+                if text != told:
+                    logger.error(
+                        "[http] listen: cannot answer at %s: %s. Tasks run all the same; it is tried again every %g s",
+                        *(self._address, text, BIND_INTERVAL),
+                    )
+                told = text
+                await asyncio.sleep(BIND_INTERVAL)
+
+    async def _talk(self, connection: socket.socket, client: str) -> None:
+        """Serve one connection to its end."""
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader(limit=HEADERS_BYTES)
+        protocol = asyncio.StreamReaderProtocol(reader)
+        timeouts = {"ssl_handshake_timeout": HANDSHAKE_TIMEOUT, "ssl_shutdown_timeout": 1.0} if self._tls else {}
+        transport = None
+        try:
+            tls = None if self._tls is None else self._tls()
+            transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=tls, **timeouts)
+            transport.set_write_buffer_limits(high=0)  # ``drain`` then waits until all is sent
+            await self.converse(reader, asyncio.StreamWriter(transport, protocol, reader, loop), client)
+            transport.close()
+        except (OSError, TimeoutError, h11.LocalProtocolError) as exc:  # the client's affair
+            logger.debug("The HTTP connection of %s has ended: %r", client, exc)
+        finally:
+            if transport is None:
+                connection.close()
+            elif not transport.is_closing():
+                transport.abort()
+
+    async def converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: str) -> None:
+        """Answer the requests of one connection, one after the other, until one of the two has no more to say."""
+        protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADERS_BYTES)
+        while True:
+            request = None
+            try:
+                request = await _read(protocol, reader, client)
+                if request is None:
+                    return
+                response = await self._respond(request)
+            except BadRequestError as exc:
+                response = refusal(exc.status, str(exc))
+            except h11.RemoteProtocolError as exc:
+                response = refusal(exc.error_status_hint, str(exc))
+            async with asyncio.timeout(REQUEST_TIMEOUT):
+                writer.write(_written(protocol, response, with_body=request is None or request.method != "HEAD"))
+                await writer.drain()
+            if protocol.our_state is not h11.DONE or protocol.their_state is not h11.DONE:
+                async with asyncio.timeout(LINGER):  # else a client that still sends might not see the answer
+                    while await reader.read(HEADERS_BYTES):
+                        pass
+                return
+            protocol.start_next_cycle()
+            task = asyncio.current_task()
+            if task is not None and task in self._connections:
+                self._connections[task] = self._connections.pop(task)
+            await asyncio.sleep(0)  # nothing above waits if a client has sent many requests at once, and reads fast
+
+    async def _respond(self, request: Request) -> Response:
+        try:
+            return await self._answer(request)
+        except BadRequestError as exc:
+            return refusal(exc.status, str(exc))
+        except Exception:  # a fault of ours; the next request may go well
+            logger.exception("%s %s could not be answered", request.method, request.path)
+            return refusal(
+                HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered; the log of the supervisor says why"
+            )
+
+
+async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: str) -> Request | None:
+    """The next request; None if the client has closed. Raises BadRequestError, RemoteProtocolError, TimeoutError."""
+    if not protocol.trailing_data[0]:
+        async with asyncio.timeout(IDLE_TIMEOUT):
+            protocol.receive_data(await reader.read(HEADERS_BYTES))
+    head, body = None, b""
+    async with asyncio.timeout(REQUEST_TIMEOUT):
+        while True:
+            event = protocol.next_event()
+            if event is h11.NEED_DATA:
+                protocol.receive_data(await reader.read(HEADERS_BYTES))
+            elif isinstance(event, h11.Request):
+                head = event
+            elif isinstance(event, h11.Data):
+                body += event.data
+                if len(body) > BODY_BYTES:
+                    raise BadRequestError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"expected at most {BODY_BYTES} bytes")
+            elif isinstance(event, h11.EndOfMessage) and head is not None:
+                break
+            else:
+                return None
+    try:
+        target = urlsplit(head.target.decode("latin-1"))
+    except ValueError as exc:
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected a path, got another address: {exc}") from None
+    return Request(
+        method=head.method.decode("ascii"),
+        path=target.path,
+        query=dict(parse_qsl(target.query, keep_blank_values=True)),
+        headers={name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers},
+        body=body,
+        client=client,
+    )
+
+
+def _written(protocol: h11.Connection, response: Response, *, with_body: bool) -> bytes:
+    """The answer as it is sent."""
+    headers = {"Content-Type": response.content_type, "Content-Length": str(len(response.body)), **response.headers}
+    if protocol.their_state is not h11.DONE:
+        headers["Connection"] = "close"  # the rest of the request is not read
+    reason = HTTPStatus(response.status).phrase.encode()
+    events: list[h11.Event] = [h11.Response(status_code=response.status, headers=list(headers.items()), reason=reason)]
+    if with_body:
+        events.append(h11.Data(data=response.body))
+    return b"".join(protocol.send(event) or b"" for event in (*events, h11.EndOfMessage()))
+
+
+def _bound(address: Address) -> socket.socket:
+    """A socket that listens there. Raises OSError."""
+    if address.path:
+        return _bound_to_path(address.path)
+    # An empty host is all addresses, IPv6 ones included where there are any.
+    family = (
+        socket.AF_INET6 if ":" in address.host or (not address.host and socket.has_dualstack_ipv6()) else socket.AF_INET
+    )
+    listener = socket.create_server(
+        (address.host, address.port),
+        family=family,
+        backlog=BACKLOG,
+        dualstack_ipv6=not address.host and family is socket.AF_INET6,
+    )
+    listener.setblocking(False)
+    return listener
+
+
+def _bound_to_path(path: str) -> socket.socket:
+    if Path(path).exists() and not Path(path).is_socket():  # connecting to it is refused, as to a stale socket
+        raise OSError(
+            errno.ENOTSOCK, "expected a socket or nothing at this path, found another file: name another path"
+        )
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        with contextlib.suppress(FileNotFoundError), socket.socket(socket.AF_UNIX) as client:
+            client.settimeout(1.0)
+            try:
+                client.connect(path)
+            except ConnectionRefusedError:  # nobody listens: a process that was killed has left it
+                Path(path).unlink()
+            else:
+                raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+        listener.bind(path)
+        Path(path).chmod(SOCKET_MODE)
+        listener.listen(BACKLOG)
+        listener.setblocking(False)
+    except BaseException:
+        listener.close()
+        raise
+    return listener

@@ -1,0 +1,1 @@
+"""Detection of a blocked or hung event loop, and interruption of the code that blocks it."""

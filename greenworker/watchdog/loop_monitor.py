@@ -1,0 +1,152 @@
+"""What the worker knows of its own loop: how late it is, which tasks block it, which tasks run and where they are."""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import traceback
+from itertools import takewhile
+from types import FrameType
+from typing import Any
+
+from greenworker.base.clock import Clock, Timer
+from greenworker.base.threads import without_gc
+from greenworker.execution.coroutines import CoroutineRunner
+from greenworker.execution.executor import AROUND_BODIES
+from greenworker.execution.ledger import Ledger
+from greenworker.execution.request import Request, Stage
+from greenworker.green.base import Library
+from greenworker.green.stacks import local_of, stack_from
+from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
+from greenworker.watchdog.lag import WINDOW, Lag, percentile
+
+logger = logging.getLogger(__name__)
+
+SHOWN_TASKS = 20  # of those that are at the same place
+NO_LOOP = "not known: only tasks of the pools gevent and eventlet share a loop that can be watched"
+
+
+class LoopWatch:
+    """Watches the hub of the thread that starts it. If the pool is not green, there is nothing to watch."""
+
+    def __init__(self, library: Library, ledger: Ledger, timer: Timer, clock: Clock, block_policy: BlockPolicy) -> None:
+        self._green = library.green
+        self._ledger = ledger
+        self._clock = clock
+        self.lag = Lag(timer, clock, self._on_beat, self._was_busy, self._on_idle)
+        self.blocks = BlockWatch(library, self.lag, clock, block_policy)
+
+    def start(self) -> None:
+        """Begin to watch. Harmless twice."""
+        if self._green:
+            self.lag.start()
+            self.blocks.start()
+
+    def stop(self) -> None:
+        """Stop watching; what was recorded stays. Harmless before ``start``, and twice."""
+        self.lag.stop()
+        self.blocks.stop()
+
+    @property
+    def looks(self) -> bool:
+        """Whether a loop that hangs would be noticed, as far as it can be. Any thread may ask."""
+        return self.blocks.looks
+
+    def snapshot(self) -> dict[str, Any]:
+        """The lag of the last minute and the longest block of each task, in seconds; ready for JSON.
+
+        Without a green loop ``lag`` is None, and ``note`` says why.
+        """
+        if not self._green:
+            return {"lag": None, "blocks": [], "note": NO_LOOP}
+        late = self.lag.late()
+        blocks = sorted(self.blocks.longest.copy().values(), key=lambda block: -block.seconds)
+        return {
+            "lag": {
+                "p50": round(percentile(late, 0.5), 4),
+                "p99": round(percentile(late, 0.99), 4),
+                "max": round(max(late, default=0.0), 4),
+                "window": WINDOW,
+            },
+            "blocks": [
+                {
+                    "task": block.task,
+                    "id": block.id,
+                    "seconds": round(block.seconds, 3),
+                    "at": block.at.isoformat(timespec="milliseconds"),
+                    "place": block.place,
+                }
+                for block in blocks
+            ],
+        }
+
+    def running(self, at_most: int = 100) -> list[dict[str, Any]]:
+        """The running tasks, the oldest first: id, name, queue and age in seconds."""
+        now = self._clock.monotonic()
+        oldest = heapq.nsmallest(at_most, self._ledger.at(Stage.RUNNING), key=lambda request: request.started_at)
+        return [
+            {
+                "id": request.id,
+                "name": request.name,
+                "queue": request.delivery.queue,
+                "age": round(now - request.started_at, 3),
+            }
+            for request in oldest
+        ]
+
+    def stack_of(self, request: Request) -> str:
+        """Where a running task is, as the text of a traceback, outermost line first; empty if it does not run."""
+        return "".join(traceback.StackSummary.extract(reversed(_stack(request))).format())
+
+    def log_stacks(self) -> None:
+        """Log where all running tasks are. Those at the same place share an entry."""
+        running = self._ledger.at(Stage.RUNNING)
+        places: dict[tuple[Any, ...], list[Request]] = {}
+        for request in running:
+            place = tuple((frame.f_code, line) for frame, line in _stack(request))
+            places.setdefault(place, []).append(request)
+        logger.warning("Running tasks: %d", len(running))
+        for requests in sorted(places.values(), key=len, reverse=True):
+            names = ", ".join(map(str, requests[:SHOWN_TASKS]))
+            more = len(requests) - SHOWN_TASKS
+            stack = (
+                self.stack_of(requests[0]).rstrip() or "  (between two places: it runs at this moment, or has ended)"
+            )
+            logger.warning("%s%s:\n%s", names, f" and {more} more" if more > 0 else "", stack)
+
+    def _on_beat(self) -> None:
+        self.blocks.tell()
+
+    def _was_busy(self) -> bool:
+        """Whether there was a task since the last call."""
+        worked, self._ledger.worked = self._ledger.worked, False
+        return worked or len(self._ledger) > 0
+
+    def _on_idle(self) -> None:
+        self._ledger.on_work = self._hurry
+
+    def _hurry(self) -> None:
+        self.lag.hurry()
+        self.blocks.hurry()
+
+
+def _stack(request: Request) -> list[tuple[FrameType, int]]:
+    """The frames of a running task's own code and their lines, the innermost first."""
+    frames = stack_from(None if request.run is None else request.run.frame())
+    own = takewhile(lambda frame: frame.f_code.co_filename not in AROUND_BODIES, frames)
+    stack = [(frame, frame.f_lineno) for frame in own]
+    runner = next((each for each, _ in stack if each.f_code is CoroutineRunner.run.__code__), None)
+    return stack if runner is None else _awaited(local_of(runner, "body")) or stack
+
+
+def _awaited(coroutine: Any) -> list[tuple[FrameType, int]]:
+    """The same of a coroutine, which awaits another one, and so on."""
+    stack: list[tuple[FrameType, int]] = []
+    while (frame := _frame_of(coroutine, "cr_frame") or _frame_of(coroutine, "gi_frame")) is not None:
+        stack.insert(0, (frame, frame.f_lineno))
+        coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
+    return stack
+
+
+def _frame_of(coroutine: Any, attribute: str) -> Any:
+    return without_gc(getattr, coroutine, attribute, None)

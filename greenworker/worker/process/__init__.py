@@ -1,0 +1,1 @@
+"""The worker as a process: signal handling, restarts, its node name, and its reports to the supervisor."""
