@@ -11,7 +11,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -37,7 +37,7 @@ from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostErro
 from greenworker.execution.executor import NOTHING, TaskExecutor, stopped
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.links import Link, Links
-from greenworker.execution.middleware import Moments
+from greenworker.execution.middleware import SUCCEEDED, Moments
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -50,12 +50,13 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import UNSENDABLE, Disposal, Settler
+from greenworker.execution.settlement import UNSENDABLE, Operation, Settler
 from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.middleware.task_log import TaskLog
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage
+from greenworker.results.record import Record
 from greenworker.worker.engine import Engine
 
 ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first version of Celery whose Request.on_timeout sends task_failure
@@ -175,21 +176,21 @@ class CelerySettler(Settler):
             outcome = _tell(request, outcome)
         super().settle(request, outcome)
 
-    def _stored(self, request: Request, outcome: Outcome, disposal: Disposal, links: Sequence[Link]) -> None:
-        """See Settler. The result of a plain task is stored first, if it has left a record.
-
-        A retry or replacement is published like a link: before the ack, and not at all if the message is requeued.
-        """
+    def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
+        """Return the write of a plain task's record, if it has one. Celery's code has stored every other result."""
         request = cast(CeleryRequest, request)
-        if request.successors:
-            links, request.successors = request.successors, ()
-            disposal = Disposal.ACK if disposal is Disposal.RETRY else disposal
         record, request.record = request.record, None
-        if record is None:
-            super()._stored(request, outcome, disposal, links)
-            return
-        record.stored = partial(super()._stored, request, outcome, disposal, links)
-        cast(CeleryResults, self._results).write(record)
+        return None if record is None else partial(self._write, record)
+
+    def _write(self, record: Record, stored: Callable[[], None]) -> None:
+        record.stored = stored
+        cast(CeleryResults, self.results).write(record)
+
+    def successors(self, request: Request) -> Sequence[Link]:
+        """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
+        request = cast(CeleryRequest, request)
+        successors, request.successors = request.successors, ()
+        return successors
 
     def refuse(
         self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
@@ -198,7 +199,7 @@ class CelerySettler(Settler):
         context = Context(
             id=message.id, root_id=message.root_id, reply_to=message.reply_to, correlation_id=message.correlation_id
         )
-        backend = cast(Any, self._app).celery.backend
+        backend = cast(Any, self.app).celery.backend
         failure = celerys.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
         backend.mark_as_failure(message.id, failure, request=context)
         super().refuse(message, delivery, exc, kind, reason)
@@ -259,7 +260,7 @@ class CeleryLinks(Links):
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
         return []
 
-    def _fail_unsendable(self, request: Request, link: Link) -> None:
+    def fail_unsendable(self, request: Request, link: Link) -> None:
         """Fail the task, its chord included. A thread does it, since the replacer must not wait for the backend."""
         celery = cast(CeleryRequest, request).celery
         threading.Thread(
@@ -271,7 +272,7 @@ class CeleryTaskLog(TaskLog):
     """Leaves out what Celery's code has logged: all ends but those of tasks that were put back or revoked."""
 
     def minds(self, moment: str) -> bool:
-        return moment != "succeeded" and super().minds(moment)
+        return moment != SUCCEEDED and super().minds(moment)
 
     def received(self, request: Request) -> None:
         if not cast(CeleryRequest, request).announced:

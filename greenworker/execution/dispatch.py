@@ -233,7 +233,7 @@ class Dispatcher:
         # The name will do for a queue that lasts, and spares the publisher its declaration.
         queue = queue if queue is not None and queue.temporary else None
         outgoing = Outgoing(request.moved(), delivery.queue, queue=queue, delay=max(delay, SHORTEST_PARK))
-        self._settler.replace(request, outgoing, moves=True)
+        self._settler.move_request(request, outgoing)
 
     def _call_later(self, delay: float, function: Callable[..., None], *args: Any) -> TimerEntry:
         """Have the loop call ``function``, ``delay`` seconds from now."""

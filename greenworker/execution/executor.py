@@ -52,10 +52,12 @@ logger = logging.getLogger(__name__)
 
 FAULT_DELAY = 5.0  # seconds until a message that could not be settled goes back
 
+NOTHING = Succeeded(None)  # most tasks return None, so this outcome is shared
+
+# The worker's own files between a slot and a task's body, which tracebacks and stacks leave out. Three are named by
+# path, because they import Celery or asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
 _PACKAGE = Path(__file__).parents[1]
-NOTHING = Succeeded(None)  # what most tasks return, made once
-AROUND_BODIES = frozenset({__file__, str(_PACKAGE / "bridge" / "tasks.py")})  # what calls a body
-# By their names, since they import asyncio.
+AROUND_BODIES = frozenset({__file__, str(_PACKAGE / "bridge/tasks.py")})
 _AROUND_COROUTINES = frozenset({str(_PACKAGE / "execution/asyncio_loop.py"), str(_PACKAGE / "green/aio/runners.py")})
 _OWN_FILES = AROUND_BODIES | _AROUND_COROUTINES | {coroutines.__file__}
 

@@ -9,10 +9,8 @@ Rules this file keeps:
 
 from __future__ import annotations
 
-import functools
 import logging
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from greenworker.app import links
@@ -22,12 +20,9 @@ from greenworker.app.send.messages import id_of
 from greenworker.app.signature import Signature
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
-from greenworker.broker.delivery import Settlement
-from greenworker.broker.publisher import Outgoing, Replacement
-from greenworker.broker.replacer import Addition, Fate, Replacer
+from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, TaskLostError
 from greenworker.execution.interruption import TimedCalls
-from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.results import FAILURE, ResultMeta
@@ -51,14 +46,10 @@ class Link:
 class Links:
     """Makes the links of requests, in slots, and sends them, from any greenlet or thread."""
 
-    def __init__(
-        self, app: App, replacer: Replacer, results: ResultStore, *, ledger: Ledger, clock: Clock, errbacks: TimedCalls
-    ) -> None:
+    def __init__(self, app: App, results: ResultStore, *, clock: Clock, errbacks: TimedCalls) -> None:
         """``errbacks`` limits the time of errbacks that are called here, since the task's own limits have ended."""
         self._app = app
-        self._replacer = replacer
         self._results = results
-        self._ledger = ledger
         self._clock = clock
         self._errbacks = errbacks
 
@@ -142,35 +133,8 @@ class Links:
 
     # --- from anywhere ------------------------------------------------------------------------------------------
 
-    def send(self, request: Request, following: Sequence[Link], finish: Callable[[], None]) -> None:
-        """Send ``following`` (at least one), one after another, then ack the delivery and call ``finish``."""
-        make: Any = Addition if len(following) > 1 else Replacement
-        entry = make(request.delivery, following[0].outgoing)
-        self._replacer.put(entry, functools.partial(self._sent, request, entry, following, finish))
-
-    def _sent(
-        self,
-        request: Request,
-        entry: Addition | Replacement,
-        following: Sequence[Link],
-        finish: Callable[[], None],
-        fate: Fate,
-    ) -> None:
-        if fate is Fate.DROPPED:
-            again = functools.partial(self._send_again, request, following, finish, self._clock.monotonic())
-            if not self._ledger.await_redelivery(request, entry.delivery, again):
-                again()
-            return
-        if fate is Fate.UNSENDABLE:
-            logger.error("Task %s: its link %s cannot be sent: the lines before say why", request, following[0].task)
-            self._fail_unsendable(request, following[0])
-        if len(following) > 1:
-            self.send(request, following[1:], finish)
-            return
-        request.settle(Settlement.ACK)  # needed if the link was not sent, or the message was delivered again meanwhile
-        finish()
-
-    def _fail_unsendable(self, request: Request, link: Link) -> None:
+    def fail_unsendable(self, request: Request, link: Link) -> None:
+        """Store a failure for a link that the broker will never accept. A subclass may override this; do not block."""
         envelope = link.outgoing.envelope
         if not envelope.headers.get("ignore_result"):
             exc = EncodeError(
@@ -179,12 +143,6 @@ class Links:
             meta = ResultMeta(link.task_id, FAILURE, exc, date_done=self._clock.utcnow())
             meta.reply_to, meta.correlation_id = envelope.properties.get("reply_to") or None, link.task_id
             self._store(request, meta)
-
-    def _send_again(
-        self, request: Request, following: Sequence[Link], finish: Callable[[], None], dropped_at: float
-    ) -> None:
-        waited = self._clock.monotonic() - dropped_at
-        self.send(request, [replace(link, outgoing=link.outgoing.later(waited)) for link in following], finish)
 
 
 def children(following: Sequence[Link]) -> list[Any]:

@@ -20,6 +20,8 @@ from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage
 
+SUCCEEDED = "succeeded"  # not a method: the ``settling`` hook with a successful outcome
+
 
 class Companion:
     """Base class. A subclass overrides the moments that it wants to be told of; the others are never called.
@@ -40,7 +42,7 @@ class Companion:
 
         It minds those that it has a method for.
         """
-        name = "settling" if moment == "succeeded" else moment
+        name = "settling" if moment == SUCCEEDED else moment
         return getattr(type(self), name) is not getattr(Companion, name)
 
     def watch(self, refresh: Callable[[], None]) -> None:
@@ -138,7 +140,7 @@ def _moments(companions: Sequence[Companion]) -> Moments:
         began=[each.began for each in inwards if each.minds("began")],
         ended=[each.ended for each in outwards if each.minds("ended")],
         dropped=[each.dropped for each in outwards if each.minds("dropped")],
-        succeeded=[each.settling for each in outwards if each.minds("succeeded")],
+        succeeded=[each.settling for each in outwards if each.minds(SUCCEEDED)],
         settling=[each.settling for each in outwards if each.minds("settling")],
         settled=[each.settled for each in outwards if each.minds("settled")],
         left=[each.left for each in outwards if each.minds("left")],

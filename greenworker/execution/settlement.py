@@ -1,41 +1,45 @@
-"""What becomes of a request once it has an outcome: the stored result, then its delivery. One table says it all.
+"""The path of a result: from a task's outcome to the ack of its message.
 
-Order, for every outcome: the result is stored, then its event is told, then what replaces the delivery (a retry, the
-links of the task) is confirmed, then the delivery is acked. Each step begins when the one before is proven, in whatever
-greenlet proves it; none of them waits in a slot.
+``Settler.settle`` and ``Settler._complete`` hold the whole sequence, top to bottom:
 
-A delivery that was acked early, when its task started, ignores every later settlement (``Delivery.settle``). So the
-table needs a second column only for what cannot be done without the delivery.
+1. Decide. Run the ``settling`` hooks, look up the outcome in ``RULES`` and build the task's links.
+2. Store the result.
+3. Notify middleware (the ``settled`` hooks), which sends the task's event.
+4. Publish the links, the retry or the dead letter.
+5. Settle the message: ack, requeue or discard it.
+6. Release the request from the ledger.
+
+Rules:
+
+* A step starts only after the previous one is confirmed, so a crash at any point leads to a redelivery, never to a lost
+  result or link.
+* No slot waits for the result store or the broker. Steps that would wait are written as generators that yield an
+  ``Operation``; ``_run`` starts it and resumes the generator in the thread that completes it. Code after a ``yield``
+  must therefore not block.
+* A message that was acked early, when its task started, ignores any later settlement (``Delivery.settle``).
 """
 
 from __future__ import annotations
 
+import dataclasses
 import enum
-import functools
 import logging
-import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
 
 from greenworker.app.app import App
-from greenworker.app.registry import Registry
 from greenworker.app.retries import retry_message
 from greenworker.app.send.unique import free_lock
-from greenworker.app.task import Task
 from greenworker.base.clock import Clock
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
-from greenworker.broker.replacer import Fate, Replacer
-from greenworker.errors import (
-    EncodeError,
-    NotRegistered,
-    ResultsError,
-    StateFolderError,
-    TaskLostError,
-)
+from greenworker.broker.replacer import Addition, Fate, Replacer
+from greenworker.errors import EncodeError, NotRegistered, ResultsError, StateFolderError, TaskLostError
 from greenworker.execution.ledger import HELD_BACK, Ledger
 from greenworker.execution.links import Link, Links, children
-from greenworker.execution.middleware import Companion, Companions
+from greenworker.execution.middleware import Companions
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -50,33 +54,37 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import FINISHED, SETTLE, Request
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
 from greenworker.protocol.message import TaskMessage, as_sent
-from greenworker.protocol.results import FAILURE, RETRY, STARTED, ResultMeta
+from greenworker.protocol.results import FAILURE, RETRY, ResultMeta
 from greenworker.results.record import unstorable
 from greenworker.results.store import ResultStore, is_final
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
+Operation = Callable[[Callable[..., None]], None]  # starts background work, and calls its argument when that is done
+Steps = Generator[Operation, Any, T]
 
 UNSENDABLE = (
     "the message that should replace the task's own cannot be sent: it cannot be encoded, or is larger than the broker "
-    "allows; the worker's log says more"
+    "allows; see the worker's log for details"
 )
 
 
 class Disposal(enum.Enum):
-    """What becomes of the delivery."""
+    """What happens to the message."""
 
     ACK = "ack"
-    RETRY = "the retry is published, then ack"
-    REJECT = "dead-letter queue or requeue, as the task asked"
-    REQUEUE = "back to its queue"
-    LOST = "nothing to give back: it was acked early"
+    RETRY = "publish the retry, then ack"
+    REJECT = "dead-letter or requeue, as the task asked"
+    REQUEUE = "requeue"
+    LOST = "cannot be requeued, because it was acked early"
 
 
-_ACK, _LOST = Disposal.ACK, Disposal.LOST  # reached for every task: see broker/delivery.ACK
-_REPLACED = (Retried, Ignored)  # Celery's Task.replace ends in Ignore
+_ACK, _LOST = Disposal.ACK, Disposal.LOST  # read for every task: see broker/delivery.ACK
+_REPLACED = (Retried, Ignored)  # Celery's Task.replace ends by raising Ignore
 
-# The disposal of a delivery that is acked late, and of one that was acked early.
+# For each outcome: the disposal with a late ack, and with an early ack.
 RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
     Succeeded: (Disposal.ACK, Disposal.ACK),
     Failed: (Disposal.ACK, Disposal.ACK),
@@ -90,8 +98,10 @@ RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
 
 
 class Settler:
-    """Channel requests. ``settle`` is called from slots alone, and at shutdown: the results store makes a caller wait
-    when its queue is full, which is how a store that cannot keep up slows the tasks, and must not stop the loop.
+    """Takes finished requests through the steps above, and disposes of messages that do not run here.
+
+    A subclass may override ``settle`` and ``refuse`` to act first, and ``prepare_result`` and ``successors`` to change
+    what is stored and published. It may use ``app`` and ``results``. The order of the steps is fixed.
     """
 
     def __init__(
@@ -106,233 +116,226 @@ class Settler:
         clock: Clock,
         companions: Companions,
     ) -> None:
-        self._app = app
-        self._results = results
+        self.app = app
+        self.results = results
         self._replacer = replacer
         self._links = links
         self._dead_letters = dead_letters
         self._ledger = ledger
         self._clock = clock
-        self._companions = companions
+        self._middleware = companions
+
+    # --- the sequence -------------------------------------------------------------------------------------------
 
     def settle(self, request: Request, outcome: Outcome) -> None:
-        """See ``request``, whose stage is FINISHED, through to its end."""
+        """Start the sequence for a request in stage FINISHED. It may complete after this returns.
+
+        Call this from a slot or at shutdown, never from the consumer loop: step 1 runs user code and may block.
+        """
+        # 1. Decide.
         request.runtime = self._clock.monotonic() - request.started_at
-        companions = self._companions.returned if request.returned else self._companions.new
-        for settling in companions.succeeded if type(outcome) is Succeeded else companions.settling:
-            settling(request, outcome)
+        hooks = self._middleware.returned if request.returned else self._middleware.new
+        for hook in hooks.succeeded if type(outcome) is Succeeded else hooks.settling:
+            hook(request, outcome)
         late, early = RULES[type(outcome)]
-        disposal = late if request.delivery.settled is None else early
+        acked = request.delivery.settled is not None
+        disposal = early if acked else late
         if disposal is _LOST:
-            logger.error(
-                "Task %s acked its message when it started, so the message cannot go back and is lost", request
-            )
-            if isinstance(outcome, PutBack):
-                outcome = Failed(TaskLostError("the worker stopped while it ran"), "")
-            disposal = Disposal.ACK
-        links = self._links.of(request, outcome) if request.message.linked else ()
-        if request.delivery.settled is not None and (type(outcome) in _REPLACED or (links and outcome.error is None)):
-            self._replacer.wait_for_room()
-        if outcome.result_state is None or request.ignore_result or not self._results.keeps:
-            self._stored(request, outcome, disposal, links)
-            return
-        meta = self._meta(request, outcome, outcome.result_state)
+            outcome, disposal = _report_lost(request, outcome), _ACK
+        links: Sequence[Link] = self._links.of(request, outcome) if request.message.linked else ()
+        if acked and (type(outcome) in _REPLACED or (links and outcome.error is None)):
+            self._replacer.wait_for_room()  # backpressure: the prefetch limit does not cover acked messages
+        write_result = self.prepare_result(request, outcome, links)
+        links = self.successors(request) or links
+
+        # Nearly every task has nothing to publish, and takes a fast path that saves the generator's 2 microseconds.
+        if disposal is _ACK and not links:
+            if write_result is None:
+                self._complete_fast(request, outcome)
+                return
+            try:
+                write_result(partial(self._complete_fast, request, outcome))
+                return
+            except EncodeError:
+                pass  # step 2 gets the same error, and handles it
+        _run(self._complete(request, outcome, disposal, write_result, links))
+
+    def _complete(
+        self,
+        request: Request,
+        outcome: Outcome,
+        disposal: Disposal,
+        write_result: Operation | None,
+        links: Sequence[Link],
+    ) -> Steps[None]:
+        # 2. Store the result.
+        if write_result is not None:
+            try:
+                yield write_result
+            except EncodeError as exc:
+                outcome, links = yield from self._store_encode_error(request, outcome, links, exc)
+
+        # 3. Notify middleware.
+        self._notify(request, outcome)
+
+        # 4. Publish what follows the task.
+        settlement = ACK
+        if links or disposal is not _ACK:
+            settlement = yield from self._publish(request, outcome, disposal, links)
+
+        # 5. Settle the message. Often the last publish has acked it, but not a redelivery that arrived meanwhile.
+        request.settle(settlement)
+
+        # 6. Release the request.
+        self._release(request)
+
+    def _complete_fast(self, request: Request, outcome: Outcome) -> None:
+        """Run steps 3, 5 and 6 for a message that only needs an ack."""
+        hooks = self._middleware.returned if request.returned else self._middleware.new
+        for hook in hooks.settled:
+            hook(request, outcome)
+        request.settle(ACK)
+        self._release(request)
+
+    # --- step 1: what a subclass may override -------------------------------------------------------------------
+
+    def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
+        """Return the operation that stores the result in step 2, or None if there is nothing to store."""
+        if outcome.result_state is None or request.ignore_result or not self.results.keeps:
+            return None
+        meta = self._meta(request, outcome)
         if links:
             meta.children = children(links)
-        self._store(request, outcome, meta, disposal, links)
+        return partial(self.results.store, meta)
 
-    def refuse(
-        self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
-    ) -> None:
-        """A message that cannot become a request fails, so that its sender does not wait, and is buried.
+    def successors(self, request: Request) -> Sequence[Link]:
+        """Return messages that the task itself has prepared. If any, step 4 publishes them instead of its links."""
+        return ()
 
-        ``kind``: by default, that there is no task of its name. ``reason``: by default, what ``exc`` says.
-        """
-        free_lock(self._app, delivery.envelope)
-        bury = functools.partial(self._dead_letters.bury, delivery, kind, reason or str(exc))
-        if message.ignore_result:
-            bury()
-            return
-        failure = ResultMeta.of(message, FAILURE, exc, date_done=self._clock.utcnow())
-        if isinstance(exc, NotRegistered):  # what it says is read from there: see its class
-            failure.result, failure.traceback = NotRegistered(message.task), str(exc)
-        self._results.store(failure, bury)
+    # --- step 2: store the result -------------------------------------------------------------------------------
 
-    def bury(self, delivery: Delivery, kind: str, reason: str) -> None:
-        """Have a message that no request can be made of keep out no equal ones, and bury it. In a slot."""
-        free_lock(self._app, delivery.envelope)
-        self._dead_letters.bury(delivery, kind, reason)
-
-    def has_result(self, request: Request) -> bool:
-        """Whether the final result of a task that may have been sent twice is there. In a slot: waits for the store."""
-        if request.ignore_result:
-            return False
-        try:
-            found = is_final(self._results.get(request.id))
-        except (ResultsError, StateFolderError) as exc:
-            logger.warning("Task %s may have run before, and runs: its result cannot be read: %s", request, exc)
-            return False
-        if found:
-            logger.info("Task %s was sent twice, and has a result: it is not run again", request)
-        return found
-
-    # --- results ------------------------------------------------------------------------------------------------
-
-    def _meta(self, request: Request, outcome: Outcome, state: str) -> ResultMeta:
-        result = outcome.value if outcome.error is None else outcome.error
+    def _meta(self, request: Request, outcome: Outcome) -> ResultMeta:
+        state, error = outcome.result_state, outcome.error
+        assert state is not None
+        result = outcome.value if error is None else error
         done_at = None if state == RETRY else self._clock.utcnow()
         return ResultMeta.of(request.message, state, result, traceback=outcome.traceback or None, date_done=done_at)
 
-    def _store(
-        self, request: Request, outcome: Outcome, meta: ResultMeta, disposal: Disposal, links: Sequence[Link] = ()
-    ) -> None:
-        """Store ``meta``; the delivery follows when it is stored."""
-        try:
-            self._results.store(meta, functools.partial(self._stored, request, outcome, disposal, links))
-            return
-        except EncodeError as exc:
-            logger.error(
-                "Task %s: its result cannot be stored, and a failure is in its place: %s. Let the task return what "
-                "[results] serializer can write, or set its ignore_result",
-                request,
-                exc,
-            )
-            meta = unstorable(meta, exc)
-        if isinstance(outcome, Succeeded):  # whoever reads the result reads a failure
+    def _store_encode_error(
+        self, request: Request, outcome: Outcome, links: Sequence[Link], exc: EncodeError
+    ) -> Steps[tuple[Outcome, Sequence[Link]]]:
+        """Store a failure instead of a result that cannot be serialized. Return the outcome and links that apply."""
+        logger.error(
+            "Task %s: its result cannot be stored, so a failure is stored instead: %s. Return a value that "
+            "[results] serializer supports, or set the task's ignore_result",
+            request,
+            exc,
+        )
+        meta = self._meta(request, outcome)
+        if links:
+            meta.children = children(links)
+        meta = unstorable(meta, exc)
+        if isinstance(outcome, Succeeded):  # the caller will read a failure, so errbacks run instead of callbacks
             outcome = Failed(meta.result, "")
             if request.message.linked:
                 links = self._links.of(request, outcome)
                 meta.children = children(links)
-        self._results.store(meta, functools.partial(self._stored, request, outcome, disposal, links))
+        yield partial(self.results.store, meta)
+        return outcome, links
 
-    def _stored(self, request: Request, outcome: Outcome, disposal: Disposal, links: Sequence[Link]) -> None:
-        """Its result is where others find it, if it leaves one: now they are told, and the delivery follows."""
-        companions = self._companions.returned if request.returned else self._companions.new
-        for settled in companions.settled:
-            settled(request, outcome)
-        self._dispose(request, outcome, disposal, links)
+    # --- step 3: notify middleware ------------------------------------------------------------------------------
 
-    # --- deliveries ---------------------------------------------------------------------------------------------
+    def _notify(self, request: Request, outcome: Outcome) -> None:
+        hooks = self._middleware.returned if request.returned else self._middleware.new
+        for hook in hooks.settled:
+            hook(request, outcome)
 
-    def _dispose(self, request: Request, outcome: Outcome, disposal: Disposal, links: Sequence[Link] = ()) -> None:
-        if disposal is _ACK and not links:  # as nearly always
-            request.settle(ACK)
-            self._finish(request)
-            return
+    # --- step 4: publish ----------------------------------------------------------------------------------------
+
+    def _publish(
+        self, request: Request, outcome: Outcome, disposal: Disposal, links: Sequence[Link]
+    ) -> Steps[Settlement]:
+        """Publish whatever must be confirmed before the ack. Return how to settle the message."""
         match disposal, outcome:
-            case Disposal.ACK, _:
-                self._links.send(request, links, functools.partial(self._finish, request))
-            case Disposal.RETRY, Retried() as retried:
-                self._retry(request, retried)
-            case Disposal.REJECT, Rejected(requeue=False) as rejected:
-                self._reject(request, rejected, links)
-            case ((Disposal.REQUEUE | Disposal.REJECT), _):
-                request.settle(Settlement.REQUEUE)
-                self._finish(request)
-            case _:
-                raise AssertionError(f"{outcome} cannot end in {disposal}")
+            case (Disposal.REQUEUE, _) | (Disposal.REJECT, Rejected(requeue=True)):
+                return Settlement.REQUEUE
+            case Disposal.REJECT, Rejected(reason=reason, crashes=crashes):
+                kind, tries = (CRASHED, crashes) if crashes else (REJECTED, request.message.retries + 1)
+                if self._dead_letters.is_for_broker(request.delivery, kind, reason):
+                    return Settlement.DISCARD
+                dead_letter = self._dead_letters.letter(request.delivery, kind, reason, tries)
+                if dead_letter is not None:  # None if the queue has no dead-letter queue
+                    links = [*links, Link(request.message.id, request.message.task, dead_letter)]
+            case Disposal.RETRY, Retried() as retried if not retried.retry.sent:  # sent: the task has done it itself
+                yield from self._publish_retry(request, retried)
+        yield from self._publish_links(request, links)
+        return ACK
 
-    def _reject(self, request: Request, outcome: Rejected, links: Sequence[Link]) -> None:
-        """Send the message to the dead-letter queue, if its queue has one, after the ``links``."""
-        kind, tries = (CRASHED, outcome.crashes) if outcome.crashes else (REJECTED, request.message.retries + 1)
-        if self._dead_letters.is_for_broker(request.delivery, kind, outcome.reason):
-            request.settle(Settlement.DISCARD)
-            self._finish(request)
-            return
-        letter = self._dead_letters.letter(request.delivery, kind, outcome.reason, tries)
-        last = [] if letter is None else [Link(request.message.id, request.message.task, letter)]
-        self._dispose(request, outcome, Disposal.ACK, [*links, *last])
+    def _publish_links(self, request: Request, links: Sequence[Link]) -> Steps[None]:
+        """Publish ``links`` one at a time. The last one replaces the request's message, which acks it."""
+        while links:
+            link, delivery = links[0], request.delivery
+            entry = Addition(delivery, link.outgoing) if len(links) > 1 else Replacement(delivery, link.outgoing)
+            fate = yield partial(self._replacer.put, entry)
+            if fate is Fate.DROPPED:
+                waited = yield from self._await_redelivery(request, delivery)
+                links = [dataclasses.replace(each, outgoing=each.outgoing.later(waited)) for each in links]
+                continue
+            if fate is Fate.UNSENDABLE:
+                logger.error("Task %s: its link %s cannot be sent; see the preceding lines", request, link.task)
+                self._links.fail_unsendable(request, link)
+            links = links[1:]
 
-    def _retry(self, request: Request, outcome: Retried) -> None:
-        if outcome.retry.sent:  # the task sent it itself, confirmed, and went on
-            request.settle(ACK)
-            self._finish(request)
-            return
+    def _publish_retry(self, request: Request, outcome: Retried) -> Steps[None]:
         try:
-            came = request.task_context().as_it_came() or request.message
-            message, _ = retry_message(came, outcome.retry, self._clock.utcnow())
-            outgoing = self._app.outgoing_retry(message, outcome.retry, request.delivery.queue)
-        except Exception as exc:  # the task chose what is in it: a mistake there must not leave the delivery unsettled
-            self._fail(request, exc)
+            original = request.task_context().as_it_came() or request.message
+            message, _ = retry_message(original, outcome.retry, self._clock.utcnow())
+            outgoing = self.app.outgoing_retry(message, outcome.retry, request.delivery.queue)
+        except Exception as exc:  # the task chose the contents, and its mistake must not leave the message unsettled
+            yield from self._fail(request, exc)
             return
-        self.replace(request, outgoing)
+        if (yield from self._publish_replacement(request, outgoing, moves=False)) is None:
+            yield from self._fail(request, EncodeError(UNSENDABLE))
 
-    def replace(
-        self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None, *, moves: bool = False
-    ) -> None:
-        """Publish ``outgoing`` in place of the request's message; then the request is done with.
+    def _publish_replacement(self, request: Request, outgoing: Outgoing, *, moves: bool) -> Steps[Replacement | None]:
+        """Replace the request's message with ``outgoing``. Return what was published, or None if it is unsendable."""
+        while True:
+            if moves:
+                self._notify_moved(outgoing)
+            replacement = Replacement(request.delivery, outgoing, moves)
+            fate = yield partial(self._replacer.put, replacement)
+            if fate is not Fate.DROPPED:
+                return replacement if fate is Fate.PUBLISHED else None
+            waited = yield from self._await_redelivery(request, replacement.delivery)
+            outgoing = outgoing.later(waited)
 
-        ``published`` is called when it is on its queue, and must not block. ``moves`` as in Replacement.
+    def _await_redelivery(self, request: Request, lost: Delivery) -> Steps[float]:
+        """Wait until the broker redelivers a message whose connection was lost. Return the seconds waited.
+
+        If another worker receives the message instead, the sequence is never resumed: that worker runs the task.
         """
-        if moves:
-            self._tell_moved(outgoing)
-        replacement = Replacement(request.delivery, outgoing, moves)
-        self._replacer.put(replacement, functools.partial(self._replaced, request, replacement, published))
 
-    def move(self, delivery: Delivery, queue: QueueSpec, published: Callable[[], None]) -> None:
-        """Move a message, of which nothing was made, to ``queue`` as it is. ``published`` as in ``replace``."""
-        envelope = delivery.envelope
-        self._ledger.move(delivery, envelope.headers)
-        outgoing = Outgoing(as_sent(envelope), queue.name, queue=queue)
-        self._tell_moved(outgoing)
-        replacement = Replacement(delivery, outgoing, moves=True)
-        self._replacer.put(replacement, functools.partial(self._moved, replacement, published))
+        def wait(resume: Callable[[], None]) -> None:
+            if not self._ledger.await_redelivery(request, lost, resume):
+                resume()
 
-    def _tell_moved(self, outgoing: Outgoing) -> None:
-        for moved in self._companions.returned.moved:
-            moved(outgoing)
+        since = self._clock.monotonic()
+        yield wait
+        return self._clock.monotonic() - since
 
-    def _moved(self, replacement: Replacement, published: Callable[[], None], fate: Fate) -> None:
-        delivery = replacement.delivery
-        if fate is Fate.PUBLISHED:
-            self._remember_move(replacement)
-            published()
-        elif fate is Fate.UNSENDABLE:
-            delivery.requeue()  # it comes again marked as redelivered, and is looked into then
-        self._ledger.end_move(delivery)
-
-    def _remember_move(self, replacement: Replacement) -> None:
-        delivery = replacement.delivery
-        if delivery.settled is not ACK:
-            return
-        envelope = delivery.envelope
-        if replacement.outgoing.delay and HELD_BACK in envelope.headers:
-            return  # when it is due, it will look as it does now
-        self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
-
-    def _replaced(
-        self, request: Request, replacement: Replacement, published: Callable[[], None] | None, fate: Fate
-    ) -> None:
-        if fate is Fate.PUBLISHED:
-            request.settle(ACK)  # if its message came again meanwhile, and that one was not replaced
-            if replacement.moves:
-                # Parked or put aside: the same message will come again, perhaps marked as redelivered, and must not be
-                # taken for finished work then.
-                self._ledger.remove(request)
-                self._remember_move(replacement)
-            else:
-                self._finish(request)
-            if published is not None:
-                published()
-        elif fate is Fate.UNSENDABLE:
-            self._fail(request, EncodeError(UNSENDABLE))
-        else:
-            again = functools.partial(self._replace_again, request, replacement, published, self._clock.monotonic())
-            if not self._ledger.await_redelivery(request, replacement.delivery, again):
-                again()
-
-    def _replace_again(
-        self, request: Request, replacement: Replacement, published: Callable[[], None] | None, dropped_at: float
-    ) -> None:
-        outgoing = replacement.outgoing.later(self._clock.monotonic() - dropped_at)
-        self.replace(request, outgoing, published, moves=replacement.moves)
-
-    def _fail(self, request: Request, exc: Exception) -> None:
-        logger.error("Task %s: its next message cannot be sent, it has failed: %s", request, exc)
+    def _fail(self, request: Request, exc: Exception) -> Steps[None]:
+        """Repeat steps 2 and 3 with a failure, for a request whose replacement message cannot be sent."""
+        logger.error("Task %s failed because its next message cannot be sent: %s", request, exc)
         failed = Failed(exc, "")
-        self._store(request, failed, self._meta(request, failed, FAILURE), Disposal.ACK)
+        try:
+            yield partial(self.results.store, self._meta(request, failed))
+        except EncodeError as error:
+            yield from self._store_encode_error(request, failed, (), error)
+        self._notify(request, failed)
 
-    def _finish(self, request: Request) -> None:
+    # --- step 6: release ----------------------------------------------------------------------------------------
+
+    def _release(self, request: Request) -> None:
         if request.stage is FINISHED:
             request.move(SETTLE)
         if request.inflight is not None:
@@ -342,23 +345,115 @@ class Settler:
         else:
             self._ledger.remove(request)
 
+    # --- messages that do not run here --------------------------------------------------------------------------
 
-def _go_on() -> None:
-    """A state that no delivery waits for, but that no more than one delivery each leaves: storing it need not wait."""
+    def has_result(self, request: Request) -> bool:
+        """Return whether a task that may have been sent twice already has a final result. Blocks on the store."""
+        if request.ignore_result:
+            return False
+        try:
+            found = is_final(self.results.get(request.id))
+        except (ResultsError, StateFolderError) as exc:
+            logger.warning("Task %s may have run before, but its result cannot be read; running it: %s", request, exc)
+            return False
+        if found:
+            logger.info("Task %s was sent twice and already has a result; not running it again", request)
+        return found
+
+    def refuse(
+        self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
+    ) -> None:
+        """Dead-letter a message that cannot become a request, after storing a failure so that its caller stops waiting.
+
+        ``kind`` defaults to "unknown task", and ``reason`` to the text of ``exc``.
+        """
+        free_lock(self.app, delivery.envelope)
+        dead_letter = partial(self._dead_letters.bury, delivery, kind, reason or str(exc))
+        if message.ignore_result:
+            dead_letter()
+            return
+        failure = ResultMeta.of(message, FAILURE, exc, date_done=self._clock.utcnow())
+        if isinstance(exc, NotRegistered):  # clients read the explanation from the traceback: see that class
+            failure.result, failure.traceback = NotRegistered(message.task), str(exc)
+        self.results.store(failure, dead_letter)
+
+    def bury(self, delivery: Delivery, kind: str, reason: str) -> None:
+        """Release the unique lock of an undecodable message and dead-letter it. Call this from a slot."""
+        free_lock(self.app, delivery.envelope)
+        self._dead_letters.bury(delivery, kind, reason)
+
+    def move_request(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None) -> None:
+        """Move a request that has not run back to the broker as ``outgoing``: parked, or to a side queue.
+
+        ``published`` is called once the broker has confirmed it, and must not block.
+        """
+        _run(self._move_request(request, outgoing, published))
+
+    def _move_request(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None) -> Steps[None]:
+        replacement = yield from self._publish_replacement(request, outgoing, moves=True)
+        if replacement is None:
+            yield from self._fail(request, EncodeError(UNSENDABLE))
+            request.settle(ACK)
+            self._release(request)
+            return
+        request.settle(ACK)  # in case the message was redelivered meanwhile
+        # Not ``_release``: the message will come back, perhaps marked as redelivered, and must not count as finished.
+        self._ledger.remove(request)
+        self._remember_move(replacement)
+        if published is not None:
+            published()
+
+    def move(self, delivery: Delivery, queue: QueueSpec, published: Callable[[], None]) -> None:
+        """Move a message to ``queue`` unchanged, without decoding it. ``published`` is as in ``move_request``."""
+        _run(self._move(delivery, queue, published))
+
+    def _move(self, delivery: Delivery, queue: QueueSpec, published: Callable[[], None]) -> Steps[None]:
+        envelope = delivery.envelope
+        self._ledger.move(delivery, envelope.headers)
+        outgoing = Outgoing(as_sent(envelope), queue.name, queue=queue)
+        self._notify_moved(outgoing)
+        replacement = Replacement(delivery, outgoing, moves=True)
+        fate = yield partial(self._replacer.put, replacement)
+        if fate is Fate.PUBLISHED:
+            self._remember_move(replacement)
+            published()
+        elif fate is Fate.UNSENDABLE:
+            delivery.requeue()  # it comes back marked as redelivered, and is decoded then
+        self._ledger.end_move(delivery)
+
+    def _notify_moved(self, outgoing: Outgoing) -> None:
+        for hook in self._middleware.returned.moved:
+            hook(outgoing)
+
+    def _remember_move(self, replacement: Replacement) -> None:
+        delivery = replacement.delivery
+        if delivery.settled is not ACK:
+            return
+        envelope = delivery.envelope
+        if replacement.outgoing.delay and HELD_BACK in envelope.headers:
+            return  # parked before: when it is due, it cannot be told apart from this delivery
+        self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
 
 
-class StartedResults(Companion):
-    """Stores a STARTED result for each task that asks for one (``track_started``)."""
+def _report_lost(request: Request, outcome: Outcome) -> Outcome:
+    """Log that an early-acked message cannot be requeued. Return the outcome to store."""
+    logger.error("Task %s was acked when it started, so its message cannot be requeued and is lost", request)
+    if isinstance(outcome, PutBack):
+        return Failed(TaskLostError("the worker stopped while it ran"), "")
+    return outcome
 
-    def __init__(self, tasks: Registry[Task], results: ResultStore, hostname: str) -> None:
-        self._tasks = tasks
-        self._results = results
-        self._where = {"pid": os.getpid(), "hostname": hostname}
 
-    @property
-    def in_force(self) -> bool:
-        return any(task.track_started for task in self._tasks.values())
+def _run(steps: Steps[None], value: Any = None, error: EncodeError | None = None) -> None:
+    """Run ``steps`` to its next ``yield`` and start the yielded operation, whose callback resumes it.
 
-    def began(self, request: Request) -> None:
-        if request.task.track_started and not request.ignore_result:
-            self._results.store(ResultMeta.of(request.message, STARTED, self._where), _go_on)
+    The ``yield`` returns the callback's argument, or raises the operation's EncodeError. The operation starts only
+    after the generator is suspended, so it may call back at once, or from another thread.
+    """
+    try:
+        operation = steps.send(value) if error is None else steps.throw(error)
+    except StopIteration:
+        return
+    try:
+        operation(partial(_run, steps))
+    except EncodeError as exc:
+        _run(steps, error=exc)

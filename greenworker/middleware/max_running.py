@@ -248,7 +248,7 @@ class Places(Companion):
         self._look_soon(full.side)
         request.move(Move.SETTLE)
         outgoing = Outgoing(request.moved(), full.queue.name, queue=full.queue)
-        self._settler.replace(request, outgoing, functools.partial(self._look_soon, full.side), moves=True)
+        self._settler.move_request(request, outgoing, functools.partial(self._look_soon, full.side))
 
     def left(self, request: Request) -> None:
         """Pass its place on, if it has one."""

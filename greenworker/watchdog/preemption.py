@@ -14,6 +14,7 @@ between two waits. Only a task in which StopTask was raised, and whose outcome i
 from __future__ import annotations
 
 import contextlib
+import logging
 import signal
 import time
 import traceback
@@ -21,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType
 from typing import NamedTuple
 
+from greenworker import broker, limits, results
 from greenworker.app.context import CURRENT
 from greenworker.errors import StopTask
 from greenworker.execution import executor as executing
@@ -33,13 +35,13 @@ from greenworker.pool.base import Run
 SIGNAL = signal.SIGURG  # hardly used by anybody, and ignored where it has no handler
 TURN = 0.05  # seconds for which other greenlets may run
 STUCK_INTERVAL = 3_600.0  # seconds of one sleep of a greenlet that is stopped for good
-# Packages with such code, and the module that keeps asyncio's loops apart, which must not be broken off.
-LOCKING = (
-    *("greenworker.broker.", "greenworker.limits.", "greenworker.results.", "logging."),
-    "greenworker.green.aio.loops.",
-)
 
-ASYNC_TASKS = "greenworker.execution.asyncio_loop"  # by its name: it imports asyncio
+# Named by strings because they import asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
+LOOP_ISOLATION = "greenworker.green.aio.loops"
+ASYNC_TASKS = "greenworker.execution.asyncio_loop"
+
+# Code that must not be interrupted: packages that hold shared locks, and the module that isolates asyncio loops.
+LOCKING = (*(f"{package.__name__}." for package in (broker, limits, results, logging)), f"{LOOP_ISOLATION}.")
 
 
 class TaskRun(NamedTuple):
@@ -123,7 +125,7 @@ def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant) -> None:
     still finish.
     """
     request = CURRENT.get()  # inherited from the task
-    if not isinstance(request, Request) or any(map(_is_ours, stack)):
+    if not isinstance(request, Request) or any(map(_is_worker_code, stack)):
         return
     occupant.run = run = TaskRun.of(request)
     if occupant.unwanted == run or occupant.expired:
@@ -133,16 +135,13 @@ def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant) -> None:
 
 def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
     """The request whose task is on ``stack`` (innermost frame first), and the index of the executor's frame there."""
-    for place, frame in enumerate(stack):
-        if frame.f_code.co_name == "execute" and _is_executor(frame):
-            return local_of(frame, "request"), place
+    # By code object, not by name: database cursors have an ``execute`` too, and their locals must not be read.
+    executors: list[type[TaskExecutor]] = [TaskExecutor, *TaskExecutor.__subclasses__()]
+    codes = {id(executor.execute.__code__) for executor in executors}
+    for index, frame in enumerate(stack):
+        if id(frame.f_code) in codes:
+            return local_of(frame, "request"), index
     return None
-
-
-def _is_executor(frame: FrameType) -> bool:
-    """Decided by its code, because database cursors have an ``execute`` too, and their locals must not be read."""
-    kinds: list[type[TaskExecutor]] = [TaskExecutor, *TaskExecutor.__subclasses__()]
-    return any(frame.f_code is kind.execute.__code__ for kind in kinds)
 
 
 def is_interruptible(request: Request, frame: FrameType | None) -> bool:
@@ -154,7 +153,7 @@ def is_interruptible(request: Request, frame: FrameType | None) -> bool:
     return request.run.interruptible and not any(map(_is_locking, stack[: found[1]]))
 
 
-def _is_ours(frame: FrameType) -> bool:
+def _is_worker_code(frame: FrameType) -> bool:
     """Also the event loop that all async tasks share, which must not be stopped for good because of one of them."""
     return frame.f_globals.get("__name__") in (executing.__name__, ASYNC_TASKS) or _is_locking(frame)
 

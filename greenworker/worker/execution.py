@@ -25,7 +25,7 @@ from greenworker.execution.links import ERRBACK_TIMEOUT
 from greenworker.execution.middleware import Companion, Companions
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
-from greenworker.execution.settlement import Settler, StartedResults
+from greenworker.execution.settlement import Settler
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.limits.client import LimitCalls
 from greenworker.limits.rate_limits import RateLimits, SharedRate
@@ -36,6 +36,7 @@ from greenworker.middleware.poison import Crashes
 from greenworker.middleware.release import DJANGO, Releases, find_releases, uses_django
 from greenworker.middleware.side_queues import RemovedLimits
 from greenworker.middleware.signals import Signals
+from greenworker.middleware.started import StartedResults
 from greenworker.middleware.unique import QueueProgress, UniqueLocks
 from greenworker.settings.state import state_directory
 from greenworker.worker.recovery import Recovery, inflight_key
@@ -183,9 +184,7 @@ class Execution:
             app=self._app,
             results=self.results,
             replacer=self._replacer,
-            links=engine.links(
-                self._app, self._replacer, self.results, ledger=worker.ledger, clock=worker.clock, errbacks=errbacks
-            ),
+            links=engine.links(self._app, self.results, clock=worker.clock, errbacks=errbacks),
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,

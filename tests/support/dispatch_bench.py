@@ -188,8 +188,7 @@ class Bench:
         request.move(Move.SETTLE)
         self.ledger.remove(request)
 
-    def replace(self, request: Request, outgoing: Outgoing, *, moves: bool) -> None:
-        assert moves
+    def move_request(self, request: Request, outgoing: Outgoing) -> None:
         self.parked.append(outgoing)
         self.ledger.remove(request)
 

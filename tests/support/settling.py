@@ -15,8 +15,9 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.links import Links
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request, Stage
-from greenworker.execution.settlement import Settler, StartedResults
+from greenworker.execution.settlement import Settler
 from greenworker.middleware.events import TaskEvents
+from greenworker.middleware.started import StartedResults
 from greenworker.middleware.task_log import TaskLog
 from tests.support.clocks import FakeClock
 from tests.support.execution import RecordingEvents, RecordingResults, RecordingSource, in_force, make_app, make_request
@@ -62,12 +63,7 @@ class Bench:
         )
         errbacks = TimedCalls(None, 0.0, limits=False)  # type: ignore[arg-type]
         self.settler = Settler(
-            links=Links(
-                *(self.app, self.replacer, self.results),  # type: ignore[arg-type]
-                ledger=self.ledger,
-                clock=clock,
-                errbacks=errbacks,
-            ),
+            links=Links(self.app, self.results, clock=clock, errbacks=errbacks),  # type: ignore[arg-type]
             app=self.app,
             results=self.results,  # type: ignore[arg-type]
             replacer=self.replacer,  # type: ignore[arg-type]

@@ -166,7 +166,6 @@ def test_an_errback_that_hangs_is_ended_and_the_slot_goes_on(pool: str) -> None:
     import logging, threading, time
     from greenworker.base.clock import SystemClock
     from greenworker.execution.interruption import TimedCalls
-    from greenworker.execution.ledger import Ledger
     from greenworker.execution.links import Links
     from greenworker.execution.outcome import Failed
     from greenworker.worker.timer import HeapTimer
@@ -185,7 +184,7 @@ def test_an_errback_that_hangs_is_ended_and_the_slot_goes_on(pool: str) -> None:
         called.append(request.id)
     timer = HeapTimer(SystemClock()); timer.start()
     errbacks = TimedCalls(timer, 0.2, limits=True)
-    links = Links(app, None, RecordingResults(), ledger=Ledger(), clock=SystemClock(), errbacks=errbacks)
+    links = Links(app, RecordingResults(), clock=SystemClock(), errbacks=errbacks)
     errbacks = [hangs.app.tasks[name].s() for name in ("hangs", "next")]
     def job(run):
         if run.subject != "innocent":
@@ -327,7 +326,7 @@ def test_a_link_that_no_message_can_hold_is_told_and_the_rest_go_out(
 ) -> None:
     bench.replacer.before = lambda entry: Fate.UNSENDABLE
     bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")])
-    assert caplog.text.count("cannot be sent: the lines before say why") == 2
+    assert caplog.text.count("cannot be sent; see the preceding lines") == 2
     assert bench.settlements == [Settlement.ACK]
     assert bench.states == ["SUCCESS", "FAILURE", "FAILURE"], "whoever waits for a link is told"
 

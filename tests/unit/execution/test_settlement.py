@@ -248,17 +248,16 @@ def test_retry_of_which_no_message_can_be_made_is_a_failure(bench: Bench, when: 
     assert (bench.settlements, len(bench.ledger)) == ([Settlement.ACK], 0)
 
 
-@pytest.mark.parametrize("moved", [True, False])
-def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: Bench, moved: bool) -> None:
+def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: Bench) -> None:
     """A broker that was killed marks all that it has as redelivered: what is parked or aside still has to run."""
     request = make_request(app=bench.app, source=bench.source)
     bench.ledger.add(request)
     request.move(Move.SETTLE)
     told: list[bool] = []
     outgoing = Outgoing(request.delivery.envelope, "elsewhere")
-    bench.settler.replace(request, outgoing, lambda: told.append(True), moves=moved)
+    bench.settler.move_request(request, outgoing, lambda: told.append(True))
     bench.ledger.connection_lost(0.0)
-    assert bench.ledger.was_finished(request.identity) is not moved
+    assert not bench.ledger.was_finished(request.identity)
     assert (bench.settlements, len(bench.ledger), told) == ([Settlement.ACK], 0, [True])
 
 
@@ -271,7 +270,7 @@ def test_a_parked_message_is_known_where_it_came_from(bench: Bench, parked_befor
     request.delivery.content = when_due if parked_before else envelope
     bench.ledger.add(request)
     request.move(Move.SETTLE)
-    bench.settler.replace(request, Outgoing(request.moved(), "celery", delay=60.0), moves=True)
+    bench.settler.move_request(request, Outgoing(request.moved(), "celery", delay=60.0))
     bench.ledger.connection_lost(0.0)
     assert bench.ledger.was_moved(request.delivery) is not parked_before
     assert not bench.ledger.was_moved(replace(request.delivery, content=when_due)), "it would never run"

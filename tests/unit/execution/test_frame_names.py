@@ -1,0 +1,41 @@
+"""The watchdog and the executor recognize a few modules by name or path. These tests fail if one is renamed."""
+
+from __future__ import annotations
+
+import inspect
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from greenworker.bridge.tasks import let_interrupt
+from greenworker.broker.publisher import Publisher
+from greenworker.execution import executor
+from greenworker.execution.asyncio_loop import EventLoop
+from greenworker.execution.executor import TaskExecutor
+from greenworker.green.aio.loops import Apart
+from greenworker.green.aio.runners import Host
+from greenworker.limits.store import LimitStore
+from greenworker.results.writer import ResultsWriter
+from greenworker.watchdog import preemption
+
+
+def frame_in(defined: Any) -> Any:
+    """Return a stand-in for a frame of the module that defines ``defined``."""
+    return SimpleNamespace(f_globals={"__name__": defined.__module__})
+
+
+@pytest.mark.parametrize("defined", [Publisher, LimitStore, ResultsWriter, Apart])
+def test_code_that_holds_shared_locks_is_not_interrupted(defined: Any) -> None:
+    assert preemption._is_locking(frame_in(defined))
+
+
+@pytest.mark.parametrize("defined", [TaskExecutor, EventLoop])
+def test_the_executor_and_the_shared_event_loop_are_never_suspended(defined: Any) -> None:
+    assert preemption._is_worker_code(frame_in(defined))
+    assert not preemption._is_locking(frame_in(defined)), "they are on the stack of every task"
+
+
+def test_stacks_and_tracebacks_leave_out_the_files_that_call_a_body() -> None:
+    assert {inspect.getfile(TaskExecutor), inspect.getfile(let_interrupt)} == executor.AROUND_BODIES
+    assert {inspect.getfile(EventLoop), inspect.getfile(Host)} == executor._AROUND_COROUTINES
