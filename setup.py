@@ -1,7 +1,5 @@
-"""What cannot stand in setup.cfg: the compiled pieces. Without a C compiler they are left out, and it works without."""
+"""The optional C extension, which setup.cfg cannot declare. Without a C compiler, a Python fallback is used."""
 
 from setuptools import Extension, setup
 
-COMPILED = ("greenworker.broker.amqp._wire", "greenworker.protocol._values")
-
-setup(ext_modules=[Extension(name, sources=[f"{name.replace('.', '/')}.c"], optional=True) for name in COMPILED])
+setup(ext_modules=[Extension("greenworker.broker.amqp._wire", ["greenworker/broker/amqp/_wire.c"], optional=True)])

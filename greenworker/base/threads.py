@@ -93,7 +93,7 @@ def without_gc(function: Callable[..., Returned], *args: Any) -> Returned:
 
 
 class Pacer:
-    """For work whose speed is not known beforehand: lzma packs between 1 and 100 MB a second."""
+    """Yields to other green threads at regular intervals during a long CPU-bound loop."""
 
     def __init__(self) -> None:
         self._turn_at = time.monotonic() + LONGEST_STRETCH

@@ -9,25 +9,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from operator import length_hint
 from sys import intern
 from typing import Any
 
 from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError
-from greenworker.protocol import large_json
-from greenworker.protocol.large_values import LARGE_CHARS
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.serialization import faster, read_large_json
+from greenworker.protocol.serialization import faster
 
 # Properties that kombu's virtual transports add for themselves: where a message came from, how its body is encoded.
 TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "body_encoding")
-LARGE_HEADERS = 100_000  # characters or members of their values, together
 
 _dumps_typed = JSONEncoder(separators=(",", ":")).encode
 _encode = json.JSONEncoder(separators=(",", ":")).encode
-_encode_spaced = JSONEncoder().encode
 
 _scan = json.JSONDecoder().raw_decode
 # decode() would also look for white space around the value, which neither kombu nor greenworker writes.
@@ -38,10 +33,7 @@ _TYPED = '"__type__"'  # how kombu's JSON marks datetimes and the like, which he
 
 def encode_message(message: Mapping[str, Any]) -> str:
     """The JSON of a virtual message. Raises EncodeError for headers or properties that JSON cannot hold."""
-    headers = message.get("headers")
     try:
-        if type(headers) is dict and sum(map(length_hint, headers.values())) > LARGE_HEADERS:
-            return large_json.write(message, _encode_spaced)
         return _encode(message)
     except (TypeError, ValueError):
         try:
@@ -52,10 +44,10 @@ def encode_message(message: Mapping[str, Any]) -> str:
 
 def decode_message(text: str) -> dict[str, Any]:
     """The virtual message in ``text``. Raises ValueError if that is not JSON, too deeply nested, or has a value that is
-    not of the type it is marked with. Other green threads run while a large one is decoded.
+    not of the type it is marked with.
     """
     try:
-        decode = read_large_json if len(text) > LARGE_CHARS else _decode_typed if _TYPED in text else _decode
+        decode = _decode_typed if _TYPED in text else _decode
         message: dict[str, Any] = decode(text)
     except Exception as exc:  # kombu's decoders of typed values may raise anything
         raise ValueError(f"{type(exc).__name__}: {exc}") from None

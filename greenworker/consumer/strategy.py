@@ -24,9 +24,8 @@ from greenworker.execution.middleware import Companions
 from greenworker.execution.request import Request, identity_of
 from greenworker.execution.settlement import Settler
 from greenworker.protocol.dead_letters import MALFORMED, UNSIGNED
-from greenworker.protocol.message import Limits, TaskMessage, decode_sheltered, decode_task, readable_part
+from greenworker.protocol.message import Limits, TaskMessage, decode_task, readable_part
 from greenworker.protocol.redelivery import SENT_AGAIN
-from greenworker.protocol.shelter import SHELTERED_BYTES
 from greenworker.protocol.signing import check_signature
 
 logger = logging.getLogger(__name__)
@@ -85,8 +84,7 @@ class Intake:
             # A larger one is refused by decode_task, which costs less.
             if self._keys and len(envelope.body) <= self._limits.max_body_bytes:
                 check_signature(envelope, self._keys)
-            may_be_large = len(envelope.body) > SHELTERED_BYTES or "compression" in envelope.headers
-            message = (decode_sheltered if may_be_large else decode_task)(envelope, self._accept, self._limits)
+            message = decode_task(envelope, self._accept, self._limits)
         except MalformedMessage as exc:
             delivery.content = envelope  # what follows looks at it several times, and it may be too large for that
             self._bury(delivery, exc)
@@ -124,8 +122,6 @@ class Intake:
         for refused in self._services.companions.new.refused:
             refused(delivery, message, unknown)
         self._services.settler.refuse(message, delivery, unknown)
-        if message.shelter is not None:
-            message.shelter.end()
 
 
 class DefaultStrategy:

@@ -105,8 +105,6 @@ class Ledger:
         identity = request.identity
         if self._by_identity.get(identity) is request:
             self._by_identity.pop(identity, None)
-        if request.message.shelter is not None:
-            request.message.shelter.end()
         self._note_end()
 
     def adopt(self, identity: Identity, delivery: Delivery, sent_at: Any = None) -> Request | None:

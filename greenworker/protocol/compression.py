@@ -1,23 +1,22 @@
 """Compression of message bodies, both ways, by kombu's names. What one message unpacks to is bounded.
 
 kombu's own decoders unpack without a bound (1 MB of zeros' worth of zlib is 1 GB), so only its names and its encoders'
-choices are used here. Its ``gzip`` is zlib's format; real gzip is understood too. Both ways take
-seconds for a large body, so they go in small steps, between which other green threads run.
+choices are used here. Its ``gzip`` is zlib's format; real gzip is understood too.
 """
 
 from __future__ import annotations
 
 import bz2
 import importlib.util
+import io
 import lzma
+import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
-from greenworker.base.threads import Pacer
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol.display import bounded_text, shown
-from greenworker.protocol.slices import joined, slices
 
 HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # imported where a message is packed by it: 0.4 MB
 
@@ -35,8 +34,7 @@ _CONTENT_TYPES: Mapping[str, str] = {
     "zstandard": ZSTD,
 }
 _ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
-_PART_BYTES = 1024 * 1024  # unpacked in one step at most
-_STEP_BYTES = 64 * 1024  # given to a packer or unpacker at a time
+_ZSTD_READ_BYTES = 1024 * 1024  # zstandard allocates the full size of each read up front
 _ZSTD_MAX_WINDOW_BYTES = 128 * 1024 * 1024
 _LZMA_MAX_MEMORY_BYTES = 256 * 1024 * 1024
 
@@ -48,13 +46,7 @@ class _Decompressor(Protocol):
     @property
     def unused_data(self) -> bytes: ...
 
-    def decompress(self, data: bytes | memoryview, max_length: int, /) -> bytes: ...
-
-
-class _Compressor(Protocol):
-    def compress(self, data: memoryview, /) -> bytes: ...
-
-    def flush(self) -> bytes: ...
+    def decompress(self, data: bytes, max_length: int, /) -> bytes: ...
 
 
 _STREAMS: Mapping[str, Callable[[], _Decompressor]] = {
@@ -62,11 +54,7 @@ _STREAMS: Mapping[str, Callable[[], _Decompressor]] = {
     BZIP2: bz2.BZ2Decompressor,
     LZMA: lambda: lzma.LZMADecompressor(memlimit=_LZMA_MAX_MEMORY_BYTES),
 }
-_ENCODERS: Mapping[str, Callable[[], _Compressor]] = {
-    GZIP: zlib.compressobj,
-    BZIP2: bz2.BZ2Compressor,
-    LZMA: lzma.LZMACompressor,
-}
+_ENCODERS: Mapping[str, Callable[[bytes], bytes]] = {GZIP: zlib.compress, BZIP2: bz2.compress, LZMA: lzma.compress}
 
 
 def can_pack(content_type: str) -> bool:
@@ -83,19 +71,11 @@ def compress(body: bytes, name: str) -> tuple[bytes, str]:
     if content_type == ZSTD and HAS_ZSTD:
         import zstandard
 
-        return joined(_pack(zstandard.ZstdCompressor().compressobj(len(body)), body)), ZSTD
+        return zstandard.ZstdCompressor().compress(body), ZSTD
     encoder = _ENCODERS.get(content_type)
     if encoder is None:
         raise EncodeError(f"compression {bounded_text(name, 80)!r}: {_available()}")
-    return joined(_pack(encoder(), body)), content_type
-
-
-def _pack(stream: _Compressor, body: bytes) -> Iterator[bytes]:
-    pacer = Pacer()
-    for piece in slices(body, _STEP_BYTES):
-        yield stream.compress(piece)
-        pacer.step()
-    yield stream.flush()
+    return encoder(body), content_type
 
 
 def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
@@ -111,53 +91,42 @@ def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
     if isinstance(body, str):
         raise MalformedMessage(f"compression {content_type}: expected bytes in the body, got text {shown(body)}")
     if content_type == ZSTD and HAS_ZSTD:
-        return joined(_bounded(_unpack_zstd(body), content_type, max_bytes))
-    stream = _STREAMS.get(content_type)
-    if stream is None:
+        return _decompress_zstd(body, max_bytes)
+    make_stream = _STREAMS.get(content_type)
+    if make_stream is None:
         raise MalformedMessage(f"compression {bounded_text(name, 80)!r}: {_available()}")
-    return joined(_bounded(_unpack(stream(), body, content_type), content_type, max_bytes))
-
-
-def _unpack(stream: _Decompressor, body: bytes, content_type: str) -> Iterator[bytes]:
-    left = len(body)
+    stream = make_stream()
     try:
-        for piece in slices(body, _STEP_BYTES):
-            left -= len(piece)
-            part = stream.decompress(piece, _PART_BYTES)
-            yield part
-            while len(part) == _PART_BYTES and not stream.eof:  # zlib hands back what it has not read, others keep it
-                part = stream.decompress(getattr(stream, "unconsumed_tail", b""), _PART_BYTES)
-                yield part
-            if stream.eof:
-                break
+        data = stream.decompress(body, min(max_bytes + 1, sys.maxsize))
     except (zlib.error, lzma.LZMAError, OSError, EOFError, ValueError, MemoryError) as exc:
         raise _broken(content_type, body, str(exc)) from None
-    if not stream.eof or stream.unused_data or left:
+    if len(data) > max_bytes:
+        raise _too_large(content_type, max_bytes)
+    if not stream.eof or stream.unused_data:
         raise _broken(content_type, body, "bytes after its end" if stream.eof else "it ends too early")
+    return data
 
 
-def _unpack_zstd(body: bytes) -> Iterator[bytes]:
+def _decompress_zstd(body: bytes, max_bytes: int) -> bytes:
     import zstandard
 
+    data = io.BytesIO()
     try:
         reader = zstandard.ZstdDecompressor(max_window_size=_ZSTD_MAX_WINDOW_BYTES).stream_reader(body)
-        while part := reader.read(_PART_BYTES):  # it reserves as much memory as it is asked for
-            yield part
+        while part := reader.read(_ZSTD_READ_BYTES):
+            data.write(part)
+            if data.tell() > max_bytes:
+                raise _too_large(ZSTD, max_bytes)
     except (zstandard.ZstdError, MemoryError) as exc:
         raise _broken(ZSTD, body, str(exc)) from None
+    return data.getvalue()
 
 
-def _bounded(parts: Iterator[bytes], content_type: str, max_bytes: int) -> Iterator[bytes]:
-    pacer, size = Pacer(), 0
-    for part in parts:
-        size += len(part)
-        if size > max_bytes:
-            raise MalformedMessage(
-                f"body: expected at most {max_bytes} bytes ([worker] max_body_bytes), "
-                f"but it is {content_type} and unpacks to more"
-            )
-        yield part
-        pacer.step()
+def _too_large(content_type: str, max_bytes: int) -> MalformedMessage:
+    return MalformedMessage(
+        f"body: expected at most {max_bytes} bytes ([worker] max_body_bytes), "
+        f"but it is {content_type} and unpacks to more"
+    )
 
 
 def _broken(content_type: str, body: bytes, why: str) -> MalformedMessage:

@@ -10,7 +10,6 @@ as celery.app.amqp of Celery 5.7 writes them.
 
 from __future__ import annotations
 
-import operator
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -38,18 +37,15 @@ from greenworker.protocol.fields import (
     whole_number,
     wrong,
 )
-from greenworker.protocol.large_values import LARGE_CHARS
 from greenworker.protocol.serialization import (
     JSON,
     MAX_DEPTH,
     QUICK_REFUSALS,
     check_depth,
-    content_type_of,
     decode,
     encode,
     quick_json,
 )
-from greenworker.protocol.shelter import Shelter, without_full_collections
 
 MAX_BODY_BYTES = 128 * 1024 * 1024
 MAX_HEADERS = 1000
@@ -99,9 +95,6 @@ BROKER_HEADERS = frozenset(
     }
 )
 _NOT_THE_SENDERS = PROTOCOL_HEADERS | BROKER_HEADERS
-
-SMALL_CHARS = 10_000
-_SCALARS = frozenset({int, float, bool, type(None)})
 
 _NO_TASK = (
     "expected the header 'task' with the task's name (protocol 2), or a body that is a mapping with 'task' (protocol 1)"
@@ -191,9 +184,6 @@ class TaskMessage:
     content_encoding: str | None = None
     # The property ``timestamp`` as it came, if any: it tells a message that comes again from another one of its id.
     sent_at: Any = field(default=None, compare=False)
-    shelter: Shelter | None = field(default=None, compare=False, repr=False)  # of a large one that a worker has got
-    # Of a large one that no task has had: its envelope, and what was decoded from the body of that.
-    untouched: tuple[Envelope, tuple[Any, ...]] | None = field(default=None, compare=False, repr=False)
 
     @property
     def linked(self) -> bool:
@@ -222,50 +212,9 @@ def decode_task(envelope: Envelope, accept: Collection[str], limits: Limits = DE
     raise MalformedMessage(f"no task: {_NO_TASK}; got headers {bounded_repr(list(headers), 120)}, body {shown(body)}")
 
 
-def decode_sheltered(
-    envelope: Envelope, accept: Collection[str], limits: Limits, shelter: Shelter | None = None
-) -> TaskMessage:
-    """As ``decode_task``, for a message that may be large: its arguments are put into ``shelter``, or a new one."""
-    with without_full_collections():
-        message = decode_task(envelope, accept, limits)
-        message.shelter = shelter or Shelter()
-        # The size of a value says nothing of what is in its instances, as a pickle may have them.
-        message.shelter.add(message.args, 0 if message.content_type == JSON else len(envelope.body))
-        message.shelter.add(message.kwargs)
-    return message
-
-
 def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
     """What ``envelope`` asks for, which ``message`` was made of once. Its task may have changed the lists in that."""
-    accept = {JSON, message.content_type or JSON}
-    if message.shelter is None:
-        return decode_task(envelope, accept, _ANY_SIZE)
-    again = decode_sheltered(envelope, accept, _ANY_SIZE, message.shelter)
-    if again.protocol == 2:
-        again.untouched = envelope, _in_body(again)
-    return again
-
-
-def _in_body(message: TaskMessage) -> tuple[Any, ...]:
-    return message.args, message.kwargs, *embed(message).values()
-
-
-def _body_as_it_came(message: TaskMessage, serializer: str) -> tuple[bytes, str, str] | None:
-    """As ``encode_body``, for a large retry that changes nothing in it; else None.
-
-    To pickle it again could stop the loop: pickle grows its table of objects in one step.
-    """
-    if message.untouched is None:
-        return None
-    envelope, members = message.untouched
-    body, content_type, encoding = envelope.body, envelope.content_type, envelope.content_encoding
-    if not (content_type and encoding and content_type == content_type_of(serializer)):
-        return None
-    if not all(map(operator.is_, members, _in_body(message))):
-        return None
-    if packed := envelope.headers.get("compression"):
-        body = compressions.decompress(body, packed, _ANY_SIZE.max_body_bytes)
-    return body.encode() if isinstance(body, str) else body, content_type, encoding
+    return decode_task(envelope, {JSON, message.content_type or JSON}, _ANY_SIZE)
 
 
 def readable_part(envelope: Envelope) -> TaskMessage | None:
@@ -308,8 +257,7 @@ def encode_task(
         value = _body_of_protocol_1(message)
     else:
         raise EncodeError(f"task protocol: expected 1 or 2, got {shown(protocol)}")
-    same = _body_as_it_came(message, serializer) if protocol == 2 else None
-    body, content_type, content_encoding = same or encode_body(message, value, serializer, limits or _ANY_SIZE)
+    body, content_type, content_encoding = encode_body(message, value, serializer, limits or _ANY_SIZE)
     if compression:
         body, headers["compression"] = compressions.compress(body, compression)
     properties = {
@@ -329,24 +277,19 @@ def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limit
     Raises EncodeError, also for what workers would refuse for its size: its sender can be told best. ``limits`` are
     those of the sender's own settings.
     """
-    most, is_small = limits.max_body_bytes, not message.linked
+    most = limits.max_body_bytes
     for each in (*message.args, *message.kwargs.values()):
-        if not isinstance(each, (str, bytes)):
-            is_small = is_small and type(each) in _SCALARS
-        elif len(each) > most:  # to encode it would take seconds
+        if isinstance(each, (str, bytes)) and len(each) > most:  # to encode it would take seconds
             raise _unsendable(message.task, _too_large(each, limits))
-        elif len(each) > SMALL_CHARS:
-            is_small = False
-    encoded = body, content_type, _ = encode(value, serializer, is_small=is_small)
+    encoded = body, content_type, _ = encode(value, serializer)
     try:
         if len(body) > most:
             raise _too_large(body, limits)
         # Most bodies are so short, or have so few brackets, that they cannot be nested too deeply.
         if content_type != JSON or (
-            len(body) > limits.max_depth
-            and (len(body) > LARGE_CHARS or body.count(b"[") + body.count(b"{") > limits.max_depth)
+            len(body) > limits.max_depth and body.count(b"[") + body.count(b"{") > limits.max_depth
         ):
-            check_depth(value, limits.max_depth, len(body), is_tree=content_type == JSON)
+            check_depth(value, limits.max_depth, is_tree=content_type == JSON)
     except MalformedMessage as exc:
         raise _unsendable(message.task, exc) from None
     return encoded

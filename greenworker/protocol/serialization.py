@@ -8,29 +8,22 @@ JSON is kombu's dialect (datetimes, UUIDs, decimals, bytes are ``{"__type__": ..
 
 The outcome is the same. On what a faster way refuses (when reading: NaN, numbers beyond a float, lone surrogates, and
 what is no JSON), the standard way has the last word.
-
-Other green threads run while a large value is read or written: see large_json.py and large_formats.py.
 """
 
 from __future__ import annotations
 
 import json
 import json.encoder
-from collections.abc import Callable, Collection, Iterator, Mapping
-from itertools import chain, islice
+from collections.abc import Callable, Collection, Mapping
+from itertools import chain
 from typing import Any
 
-from kombu.exceptions import SerializerNotInstalled
+from kombu.exceptions import KombuError, SerializerNotInstalled
 from kombu.serialization import dumps, loads, registry
 from kombu.utils.json import JSONEncoder, object_hook
 
-from greenworker.base.threads import let_others_run
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
-from greenworker.protocol import large_json
 from greenworker.protocol.display import bounded_text, shown
-from greenworker.protocol.large_formats import PACED_BYTES, paced_reader, paced_writer
-from greenworker.protocol.large_values import LARGE_CHARS, compiled, size_of
-from greenworker.protocol.slices import joined
 
 try:
     import msgspec
@@ -39,7 +32,6 @@ except ImportError:  # the extra is not installed
 
 JSON = "application/json"
 MAX_DEPTH = 200
-MOST_AT_ONCE = 50_000  # values that are looked at between two turns of the other green threads
 _CONTAINERS = (dict, list, tuple)
 
 _dumps: Callable[..., Any] = dumps
@@ -86,7 +78,7 @@ def faster_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
     def encode(value: Any) -> str:
         try:
             return "".join(write(value, 0))
-        except Exception:  # the same again, or another one that says more
+        except RecursionError:  # the standard encoder reports a circular reference as such
             return encoder.encode(value)
 
     return encode
@@ -114,46 +106,33 @@ _ENCODINGS: Mapping[str, str] = {
 quick_json: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
 
 
-def encode(value: Any, serializer: str, *, is_small: bool = False) -> tuple[bytes, str, str]:
-    """``value`` as ``(body, content_type, content_encoding)``.
+def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
+    """Serialize ``value`` and return ``(body, content_type, content_encoding)``.
 
-    ``serializer`` is json, yaml, msgpack, pickle or another name in kombu's registry. Raises EncodeError for a value
-    that it cannot encode, and for a serializer that is unknown or not installed. ``is_small``: the caller has seen
-    that it is, which saves a microsecond.
+    ``serializer`` is json, yaml, msgpack, pickle or another name in kombu's registry. Raise EncodeError if it cannot
+    encode the value, or is unknown or not installed.
     """
-    if not is_small and serializer == "json" and size_of(value, LARGE_CHARS) > LARGE_CHARS:
-        return joined(_json_pieces(value)), JSON, "utf-8"
     try:
         if serializer == "json":
             return _encode_json(value).encode(), JSON, "utf-8"
-        write = None if is_small else paced_writer(serializer)
-        if write is None:
-            content_type, content_encoding, body = _dumps(value, serializer=serializer)
-        else:
-            content_type, content_encoding, _ = registry._encoders[serializer]
-            body = write(value)
-    except SoftTimeLimitExceeded:  # it has come in one of the turns of others
-        raise
+        content_type, content_encoding, body = _dumps(value, serializer=serializer)
     except SerializerNotInstalled:
         names = ", ".join(serializer_names())
         raise EncodeError(
             f"serializer {bounded_text(serializer, 80)!r}: not available here, expected one of {names}"
         ) from None
     except Exception as exc:  # values bring their own code (__json__, __reduce__), which may raise anything
-        raise _unencodable(value, serializer, exc) from exc
+        _reraise_time_limit(exc)
+        why = bounded_text(str(exc.__cause__ or exc), 300)
+        raise EncodeError(f"cannot be encoded as {serializer}: {why}; the value is {shown(value)}") from exc
     return body.encode() if isinstance(body, str) else bytes(body), content_type, content_encoding
 
 
-def _json_pieces(value: Any) -> Iterator[bytes]:
-    try:
-        yield from map(str.encode, large_json.pieces(value, _encode_json))
-    except Exception as exc:  # as in ``encode``; a time limit that ends between two pieces is raised outside
-        raise _unencodable(value, "json", exc) from exc
-
-
-def _unencodable(value: Any, serializer: str, exc: Exception) -> EncodeError:
-    why = bounded_text(str(exc.__cause__ or exc), 300)
-    return EncodeError(f"cannot be encoded as {serializer}: {why}; the value is {shown(value)}")
+def _reraise_time_limit(exc: Exception) -> None:
+    """Re-raise a soft time limit that interrupted a codec. kombu wraps it in an error of its own."""
+    cause = exc.args[0] if isinstance(exc, KombuError) and exc.args else exc
+    if isinstance(cause, SoftTimeLimitExceeded):
+        raise cause from None
 
 
 def decode(
@@ -178,17 +157,14 @@ def decode(
     try:
         if content_type == JSON:
             return _decode_json(body, encoding or "utf-8", max_depth)
-        read = paced_reader(content_type) if len(body) > PACED_BYTES else None
-        if read is not None and isinstance(body, bytes):
-            value = read(body)
-        else:
-            value = _loads(body, content_type, content_encoding, accept=(content_type,))
-    except (MalformedMessage, SoftTimeLimitExceeded):  # that of a task which reads a large result
+        value = _loads(body, content_type, content_encoding, accept=(content_type,))
+    except MalformedMessage:
         raise
     except Exception as exc:  # decoders raise what they like: ValueError, RecursionError, MemoryError, kombu's, yaml's
+        _reraise_time_limit(exc)
         why = bounded_text(str(exc.__cause__ or exc) or type(exc).__name__, 300)
         raise MalformedMessage(f"body: expected {content_type}, but {why}; got {shown(body)}") from None
-    check_depth(value, max_depth, len(body))
+    check_depth(value, max_depth)
     return value
 
 
@@ -205,12 +181,6 @@ def check_accepted(content_type: Any, accept: Collection[str]) -> None:
         raise MalformedMessage(f"content_type {bounded_text(content_type, 80)!r}: no decoder for it is installed")
 
 
-def content_type_of(serializer: str) -> str | None:
-    """What it writes; None if there is no such serializer."""
-    content_type: str | None = registry.name_to_type.get(serializer)
-    return content_type
-
-
 def serializer_names() -> list[str]:
     """The names of the serializers that can encode here."""
     return sorted(name for name in registry.name_to_type if registry._encoders.get(name))
@@ -218,20 +188,10 @@ def serializer_names() -> list[str]:
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
     text = body if isinstance(body, str) else bytes(body).decode(encoding)
-    if len(text) > LARGE_CHARS:
-        value = read_large_json(text)
-    else:
-        value = _typed_json.decode(text) if _may_be_typed(text) else _decode_plain_json(text)
-        if text.count("[") + text.count("{") <= max_depth:
-            return value
-    check_depth(value, max_depth, len(text), is_tree=True)
+    value = _typed_json.decode(text) if _may_be_typed(text) else _decode_plain_json(text)
+    if text.count("[") + text.count("{") > max_depth:
+        check_depth(value, max_depth, is_tree=True)
     return value
-
-
-def read_large_json(text: str) -> Any:
-    """The value of ``text``, in kombu's dialect. Other green threads run meanwhile. Raises what decoders raise."""
-    let_others_run()
-    return large_json.read(text, _typed_json if _may_be_typed(text) else _json)
 
 
 def _may_be_typed(text: str) -> bool:
@@ -248,28 +208,20 @@ def _decode_plain_json(text: str) -> Any:
     return _json.decode(text)
 
 
-def check_depth(value: Any, max_depth: int, encoded_size: int, *, is_tree: bool = False) -> None:
-    """Raises MalformedMessage if lists and mappings are nested deeper in ``value``, which has that size in a message.
+def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:
+    """Raise MalformedMessage if lists and mappings are nested more than ``max_depth`` levels deep in ``value``.
 
-    Level by level, each container once, since YAML's may contain themselves. ``is_tree``: it is or was JSON, which
-    cannot do that, so nothing need be remembered.
+    Each container is visited only once, because YAML and pickle allow shared and circular references. JSON does not:
+    pass ``is_tree`` to skip that bookkeeping.
     """
-    # A value has more members than bytes only if it has some of them several times, perhaps billions of times.
-    if compiled is not None and compiled.is_shallow(value, max_depth, encoded_size, let_others_run):
-        return
     level = [value] if isinstance(value, _CONTAINERS) else []
     seen = {id(value)}
     for _ in range(max_depth):
         children = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)
-        level = []
-        while some := list(islice(children, MOST_AT_ONCE)):
-            containers = [child for child in some if isinstance(child, _CONTAINERS)]
-            if not is_tree:
-                containers = list({id(each): each for each in containers if id(each) not in seen}.values())
-                seen.update(map(id, containers))
-            level += containers
-            if len(some) == MOST_AT_ONCE:
-                let_others_run()
+        level = [child for child in children if isinstance(child, _CONTAINERS)]
+        if not is_tree:
+            level = list({id(each): each for each in level if id(each) not in seen}.values())
+            seen.update(map(id, level))
         if not level:
             return
     raise MalformedMessage(f"body: expected at most {max_depth} levels of nesting ([worker] max_depth), got more")

@@ -14,10 +14,8 @@ from typing import Any
 
 from kombu.serialization import dumps
 
-from greenworker.base.threads import let_others_run
 from greenworker.errors import EncodeError, UnsignedMessage
 from greenworker.protocol.message import PROTOCOL_HEADERS, Envelope
-from greenworker.protocol.slices import SLICE_BYTES, slices
 
 SIGNATURE_HEADER = "x-greenworker-signature"
 
@@ -91,10 +89,5 @@ def _signature(envelope: Envelope, key: str) -> str:
     body = envelope.body.encode() if isinstance(envelope.body, str) else envelope.body
     code = hmac.new(key.encode(), len(head).to_bytes(8, "big"), "sha256")
     code.update(head)
-    if len(body) <= SLICE_BYTES:
-        code.update(body)
-    else:
-        for piece in slices(body):
-            code.update(piece)
-            let_others_run()
+    code.update(body)
     return code.hexdigest()

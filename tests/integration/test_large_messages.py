@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.greenproc import GREEN_POOLS, run_patched
+from tests.support.greenproc import run_patched
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.stretches import STRETCHES, shares
 from tests.support.worker import wait_until
@@ -94,57 +94,6 @@ print(before > 1_000_000_000 > bytes_left() > 500_000_000)
 """,
     )
     assert said.endswith("True\n")
-
-
-@pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_others_wait_for_a_slice_of_a_large_message_not_for_all_of_it(pool: str) -> None:
-    """On Redis, kombu's messages are base64, which 100 MB take a second to become."""
-    said = run_patched(
-        pool,
-        """
-import threading, time
-from greenworker.broker.redis.message import pack, unpack
-from greenworker.protocol.message import Envelope
-
-turns = []
-def others():
-    while True:
-        time.sleep(1e-5)  # a timer, which needs more than the turn of a ready greenlet
-        turns.append(stage)
-stage = ""
-threading.Thread(target=others, daemon=True).start()
-body = bytes(range(256)) * 100_000
-for stage in ("pack", "unpack"):
-    raw = pack(Envelope(body, "application/json", "utf-8", {}, {}), "", "q") if stage == "pack" else raw
-    same = stage == "pack" or unpack(raw, "q").envelope.body == body
-print(same, min(turns.count("pack"), turns.count("unpack")) >= 8)
-""",
-    )
-    assert said == "True True\n"
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_others_run_while_a_large_message_comes_from_redis_and_goes_back(pool: str, redis_url: str) -> None:
-    program = """
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import open_link
-from greenworker.broker.redis.message import entry_end, pack, read_entry
-from greenworker.protocol.message import Envelope
-
-entry = b"[" + pack(Envelope(b"x" * 40_000_000, "text/plain", "utf-8", {}, {}), "", "q") + entry_end("q").encode()
-link = open_link(sys.argv[1], ConnectionOptions())
-link.ask(("SET", "large", entry), 30)
-with took("read"):
-    replies = link.call([("GET", "large"), ("DEL", "large")], 30)
-assert replies == [entry, 1]
-with took("restore"):
-    assert len(read_entry(entry).message) > 50_000_000
-"""
-    # Else glibc may copy what grows once, at 32 MB: no long stop, but a large share of so small a message.
-    found = shares(run_patched(pool, STRETCHES + program, redis_url, env={"MALLOC_MMAP_THRESHOLD_": "131072"}))
-    assert found["read"] < 0.4
-    assert found["restore"] < 0.4
 
 
 @pytest.mark.timing
@@ -253,82 +202,12 @@ results.stop()
     assert max(found.values()) < 0.5, found
 
 
-@pytest.mark.timing
-@pytest.mark.full
-def test_others_run_while_a_large_value_is_encoded_packed_signed_or_read() -> None:
-    program = """
-import gc, json, random
-from greenworker.broker.amqp.codec import make_encoder
-from greenworker.broker.virtual import decode_message, encode_message
-from greenworker.protocol import serialization
-from greenworker.protocol.compression import compress, decompress
-from greenworker.protocol.message import Envelope
-from greenworker.protocol.serialization import check_depth, decode, encode
-from greenworker.protocol.signing import sign
-
-thresholds = gc.get_threshold()
-gc.disable()
-rows = [{"id": number, "list": [number]} for number in range(300_000)]
-encoded = encode(rows, "json")
-assert encoded[0] == json.dumps(rows).encode()
-some = rows[:2_000]
-serialization.check_depth = lambda *args, **kwargs: None  # it takes longer than some decoders, and would hide them
-for name, value in [("json", rows), ("pickle", rows), ("msgpack", rows), ("yaml", some)]:
-    with took(f"write_{name}"):
-        body = encode(value, name)
-    with took(f"read_{name}"):
-        read = decode(*body, [name])
-    assert read == value
-    del read
-with took("check_depth"):
-    check_depth(rows, 3, 0)  # as without compiled code
-with took("write_yaml_text"):
-    encode("x" * 300_000, "yaml")
-with took("write_headers"):
-    text = encode_message({"headers": {"rows": rows}})
-with took("read_headers"):
-    read = decode_message(text)
-assert read == {"headers": {"rows": rows}} and gc.get_threshold() == thresholds
-body = encoded[0][:5_000_000]
-with took("pack"):
-    packed = compress(body, "bzip2")
-with took("unpack"):
-    assert decompress(*packed, len(body)) == body
-envelope = Envelope(body * 8, "application/json", "utf-8", {}, {})
-with took("sign"):
-    sign(envelope, ["key"])
-with took("frames"):
-    frames = make_encoder(1, 131_072).publish(envelope, "", "q", mandatory=True)
-"""
-    found = shares(run_patched("gevent", STRETCHES + program, env={"MALLOC_MMAP_THRESHOLD_": "131072"}))
-    assert len(found) == 16
-    assert max(found.values()) < 0.5, found
-
-
-@pytest.mark.timing
 @pytest.mark.full
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
-def test_a_message_of_140_megabytes_is_refused_and_never_stops_the_loop_for_half_a_second(
-    open_scene: OpenScene, broker: str
-) -> None:
+def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, results=True, worker={"max_body_bytes": "200MiB"})  # for the client
-    with scene.worker(worker={"max_body_bytes": "128MiB"}, guardian={"block_after": "500ms"}) as worker:
+    with scene.worker(worker={"max_body_bytes": "128MiB"}):
         sent = scene.call("carries", "x" * 140_000_000, 0)
         wait_until(lambda: scene.waiting("celery.dead") == 1, 60.0)
         assert "max_body_bytes" in str(scene.outcome(sent.id))
         assert scene.run("add", 1, 2) == 3
-        assert "Nothing else ran" not in worker.output
-
-
-@pytest.mark.timing
-@pytest.mark.full
-@pytest.mark.parametrize("broker", BROKERS)
-def test_60_megabytes_of_small_objects_never_stop_the_loop_for_half_a_second(
-    open_scene: OpenScene, broker: str
-) -> None:
-    scene = open_scene(broker, results=True)
-    rows = [{"id": number, "name": "ä", "list": [1]} for number in range(1_300_000)]
-    with scene.worker(guardian={"block_after": "500ms"}) as worker:
-        assert scene.call("add", rows, []).get(timeout=120) == rows
-        assert scene.run("add", 1, 2) == 3
-        assert "Nothing else ran" not in worker.output

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decimal import Decimal
-from types import FunctionType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,12 +13,9 @@ from celery.app.utils import Settings
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given
 from hypothesis import strategies as st
-from kombu.serialization import registry
-from kombu.utils import json as kombus
 
-from greenworker.bridge.shortcuts import LONG_CHARS, QuickSettings, quick_repr, read_json, take_shortcuts, write_json
+from greenworker.bridge.shortcuts import QuickSettings, quick_repr, take_shortcuts
 
-LONG = ["x" * (LONG_CHARS // 50)] * 100
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text("ab '\"\\\né\x00\u2028", max_size=6)
 VALUES = SCALARS | st.binary(max_size=2) | st.just(Decimal(1)) | st.lists(SCALARS, max_size=2)
 ARGUMENTS = st.lists(VALUES, max_size=3).flatmap(
@@ -34,37 +31,6 @@ ARGUMENTS = st.lists(VALUES, max_size=3).flatmap(
 @example(("it's",), 1024, 3)
 def test_arguments_are_shown_as_celery_shows_them(arguments: Any, maxlen: int | None, maxlevels: int | None) -> None:
     assert quick_repr(arguments, maxlen, maxlevels=maxlevels) == saferepr(arguments, maxlen, maxlevels=maxlevels)
-
-
-NESTED = st.recursive(
-    SCALARS,
-    lambda inner: st.lists(inner) | st.lists(inner).map(tuple) | st.dictionaries(st.text("ab", max_size=3), inner),
-)
-
-
-@given(NESTED, st.integers(1, 60), st.sampled_from([None, 1, 3]))
-def test_large_values_are_shown_as_celery_shows_them(value: Any, maxlen: int, maxlevels: int | None) -> None:
-    for large in ((value, LONG), {"value": value, "long": LONG}, [LONG, value]):
-        assert quick_repr(large, maxlen, maxlevels=maxlevels) == saferepr(large, maxlen, maxlevels=maxlevels)
-
-
-@pytest.mark.parametrize("serializer", ["pickle", "msgpack", "yaml"])
-def test_other_formats_come_back_through_kombus_registry(serializer: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("_encoders", "_decoders"):
-        monkeypatch.setattr(registry, name, dict(getattr(registry, name)))
-    for _ in range(2):
-        take_shortcuts(Celery(set_as_current=False))
-    for value in (["é"], ["é" * 20_000]):
-        content_type, encoding, body = registry.dumps(value, serializer)
-        assert registry.loads(body, content_type, encoding, accept=[content_type]) == value
-    assert type(registry._decoders[content_type].kombus) is FunctionType
-
-
-def test_large_json_is_kombus() -> None:
-    value = {"when": Decimal(1), "rows": [{"text": "é" * 100_000, "bytes": b"\xff"}] * 25}
-    text = write_json(value)
-    assert text == kombus.dumps(value)
-    assert read_json(text) == read_json(text.encode()) == value
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,6 @@ from amqp.serialization import _write_item as _stock_write_item
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
 from greenworker.protocol.display import shown
-from greenworker.protocol.slices import joined
 
 wire: ModuleType | None  # the compiled module; None if there was no C compiler
 try:
@@ -278,7 +277,7 @@ class FrameEncoder:
         if len(header) > largest:
             raise EncodeError(f"expected headers of at most {largest} bytes together, got {len(header)}")
         rest = (self._frame(_BODY, body[at : at + largest]) for at in range(0, len(body), largest))
-        return joined(chain(frames, chain.from_iterable(rest)))
+        return b"".join(chain(frames, chain.from_iterable(rest)))
 
     def _frame(self, kind: int, payload: bytes) -> tuple[bytes, bytes, bytes]:
         return _FRAME(kind, self._channel_id, len(payload)), payload, _FRAME_END

@@ -5,10 +5,8 @@ from __future__ import annotations
 import binascii
 import json
 import logging
-import re
 from base64 import b64decode
-from collections.abc import Iterable, Mapping
-from itertools import chain
+from collections.abc import Mapping
 from typing import Any
 from uuid import uuid4
 
@@ -16,14 +14,11 @@ from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, ReadBefore
 from greenworker.broker.redis.keys import KOMBUS, Layout, queue_key
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of, own_properties
-from greenworker.protocol.slices import SLICE_BYTES, Piece, joined, slices
 
 logger = logging.getLogger(__name__)
 
 MAX_PRIORITY = 9
 _BASE64 = "base64"
-_BODY_FIRST = re.compile(rb'\[?{"body": ?"')  # as kombu and greenworker begin a message, and an entry of ``unacked``
-LARGE_BYTES = 65_536
 _REDELIVERED = "redelivered"  # the mark of a redelivery. kombu sets it in the headers and in delivery_info
 
 
@@ -60,7 +55,7 @@ class KeptText(ReadBefore):
 
 
 def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
-    """Encode a message for a list, with a new delivery tag. Other green threads run meanwhile. Raises EncodeError."""
+    """Encode a message for a list, with a new delivery tag. Raises EncodeError."""
     body, encoding = envelope.body, envelope.content_encoding
     if isinstance(body, str):
         encoding = encoding or "utf-8"
@@ -82,19 +77,18 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
             "properties": properties,
         }
     )
-    if len(body) + len(frame) < SLICE_BYTES:
-        return frame.encode().replace(b'""', b'"%b"' % _to_base64(body), 1)
-    return _with_body(frame, map(_to_base64, slices(body)))
+    return frame.encode().replace(b'""', b'"%b"' % binascii.b2a_base64(body, newline=False), 1)
 
 
 def unpack(raw: bytes, queue: str) -> Received:
     """Decode a message from a list of ``queue``.
 
     If it cannot be decoded, the result has all of ``raw`` as its body and no headers, and is later treated as any other
-    malformed message. Other green threads run while a large one is decoded.
+    malformed message.
     """
     try:
-        message, body = _decode(raw)
+        message = decode_message(raw.decode())
+        body = _body(message)
         properties = message["properties"]
         origin = properties.get("delivery_info") or {}
         headers = message.get("headers") or {}
@@ -105,46 +99,6 @@ def unpack(raw: bytes, queue: str) -> Received:
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
         logger.error("A message of queue %s is none of kombu's: %r", queue, exc)
         return Received(Envelope(raw, None, None, {}, {}), "", queue, False)
-
-
-def _decode(raw: bytes) -> tuple[dict[str, Any], str | bytes]:
-    """The message in ``raw`` and its body. Raises what decoders raise."""
-    frame, body = _apart(raw)
-    message = decode_message(frame.decode())
-    if body is None:
-        return message, _body(message)
-    if message["properties"].get("body_encoding") != _BASE64:
-        return message, str(body, "utf-8")
-    try:
-        return message, joined(map(binascii.a2b_base64, slices(body)))
-    except binascii.Error:  # perhaps there is something between its letters, which has shifted the slices
-        return message, _body({**message, "body": str(body, "utf-8")})
-
-
-def _apart(raw: bytes) -> tuple[bytes, memoryview | None]:
-    """A large message or entry without its body, and the body; for all others, ``raw`` and None.
-
-    A body without escapes, as base64 is, needs no JSON decoder or encoder, which would take a second for 100 MB.
-    """
-    begun = _BODY_FIRST.match(raw) if len(raw) > LARGE_BYTES else None
-    if begun is None:
-        return raw, None
-    start = begun.end()
-    end = raw.find(b'"', start)
-    if end < 0 or raw.find(b"\\", start, end) >= 0:
-        return raw, None
-    return joined(chain((raw[:start],), slices(memoryview(raw)[end:]))), memoryview(raw)[start:end]
-
-
-def _with_body(frame: str, body: Iterable[Piece]) -> bytes:
-    """The reverse, for a ``frame`` that begins with its empty body."""
-    inside = frame.index('""') + 1
-    end = (frame[at : at + SLICE_BYTES].encode() for at in range(inside, len(frame), SLICE_BYTES))
-    return joined(chain((frame[:inside].encode(),), body, end))
-
-
-def _to_base64(data: Piece) -> bytes:
-    return binascii.b2a_base64(data, newline=False)
 
 
 def _body(message: Mapping[str, Any]) -> str | bytes:
@@ -192,14 +146,11 @@ class Entry:
 def read_entry(raw: bytes) -> Entry:
     """Decode an entry of ``unacked``. Raises ValueError for text that neither kombu nor greenworker has written."""
     try:
-        frame, body = _apart(raw)
-        parts: Any = decode_message(frame.decode())
+        parts: Any = decode_message(raw.decode())
         message, exchange, routing_key = parts
         _mark_redelivered(message)
         priority = priority_of(message["properties"])
-        text = encode_message(message if body is None else {**message, "body": ""})
-        whole = text if body is None else _with_body(text, slices(body))
-        return Entry(whole, exchange or "", routing_key or "", priority)
+        return Entry(encode_message(message), exchange or "", routing_key or "", priority)
     except Exception:  # whatever the message has in it, it must be possible to put it back
         return _read_foreign(raw)
 
@@ -220,4 +171,4 @@ def _read_foreign(raw: bytes) -> Entry:
     if not (raw.startswith(b"[") and end > 0 and raw.endswith(b'"]')):
         raise ValueError("expected [message, exchange, routing key]")
     _, queue = json.loads(b"[" + raw[end + 1 :])
-    return Entry(joined(slices(memoryview(raw)[1:end])), "", queue, 0)
+    return Entry(raw[1:end], "", queue, 0)

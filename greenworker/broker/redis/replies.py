@@ -14,8 +14,6 @@ from redis.connection import DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, ResponseError
 
-from greenworker.protocol.slices import Piece, joined
-
 CHUNK_BYTES = 65_536
 LONGEST_LINE = 1024 * 1024  # bytes; the longest are errors, which may quote a command
 DEEPEST = 16  # lists in lists; our scripts return two levels
@@ -85,12 +83,12 @@ class Replies:
         if self._data.startswith(_END, end):
             self._at = end + len(_END)
             return self._data[start:end]
-        text = joined(self._pieces(size))
+        text = b"".join(self._pieces(size))
         if more := self._line():
             raise InvalidResponse(f"expected the end of a text of {size} bytes, got {more[:50]!r}")
         return text
 
-    def _pieces(self, size: int) -> Iterator[Piece]:
+    def _pieces(self, size: int) -> Iterator[memoryview]:
         """The next ``size`` bytes, as they come."""
         while size > (there := len(self._data) - self._at):
             yield memoryview(self._data)[self._at :]

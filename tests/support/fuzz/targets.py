@@ -39,7 +39,6 @@ from greenworker.broker.redis.replies import Replies
 from greenworker.control.command_table import COMMANDS, CURRENT
 from greenworker.control.mailbox import is_for
 from greenworker.errors import MalformedMessage, ResultsError, SettingsError, UnsignedMessage
-from greenworker.protocol import large_json
 from greenworker.protocol.claims import read_claim
 from greenworker.protocol.dead_letters import dead_letter, read_buried, revived
 from greenworker.protocol.events import decode_node_event
@@ -98,19 +97,6 @@ def take_message(envelope: Envelope) -> None:
         check_signature(envelope, KEYS)
     except UnsignedMessage as exc:
         assert exc.reason
-
-
-def json_in_pieces(data: bytes) -> None:
-    """Is read, or refused, as the standard library does with the whole."""
-    text, decoder, outcomes = data.decode("utf-8", "replace"), json.JSONDecoder(), []
-    for read in (decoder.decode, lambda text: large_json.read(text, decoder, 40)):
-        try:
-            outcomes.append(ascii(read(text)))
-        except ValueError:
-            outcomes.append("refused")
-        except RecursionError:
-            return
-    assert outcomes[0] == outcomes[1]
 
 
 def redis_message(data: bytes) -> None:
@@ -351,14 +337,6 @@ TARGETS: Mapping[str, Target] = {
             b"null",
             b"1e999",
         ),
-    ),
-    "json_in_pieces": Target(
-        json_in_pieces,
-        [
-            b'[[{"id": 1, "l": [1.5e3, null]}, {"id": 2, "l": []}, {"id": 3}], {"a": "\\ud83d\\ude00\\\\", "b": {}}]',
-            b'"' + b"\\u00e4\\n" * 9 + b'"',
-        ],
-        (b"\\", b"\\ud83d", b'"', b", ", b"}, {", b"]", b":"),
     ),
     "redis_message": Target(
         redis_message,
