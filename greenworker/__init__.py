@@ -1,7 +1,7 @@
 """greenworker: a task-queue worker that runs tasks in green threads.
 
-Its names are imported when they are first used: importing this package must not touch sockets or threads, so that
-``python -m greenworker`` can patch the standard library first.
+Public names are imported lazily. Importing this package must not touch sockets or threads, so that ``python -m
+greenworker`` can monkey-patch the standard library first.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = [
     "signature",
 ]
 
-_HOMES = {
+_LAZY_IMPORTS = {
     "App": "greenworker.app",
     "Signature": "greenworker.app",
     "signature": "greenworker.app.signature",
@@ -52,6 +52,6 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+    return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)

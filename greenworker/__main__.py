@@ -1,4 +1,4 @@
-"""Where the command starts: find the pool's name, patch the standard library for it, and only then import the rest.
+"""The entry point: determine the pool, monkey-patch the standard library for it, and only then import the rest.
 
 Nothing that touches sockets, threads or the app may be imported before ``patch`` is called.
 """
@@ -18,53 +18,52 @@ from greenworker.service.early_signals import note_early_signals
 if TYPE_CHECKING:
     from greenworker.green.patching import Audit
 
-# New objects between two small garbage collections, of which Python begins one after 700 or 2,000. A single batch of
-# messages makes more than that, and they all live until their tasks have run: collecting so often took a sixth of a
-# worker's CPU time. The app may set a threshold of its own.
+# Allocations between young-generation collections; Python's default is 700 or 2,000. A single batch of messages
+# allocates more than that, and it all stays alive until the tasks have run, so collecting that often took a sixth of a
+# worker's CPU time. The app may override this.
 GC_THRESHOLD = 10_000
 
 
 def main() -> int:
-    """Run the command line; returns the exit code."""
+    """Run the command line and return the exit code."""
     _replace_closed_streams()
-    audit = None
+    report = None
     arguments = command_first(sys.argv[1:])
     if arguments[:1] == ["worker"]:
-        # Until the worker's own handlers are installed, an interrupt ends the process as TERM does. A KeyboardInterrupt
-        # in the middle of patching has been seen to leave the process hanging at its exit.
+        # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
+        # the middle of patching has been seen to make the process hang on exit.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         note_early_signals()
         gc.set_threshold(GC_THRESHOLD)
         from greenworker.settings.early import find_pool, has_place, wants_supervisor
 
         if has_place(os.environ) or not wants_supervisor(arguments[1:], os.environ):
-            audit = _patch(find_pool(arguments[1:], os.environ))
+            report = _patch(find_pool(arguments[1:], os.environ))
     try:
         from greenworker.cli.main import run
 
-        return run(arguments, audit)
-    except KeyboardInterrupt:  # may come during the imports, which take most of a short command's time
+        return run(arguments, report)
+    except KeyboardInterrupt:  # may arrive during the imports, which dominate a short command's run time
         from greenworker.errors import EXIT_INTERRUPTED
 
         return EXIT_INTERRUPTED
 
 
 def _patch(pool: str) -> Audit:
-    from greenworker.green.patching import patch, reading_packages_once
+    from greenworker.green.patching import cached_entry_points, patch
 
-    audit = patch(pool)
-    with reading_packages_once():
-        importlib.import_module("greenworker.cli.run_worker")  # and kombu, which looks for plugins
-    # What is imported now stays. Without this, the collection after the app's import would look at all of it, too,
-    # which took 20 ms.
+    report = patch(pool)
+    with cached_entry_points():
+        importlib.import_module("greenworker.cli.run_worker")  # also imports kombu, which looks for plugins
+    # Everything imported so far is permanent. Freezing it saves 20 ms in the collection that follows the app's import.
     gc.freeze()
-    return audit
+    return report
 
 
 def _replace_closed_streams() -> None:
-    """Open /dev/null for each standard stream that the caller has closed.
+    """Open /dev/null for each standard stream that the parent process closed.
 
-    Otherwise the next files that are opened would get their descriptors, and what is printed would end up in them.
+    Otherwise the next files to be opened would reuse those descriptors, and printed output would end up in them.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

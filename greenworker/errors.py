@@ -1,7 +1,7 @@
-"""The exceptions that greenworker raises or understands, grouped by who is at fault and what can be done about it.
+"""The exceptions that greenworker raises or handles, grouped by who is at fault and what can be done about it.
 
-Names that end in ``Error`` say that something failed. Plain nouns (Retry, Reject, Ignore) are raised by tasks to ask
-for something. Exit codes follow sysexits.h, so that systemd and scripts can tell the cases apart.
+Names ending in ``Error`` report a failure. Plain nouns (Retry, Reject, Ignore) are raised by tasks to request an
+action. Exit codes follow sysexits.h, so that systemd and scripts can tell the cases apart.
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ from datetime import datetime
 from typing import Any
 
 EXIT_OK = 0
-EXIT_USAGE = 64  # EX_USAGE: the command line is wrong
-EXIT_UNAVAILABLE = 69  # EX_UNAVAILABLE: the broker or the results store cannot be used
-EXIT_SOFTWARE = 70  # EX_SOFTWARE: a fault of greenworker's own, or of the app at import
-EXIT_OUTPUT = 74  # EX_IOERR: what a command printed could not be written
-EXIT_PUT_BACK = 75  # EX_TEMPFAIL: stopped, and running tasks were put back on the broker
-EXIT_CONFIG = 78  # EX_CONFIG: settings are wrong
-EXIT_INTERRUPTED = 130  # Ctrl-C, as shells have it: 128 and the signal's number
+EXIT_USAGE = 64  # EX_USAGE: invalid command line
+EXIT_UNAVAILABLE = 69  # EX_UNAVAILABLE: the broker or the results store is unavailable
+EXIT_SOFTWARE = 70  # EX_SOFTWARE: a bug in greenworker, or the app failed to import
+EXIT_OUTPUT = 74  # EX_IOERR: a command's output could not be written
+EXIT_PUT_BACK = 75  # EX_TEMPFAIL: the worker stopped and requeued running tasks
+EXIT_CONFIG = 78  # EX_CONFIG: invalid settings
+EXIT_INTERRUPTED = 130  # Ctrl-C, by shell convention: 128 + the signal number
 
 
 class GreenworkerError(Exception):
-    """Base of all errors that greenworker raises itself. A command that ends with one exits with ``exit_code``."""
+    """Base class of greenworker's own errors. A command that fails with one exits with its ``exit_code``."""
 
     exit_code = EXIT_SOFTWARE
 
 
 class SettingsError(GreenworkerError):
-    """One or more mistakes in INI files, environment or command line; ``problems`` has a line of text for each."""
+    """Invalid settings in INI files, the environment or the command line. ``problems`` has one line per mistake."""
 
     exit_code = EXIT_CONFIG
 
@@ -37,7 +37,7 @@ class SettingsError(GreenworkerError):
 
 
 class UsageError(GreenworkerError):
-    """The command line asks for something that cannot be done."""
+    """The command line is invalid or asks for something impossible."""
 
     exit_code = EXIT_USAGE
 
@@ -49,7 +49,7 @@ class AppError(GreenworkerError):
 
 
 class AppImportError(AppError):
-    """A module of the app raised while it was imported. Something that it needs may be away, and there again later."""
+    """One of the app's modules raised on import. The cause may be temporary, such as an unavailable service."""
 
     exit_code = EXIT_SOFTWARE
 
@@ -61,16 +61,16 @@ class PatchError(GreenworkerError):
 
 
 class BrokerError(GreenworkerError):
-    """The broker cannot be reached, refuses us, or closed the connection; the work can be tried again later."""
+    """The broker is unreachable, refused access or closed the connection. The operation can be retried later."""
 
     exit_code = EXIT_UNAVAILABLE
 
 
 class PublishError(BrokerError):
-    """The broker has not confirmed a message in time. The message may or may not be on its queue.
+    """The broker did not confirm a message in time. The message may or may not have reached its queue.
 
-    ``unpublished`` has the messages of the call that were not confirmed; None: none of them was. ``temporary``: the
-    broker refused them for a reason that may pass, such as a leader election, so they can be published again.
+    ``unpublished`` lists the call's unconfirmed messages; None means all of them. ``temporary`` is True if the broker
+    refused them for a transient reason, such as a leader election, so they can be published again.
     """
 
     unpublished: Sequence[Any] | None = None
@@ -78,21 +78,21 @@ class PublishError(BrokerError):
 
 
 class RefusedError(PublishError):
-    """The broker is there, and refuses messages.
+    """The broker is reachable but refuses messages.
 
-    ``final``: it will never take one of them, such as one that is too large. Otherwise something is missing that an
-    operator can mend: a right, an exchange, a queue, or room in it.
+    ``final`` is True if it will never accept one of them, for example because it is too large. Otherwise an operator
+    can fix the cause: a missing permission, exchange or queue, or a full queue.
     """
 
     final = False
 
 
 class BulkError(PublishError):
-    """``App.bulk`` stopped because the broker has not confirmed some tasks in time.
+    """``App.bulk`` stopped because the broker did not confirm some tasks in time.
 
-    ``sent`` has the results of the tasks that were confirmed. ``unsent`` has the others of the same round trip, as
-    signatures with their ids, so that ``app.bulk(error.unsent)`` sends each again as the same task. Calls after that
-    round trip were not looked at.
+    ``sent`` holds the results of the confirmed tasks. ``unsent`` holds the rest of the same round trip, as signatures
+    with their ids, so ``app.bulk(error.unsent)`` resends each as the same task. Calls after that round trip were not
+    processed.
     """
 
     def __init__(self, message: str, sent: list[Any], unsent: list[Any]) -> None:
@@ -108,27 +108,27 @@ class ResultsError(GreenworkerError):
 
 
 class ResultsAwayError(ResultsError):
-    """The results store cannot be reached at the moment; it can be tried again."""
+    """The results store is temporarily unreachable. The operation can be retried."""
 
 
 class LimitStoreError(GreenworkerError):
-    """The store of limits that processes share cannot be used at the moment; it can be tried again."""
+    """The store for limits shared between processes is temporarily unavailable. The operation can be retried."""
 
     exit_code = EXIT_UNAVAILABLE
 
 
 class LimitBrokerError(LimitStoreError, PublishError):
-    """The broker cannot be reached whose limits are wanted, so no task with one can be sent, either."""
+    """The broker that stores the limits is unreachable, so tasks that have a limit cannot be sent either."""
 
 
 class StateFolderError(GreenworkerError):
-    """A file in the state folder cannot be opened; the message says which user may do so, and how to mend it."""
+    """A file in the state folder cannot be opened. The message says which user has access and how to fix it."""
 
     exit_code = EXIT_UNAVAILABLE
 
 
-class MalformedMessage(GreenworkerError):  # noqa: N818 - it names the message, which is what failed
-    """A message is not a valid task message. ``reason`` says what was expected and what came."""
+class MalformedMessage(GreenworkerError):  # noqa: N818 - named after the message, which is what is at fault
+    """A message is not a valid task message. ``reason`` says what was expected and what was received."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -136,14 +136,14 @@ class MalformedMessage(GreenworkerError):  # noqa: N818 - it names the message, 
 
 
 class UnsignedMessage(MalformedMessage):
-    """A message has no valid signature by any of ``[security] keys``."""
+    """A message is not validly signed with any of ``[security] keys``."""
 
 
 class NotRegistered(GreenworkerError):  # noqa: N818 - Celery's name, seen by its clients in stored results
-    """No task of this name is registered with the app.
+    """No task with this name is registered with the app.
 
-    Celery's class makes a sentence of its argument, which has to be the name, so stored results have no more there.
-    Where one is read, ``explanation`` says what the worker has found out.
+    Celery's class builds its message from its argument, which must be the task name, so stored results have no other
+    argument. When such a result is read, ``explanation`` holds the worker's diagnosis.
     """
 
     explanation: str | None = None
@@ -157,27 +157,27 @@ class EncodeError(GreenworkerError):
 
 
 class ResultTimeoutError(GreenworkerError, TimeoutError):
-    """No result came within the ``timeout`` of ``AsyncResult.get``. ``found`` says what the store had instead."""
+    """``AsyncResult.get`` timed out. ``found`` describes what the store held instead of a result."""
 
     found = ""
 
 
 class MaxRetriesExceededError(GreenworkerError):
-    """A task asked for a retry when ``max_retries`` were used up."""
+    """A task asked to be retried after ``max_retries`` was exhausted."""
 
 
 class SoftTimeLimitExceeded(Exception):  # noqa: N818 - Celery's name
-    """Raised inside a task when its soft time limit (seconds in ``args[0]``) is over. It may catch it."""
+    """Raised inside a task that exceeds its soft time limit (seconds in ``args[0]``). The task may catch it."""
 
     def __str__(self) -> str:
-        return f"the soft time limit of {self.args[0]:g} s is over" if _is_limit(self.args) else super().__str__()
+        return f"soft time limit of {self.args[0]:g} s exceeded" if _is_limit(self.args) else super().__str__()
 
 
-class TimeLimitExceeded(Exception):  # noqa: N818 - Celery's name; what the stored result of a timed-out task holds
-    """The hard time limit (seconds in ``args[0]``) ended the task."""
+class TimeLimitExceeded(Exception):  # noqa: N818 - Celery's name, stored as the result of a timed-out task
+    """The task was terminated by its hard time limit (seconds in ``args[0]``)."""
 
     def __str__(self) -> str:
-        return f"the time limit of {self.args[0]:g} s is over" if _is_limit(self.args) else super().__str__()
+        return f"time limit of {self.args[0]:g} s exceeded" if _is_limit(self.args) else super().__str__()
 
 
 def _is_limit(args: tuple[Any, ...]) -> bool:
@@ -189,37 +189,37 @@ class TaskRevokedError(Exception):
 
 
 class TaskFailedError(Exception):
-    """A task's state was set to FAILURE without an exception, as ``update_state`` can do; ``args[1]`` is its ``meta``.
+    """A task's state was set to FAILURE without an exception, e.g. by ``update_state``. ``args[1]`` is its ``meta``.
 
     Raised by ``AsyncResult.get``.
     """
 
 
 class TaskLostError(Exception):
-    """The worker stopped while the task ran, and its message was already acked, so nobody runs it again."""
+    """The worker stopped while the task was running. Its message was already acked, so it will not run again."""
 
 
 class WorkerLostError(Exception):
-    """The process died while an early-acked task ran, or each time a late-acked one ran. Stored as its result."""
+    """The process died while running an early-acked task, or on every run of a late-acked one. Stored as the result."""
 
 
 class UnstorableResultError(Exception):
-    """A task's return value or exception could not be encoded. Stored in its place."""
+    """A task's return value or exception could not be serialized. This is stored instead."""
 
 
 class StopTask(BaseException):
-    """Raised inside a running task by the worker: its hard time limit is over, or it is put back or revoked.
+    """Raised by the worker inside a running task that has hit its hard time limit, or is being requeued or revoked.
 
-    A BaseException, so that ``except Exception`` in task code does not swallow it. Never raised by task code.
+    It is a BaseException so that ``except Exception`` in task code does not swallow it. Task code never raises it.
     """
 
 
 class Ignore(Exception):  # noqa: N818 - Celery's name
-    """Raised by a task: store no result, acknowledge the message."""
+    """Raised by a task to acknowledge the message without storing a result."""
 
 
 class Reject(Exception):  # noqa: N818 - Celery's name
-    """Raised by a task: give the message back (``requeue=True``) or send it to the dead-letter queue."""
+    """Raised by a task to requeue the message (``requeue=True``) or dead-letter it."""
 
     def __init__(self, reason: Any = None, requeue: bool = False) -> None:
         self.reason = reason
@@ -231,11 +231,11 @@ class Reject(Exception):  # noqa: N818 - Celery's name
 
 
 class Retry(Exception):  # noqa: N818 - Celery's name
-    """Raised by ``Task.retry``: run again at ``when`` (aware UTC datetime, seconds from now, or None: at once).
+    """Raised by ``Task.retry`` to run again at ``when``: an aware UTC datetime, seconds from now, or None for now.
 
-    ``exc`` is the reason. ``signature`` has the message options of the next try; ``Task.retry`` fills it in. ``sent``
-    is True if the next message was sent already (``Task.retry(throw=False)``), so that the worker does not send it
-    again.
+    ``exc`` is the reason. ``signature`` holds the message options for the next attempt, filled in by ``Task.retry``.
+    ``sent`` is True if that message has already been published (``Task.retry(throw=False)``), so the worker must not
+    publish it again.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
-"""Schedules: when a periodic task is due, as people write it: ``every 30s``, ``crontab(hour=3)``, ``0 3 * * *``.
+"""Schedules for periodic tasks, in human-readable form: ``every 30s``, ``crontab(hour=3)``, ``0 3 * * *``.
 
-The rule this file keeps: due times depend on the schedule alone, and not on when a node was started or a task last ran.
-So all nodes work out the same due times, and a node that takes over goes on where another one has stopped.
+Rule: due times depend only on the schedule, not on when a node started or a task last ran. All nodes therefore compute
+the same due times, and a node that takes over continues where the previous one stopped.
 
-When the clocks change, tasks are due as with Debian's cron (the library cronsim does it): see ``Crontab.after``.
+Daylight saving changes are handled as in Debian's cron, by the cronsim library: see ``Crontab.after``.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ EXPECTED = (
 )
 
 _CALL = re.compile(r"crontab\s*\((.*)\)", re.DOTALL)
-_ENDS = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))  # the least and the greatest value of each field
+_BOUNDS = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))  # the minimum and maximum of each field
 _RANGE = re.compile(r"(\d{1,2})-(\d{1,2})(?:/([1-9]\d?))?")
-_FIELDS = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")  # in the order of a cron line
-_FIRST_SPAN = timedelta(minutes=2)  # how far back ``latest`` looks first
+_FIELDS = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")  # in cron order
+_FIRST_SPAN = timedelta(minutes=2)  # how far back ``latest`` searches at first
 
 
 class Schedule(Protocol):
-    """When something is due. ``str()`` of one is what ``parse`` reads back."""
+    """Determines when a task is due. ``parse`` can read its ``str()`` back."""
 
     def after(self, moment: datetime, zone: tzinfo) -> datetime | None:
-        """The first due time after ``moment``, in UTC; None if there is none in the next 50 years."""
+        """Return the first due time after ``moment``, in UTC, or None if there is none within 50 years."""
 
     @property
     def words(self) -> str:
-        """The schedule, for people."""
+        """A human-readable description."""
 
 
 @dataclass(frozen=True, slots=True)
 class Every:
-    """Due every ``seconds``, counted from 1970-01-01 00:00 UTC. So ``every 1h`` is due at each full hour."""
+    """Due every ``seconds``, counted from the Unix epoch, so ``every 1h`` is due on the hour."""
 
     seconds: int
 
@@ -65,10 +65,10 @@ class Every:
 
 @dataclass(frozen=True, slots=True)
 class Crontab:
-    """A line of cron: minute, hour, day of the month, month, day of the week.
+    """A cron expression: minute, hour, day of month, month, day of week.
 
-    If both the day of the month and the day of the week are restricted, one of them has to match, as in cron; with
-    ``both_days`` both have to, as in Celery.
+    If both day of month and day of week are restricted, either may match, as in cron. With ``both_days`` both must
+    match, as in Celery.
     """
 
     line: str
@@ -78,25 +78,25 @@ class Crontab:
         fields = self.line.split()
         if len(fields) != len(_FIELDS):
             raise ValueError(f"a cron line has the fields {', '.join(_FIELDS)}")
-        fields = [_without_wraps(field, *ends) for field, ends in zip(fields, _ENDS, strict=True)]
+        fields = [_expand_wraparound(field, *bounds) for field, bounds in zip(fields, _BOUNDS, strict=True)]
         object.__setattr__(self, "line", " ".join(fields))
-        from cronsim import CronSimError  # imported here, because every process reads settings, but few have cron lines
+        from cronsim import CronSimError  # imported lazily: every process reads settings, but few use cron
 
         try:
             self._simulation(datetime.now(UTC))
         except CronSimError as exc:
-            raise ValueError(f"cron cannot read it: {str(exc).lower()}") from None
+            raise ValueError(f"invalid cron line: {str(exc).lower()}") from None
         object.__setattr__(self, "both_days", self.both_days and self._restricts_both_days)
 
     def after(self, moment: datetime, zone: tzinfo) -> datetime | None:
-        """See Schedule.after.
+        """Return the first due time after ``moment``: see Schedule.after.
 
-        When the clocks go forward, what was due in the missing hour is due right after it. When they go back, an hour
-        comes twice: what is due at a fixed time is due in the first of the two only; what is due every so many minutes
-        or hours (fields that begin with ``*``) is due in both.
+        When the clocks go forward, anything due in the skipped hour is due right after it. When they go back, an hour
+        repeats: fixed times are due only in the first pass, while intervals of minutes or hours (fields starting with
+        ``*``) are due in both.
         """
         for due in self._simulation(moment.astimezone(zone)) or ():
-            if due > moment:  # in the second of the two hours cronsim begins with due times of the first
+            if due > moment:  # in the repeated hour, cronsim starts with times from the first pass
                 return due.astimezone(UTC)
         return None
 
@@ -120,9 +120,9 @@ class Crontab:
         return not (fields[2].startswith("*") or fields[4].startswith("*"))
 
     def _simulation(self, moment: datetime) -> CronSim | None:
-        """cronsim's iterator over due times; None for a date that does not exist, such as 31 February.
+        """Return cronsim's iterator over due times, or None for an impossible date such as 31 February.
 
-        Raises CronSimError.
+        Raise CronSimError if the line is invalid.
         """
         from cronsim import CronSim, CronSimError
 
@@ -130,7 +130,7 @@ class Crontab:
             simulation = CronSim(self.line, moment)
         except CronSimError:
             minute, hour, day, month, weekday = self.line.split()
-            # One of these raises, unless each field is right and only day and month do not go together.
+            # One of these raises, unless every field is valid and only the combination of day and month is not.
             CronSim(f"{minute} {hour} {day} * {weekday}", moment)
             CronSim(f"{minute} {hour} * {month} {weekday}", moment)
             return None
@@ -141,7 +141,7 @@ class Crontab:
 
 @dataclass(frozen=True, slots=True)
 class Unusable:
-    """Stands for a schedule that beat cannot use. ``reason`` says why, and what to do about it."""
+    """A placeholder for a schedule that beat cannot use. ``reason`` says why, and how to fix it."""
 
     reason: str
 
@@ -160,10 +160,10 @@ def crontab(
     day_of_month: int | str | Iterable[int | str] = "*",
     month_of_year: int | str | Iterable[int | str] = "*",
 ) -> Crontab:
-    """A schedule with Celery's names and meaning: ``crontab(hour=3, minute=0)``, ``crontab(minute="*/15")``.
+    """Create a schedule with Celery's arguments and semantics: ``crontab(hour=3, minute=0)``, ``crontab("*/15")``.
 
-    Each argument is a number, several numbers, or text as in a cron line; days and months may be given by name. All
-    arguments have to match. Raises ValueError.
+    Each argument is a number, an iterable of numbers, or a cron field. Days and months may be given by name. All
+    arguments must match. Raise ValueError if one is invalid.
     """
     given = {
         "minute": minute,
@@ -175,31 +175,31 @@ def crontab(
     return Crontab(" ".join(_field(name, given[name]) for name in _FIELDS), both_days=True)
 
 
-def _without_wraps(field: str, first: int, last: int) -> str:
-    """A field in which ranges that go over its end, such as the hours 22-2, are lists: cron has no such ranges."""
+def _expand_wraparound(field: str, first: int, last: int) -> str:
+    """Expand wrap-around ranges, such as the hours 22-2, into lists, because cron does not support them."""
 
-    def listed(part: str) -> str:
+    def expand(part: str) -> str:
         match = _RANGE.fullmatch(part)
         if match is None or not first <= int(match[2]) < int(match[1]) <= last:
             return part
         values = [*range(int(match[1]), last + 1), *range(first, int(match[2]) + 1)]
         return ",".join(map(str, values[:: int(match[3] or 1)]))
 
-    return ",".join(map(listed, field.split(",")))
+    return ",".join(map(expand, field.split(",")))
 
 
 def _field(name: str, value: int | str | Iterable[int | str]) -> str:
     text = str(value) if isinstance(value, (int, str)) else ",".join(map(str, value))
     text = re.sub(r"\s+", "", text)
     if not text:
-        raise ValueError(f"{name}: expected a number, several, or text such as */15")
-    if name in ("day_of_week", "month_of_year"):  # cron knows names by their first three letters
+        raise ValueError(f"{name}: expected a number, a list of numbers, or a string such as */15")
+    if name in ("day_of_week", "month_of_year"):  # cron uses three-letter names
         text = re.sub(r"[A-Za-z]{4,}", lambda word: word[0][:3], text)
     return text
 
 
 def parse(text: str) -> Schedule:
-    """The schedule that ``text`` describes. Raises ValueError, whose message does not contain ``text``."""
+    """Parse a schedule. Raise ValueError, with a message that does not include ``text``, if it is invalid."""
     try:
         return _parse(text.strip())
     except (ValueError, TypeError) as exc:
@@ -215,22 +215,22 @@ def _parse(text: str) -> Schedule:
 
 
 def _arguments(text: str) -> dict[str, int | str | list[int | str]]:
-    """The keyword arguments of a call of ``crontab`` in an INI file."""
-    import ast  # imported here, because every process reads settings, but few have such calls
+    """Parse the keyword arguments of a ``crontab(...)`` call in an INI file."""
+    import ast  # imported lazily: every process reads settings, but few have such calls
 
     try:
         call = ast.parse(f"crontab({text})", mode="eval").body
         assert isinstance(call, ast.Call)
         arguments = {keyword.arg or "**": ast.literal_eval(keyword.value) for keyword in call.keywords}
     except (SyntaxError, ValueError, AssertionError):
-        raise ValueError("the arguments of crontab are numbers and quoted text") from None
+        raise ValueError("crontab arguments must be numbers or quoted strings") from None
     if call.args or not set(arguments) <= set(_FIELDS):
         raise ValueError(f"crontab takes {', '.join(f'{name}=' for name in _FIELDS)}")
     return arguments
 
 
 def every(seconds: float | timedelta) -> Every:
-    """A schedule that is due every so many seconds. Raises ValueError if that is not a whole number."""
+    """Create a schedule with a fixed interval. Raise ValueError unless it is a whole number of seconds."""
     count = seconds.total_seconds() if isinstance(seconds, timedelta) else float(seconds)
     if not count.is_integer():
         raise ValueError("expected whole seconds, one or more")
@@ -238,7 +238,7 @@ def every(seconds: float | timedelta) -> Every:
 
 
 def as_schedule(value: Schedule | str | float | timedelta) -> Schedule:
-    """The schedule that ``value`` stands for: a schedule, its text, seconds or a timedelta. Raises ValueError."""
+    """Convert a schedule, string, number of seconds or timedelta to a Schedule. Raise ValueError if it is invalid."""
     if isinstance(value, str):
         return parse(value)
     if isinstance(value, (int, float, timedelta)):
@@ -252,8 +252,8 @@ def as_schedule(value: Schedule | str | float | timedelta) -> Schedule:
 
 
 def latest(schedule: Schedule, after: datetime, until: datetime, zone: tzinfo) -> datetime | None:
-    """The last due time after ``after`` and not after ``until``; None if there is none."""
-    span = _FIRST_SPAN  # searched backwards from ``until``, since there may be years of due times before it
+    """Return the last due time in the interval (``after``, ``until``], or None if there is none."""
+    span = _FIRST_SPAN  # search backwards from ``until``: there may be years of earlier due times
     while True:
         start = max(after, until - span)
         found = schedule.after(start, zone)
@@ -268,12 +268,12 @@ def latest(schedule: Schedule, after: datetime, until: datetime, zone: tzinfo) -
 
 
 def time_zone(name: str) -> tzinfo:
-    """The time zone of that name, such as Europe/Berlin. Raises ValueError if this machine does not know it."""
-    if name == "UTC":  # also where no time zones are installed
+    """Return the named time zone, such as Europe/Berlin. Raise ValueError if it is not installed."""
+    if name == "UTC":  # works even without a time zone database
         return UTC
     from zoneinfo import ZoneInfo
 
     try:
         return ZoneInfo(name)
-    except (OSError, ValueError, KeyError):  # ZoneInfoNotFoundError is a KeyError; a folder's name an OSError
-        raise ValueError("the name of a time zone that this machine knows, such as Europe/Berlin") from None
+    except (OSError, ValueError, KeyError):  # ZoneInfoNotFoundError is a KeyError; a directory gives OSError
+        raise ValueError("the name of an installed time zone, such as Europe/Berlin") from None

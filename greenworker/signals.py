@@ -1,27 +1,27 @@
-"""Signals: a project connects functions to them, which are called when something happens. Names are Celery's.
+"""Signals, which call a project's functions when something happens. The names are Celery's.
 
     @task_failure.connect
     def on_failure(sender, task_id, exception, **kwargs): ...
 
-The connected functions, the receivers, are kept in the Signal objects below. This is module-level state, which the
-package has nowhere else except in the registry of shared tasks. It is needed because receivers are connected while
-modules are imported, before there is an App, and are called for every App of the process.
+The connected functions, called receivers, are stored in the Signal objects below. Apart from the registry of shared
+tasks, this is the package's only module-level state. It is needed because receivers are connected at import time,
+before an App exists, and apply to every App in the process.
 
 Where receivers run:
 
 * ``task_prerun``, ``task_postrun``, ``task_success``, ``task_failure``, ``task_retry``, ``task_revoked`` and
-  ``task_unknown``: in the task's slot, with its context. They may wait.
-* ``task_received`` and ``task_rejected``: in the consumer's loop. If they wait, all other messages wait, too.
-* ``before_task_publish`` and ``after_task_publish``: where the message is published. That is in the caller of
-  ``delay``, or, for retries and links, in a thread of the worker.
+  ``task_unknown``: in the task's slot, with its context. They may block.
+* ``task_received`` and ``task_rejected``: in the consumer loop. Blocking delays all other messages.
+* ``before_task_publish`` and ``after_task_publish``: wherever the message is published, which is in the caller of
+  ``delay``, or in a worker thread for retries and links.
 * ``worker_init``, ``worker_ready`` and ``worker_shutdown``: in the thread that starts and stops the worker.
-* ``worker_shutting_down``: in a thread of its own. They may wait, but the shutdown does not wait for them.
-* ``heartbeat_sent``: in the timer's greenlet or thread. If they wait, all other calls of the timer are late.
-* ``node_join`` and ``node_leave``: in the thread that listens to remote control. If they wait, it waits, too.
-* ``node_lost``: in a thread of its own. They may wait.
+* ``worker_shutting_down``: in a dedicated thread. They may block, but the shutdown does not wait for them.
+* ``heartbeat_sent``: in the timer's greenlet or thread. Blocking delays all other timer calls.
+* ``node_join`` and ``node_leave``: in the remote-control thread. Blocking delays remote control.
+* ``node_lost``: in a dedicated thread. They may block.
 
-Code that sends a signal first checks whether it has receivers (``if task_prerun.receivers:``), to save the work of
-building the arguments, or learns by ``watch`` when there are any.
+To avoid building arguments for nothing, code that sends a signal first checks for receivers (``if
+task_prerun.receivers:``), or uses ``watch`` to learn when there are any.
 """
 
 from __future__ import annotations
@@ -64,19 +64,19 @@ _Key = tuple[Hashable, Hashable]
 
 
 class Signal:
-    """Calls the functions that were connected to it, in the order in which they were connected.
+    """Calls its receivers in the order in which they were connected.
 
-    ``receivers`` is replaced as a whole under the lock, so that ``send`` can read it without the lock. It is empty, and
-    so false, if there are no receivers.
+    ``receivers`` is an immutable tuple that is replaced under the lock, so ``send`` can read it without locking. It is
+    empty, and therefore falsy, if there are no receivers.
     """
 
     def __init__(self, name: str, *arguments: str) -> None:
-        """``arguments`` are the names of the keyword arguments of ``send``, besides ``sender``."""
+        """``arguments`` names the keyword arguments of ``send`` other than ``sender``."""
         self.name = name
         self.arguments = arguments
         self.receivers: tuple[tuple[_Key, Callable[[], Receiver | None]], ...] = ()
         self._watchers: list[weakref.WeakMethod[Callable[[], None]]] = []
-        # Reentrant: while we hold it, a receiver may be garbage-collected, whose removal takes it again.
+        # Reentrant, because a receiver may be garbage-collected while the lock is held, and removing it locks again.
         self._lock = threading.RLock()
 
     def __repr__(self) -> str:
@@ -95,84 +95,85 @@ class Signal:
     def connect(
         self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
     ) -> Any:
-        """Have ``receiver(signal=..., sender=..., **arguments)`` called at each ``send``; returns ``receiver``.
+        """Call ``receiver(signal=..., sender=..., **arguments)`` on every ``send``, and return ``receiver``.
 
-        Without ``receiver``, this returns a decorator. Raises ValueError if the receiver does not take ``**kwargs``,
-        since signals may get more arguments.
+        Without ``receiver``, return a decorator. Raise ValueError if the receiver does not accept ``**kwargs``, since
+        signals may gain arguments.
 
-        * ``sender``: call it only for this sender.
-        * ``weak``: do not keep the receiver alive. A method is disconnected when its object is deleted, and a function
-          that nobody else refers to at once.
-        * ``dispatch_uid``: identifies the receiver, by default the receiver itself does. One that is connected twice is
-          called once.
+        * ``sender``: call the receiver only for this sender.
+        * ``weak``: hold only a weak reference. A method is disconnected when its object is deleted, and a function with
+          no other references is disconnected immediately.
+        * ``dispatch_uid``: identifies the receiver; the default is the receiver itself. A receiver that is connected
+          twice is called once.
 
-        Celery's option ``retry=True`` is left out: it calls a receiver that raises again and again, without end, in the
-        middle of a task.
+        Celery's ``retry=True`` option is not supported: it retries a failing receiver forever, in the middle of a task.
         """
         if receiver is None:
             return lambda given: self.connect(given, sender, weak, dispatch_uid)
-        if not _takes_any_keyword(receiver):
+        if not _accepts_kwargs(receiver):
             raise ValueError(f"{self.name}: a receiver must accept **kwargs, and {receiver!r} does not")
         key = _key(receiver, sender, dispatch_uid)
-        found = _weakly(receiver, lambda gone: self._remove(key, gone)) if weak else lambda: receiver
+        found = _weak_ref(receiver, lambda dead_ref: self._remove(key, dead_ref)) if weak else lambda: receiver
         with self._lock:
             alive = tuple(entry for entry in self.receivers if entry[1]() is not None)
             if all(other != key for other, _ in alive):
                 self.receivers = (*alive, (key, found))
-        self._tell_watchers()
+        self._notify_watchers()
         return receiver
 
     def disconnect(
         self, receiver: Receiver | None = None, sender: Any = None, weak: bool | None = None, dispatch_uid: Any = None
     ) -> bool:
-        """Disconnect a receiver; returns whether it was connected. ``weak`` is ignored, as in Celery."""
+        """Disconnect a receiver and return whether it was connected. ``weak`` is ignored, as in Celery."""
         return self._remove(_key(receiver, sender, dispatch_uid))
 
     def has_listeners(self, sender: Any = None) -> bool:
-        """Whether ``send`` with this ``sender`` would call any receivers."""
-        return any(True for _ in self._live(sender))
+        """Return True if ``send`` would call any receivers for ``sender``."""
+        return any(True for _ in self._live_receivers(sender))
 
     def send(self, sender: Any, **arguments: Any) -> list[tuple[Receiver, Any]]:
-        """Call all receivers for ``sender``. Returns each with its return value, or the exception that it raised.
+        """Call all receivers for ``sender``, and return ``(receiver, return value or exception)`` pairs.
 
         Exceptions are also logged.
         """
-        return [(receiver, self._call(receiver, sender, arguments)) for receiver in self._live(sender)]
+        return [(receiver, self._call(receiver, sender, arguments)) for receiver in self._live_receivers(sender)]
 
     def _call(self, receiver: Receiver, sender: Any, arguments: dict[str, Any]) -> Any:
         try:
             return receiver(signal=self, sender=sender, **arguments)
-        except Exception as exc:  # a faulty receiver must harm neither the task nor the other receivers
-            logger.exception("%r, connected to the signal %s, raised", receiver, self.name)
+        except Exception as exc:  # a faulty receiver must not affect the task or other receivers
+            logger.exception("Receiver %r of signal %s raised an exception", receiver, self.name)
             return exc
 
-    def _live(self, sender: Any) -> list[Receiver]:
+    def _live_receivers(self, sender: Any) -> list[Receiver]:
         wanted = (_identity(None), _identity(sender))
         found = [get() for (_, for_sender), get in self.receivers if for_sender in wanted]
         return [receiver for receiver in found if receiver is not None]
 
-    def _remove(self, key: _Key, gone: Any = None) -> bool:
-        """Remove the receiver with ``key``; returns whether there was one.
+    def _remove(self, key: _Key, dead_ref: Any = None) -> bool:
+        """Remove the receiver with ``key`` and return whether there was one.
 
-        ``gone`` is given if that receiver was garbage-collected: its weak reference. If another receiver was connected
-        with the same key since then, that one stays.
+        If the receiver was garbage-collected, ``dead_ref`` is its weak reference. A different receiver that has since
+        been connected with the same key is then left in place.
         """
         with self._lock:
             kept = tuple(
-                entry for entry in self.receivers if entry[0] != key or (gone is not None and entry[1] is not gone)
+                entry
+                for entry in self.receivers
+                if entry[0] != key or (dead_ref is not None and entry[1] is not dead_ref)
             )
             removed, self.receivers = len(kept) < len(self.receivers), kept
-        self._tell_watchers()
+        self._notify_watchers()
         return removed
 
     def watch(self, changed: Callable[[], None]) -> None:
-        """Call the method ``changed`` whenever ``receivers`` may have changed, for as long as its object lives.
+        """Call the method ``changed`` whenever ``receivers`` may have changed, for as long as its object is alive.
 
-        So code that sends a signal for each task need not look each time whether there are any.
+        This saves per-task code from checking for receivers every time.
         """
         self._watchers.append(weakref.WeakMethod(changed, self._watchers.remove))
 
-    def _tell_watchers(self) -> None:
+    def _notify_watchers(self) -> None:
         for watcher in list(self._watchers):
             changed = watcher()
             if changed is not None:
@@ -184,9 +185,9 @@ def _key(receiver: Receiver | None, sender: Any, dispatch_uid: Hashable) -> _Key
 
 
 def _identity(target: Any) -> Hashable:
-    """What a receiver or sender is compared by: text by its value, all else by identity.
+    """Return the key that a receiver or sender is compared by: the value for strings, otherwise the identity.
 
-    Each access to a bound method returns a new object, so methods are compared by their object and function.
+    Every access to a bound method creates a new object, so methods are compared by their instance and function.
     """
     if isinstance(target, (str, bytes)):
         return target
@@ -195,23 +196,23 @@ def _identity(target: Any) -> Hashable:
     return id(target)
 
 
-def _weakly(receiver: Receiver, when_gone: Callable[[Any], object]) -> Callable[[], Receiver | None]:
-    """A weak reference to ``receiver``, which calls ``when_gone`` when the receiver is garbage-collected."""
+def _weak_ref(receiver: Receiver, on_collected: Callable[[Any], object]) -> Callable[[], Receiver | None]:
+    """Return a weak reference to ``receiver`` that calls ``on_collected`` when it is garbage-collected."""
     if inspect.ismethod(receiver):
-        return weakref.WeakMethod(receiver, when_gone)
-    return weakref.ref(receiver, when_gone)
+        return weakref.WeakMethod(receiver, on_collected)
+    return weakref.ref(receiver, on_collected)
 
 
-def _takes_any_keyword(receiver: Receiver) -> bool:
+def _accepts_kwargs(receiver: Receiver) -> bool:
     try:
         parameters = inspect.signature(receiver).parameters.values()
-    except (TypeError, ValueError):  # functions written in C may have no signature; if it is wrong, the call will fail
+    except (TypeError, ValueError):  # C functions may have no signature; a wrong one fails when called
         return True
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
 
-# Sender: the task's name. ``body`` is (args, kwargs, embed). If a receiver of ``before_task_publish`` changes body,
-# headers or properties, the message is sent with these changes.
+# Sender: the task's name. ``body`` is (args, kwargs, embed). Changes that a ``before_task_publish`` receiver makes to
+# body, headers or properties are included in the published message.
 before_task_publish = Signal(
     "before_task_publish", "body", "exchange", "routing_key", "headers", "properties", "declare", "retry_policy"
 )
@@ -230,14 +231,14 @@ task_failure = Signal("task_failure", "task_id", "exception", "args", "kwargs", 
 task_retry = Signal("task_retry", "request", "reason", "einfo")
 task_revoked = Signal("task_revoked", "request", "terminated", "signum", "expired")
 
-# Sender: the worker; for ``worker_ready`` the consumer, for ``worker_shutting_down`` the node's name.
+# Sender: the worker, except for ``worker_ready`` (the consumer) and ``worker_shutting_down`` (the node name).
 worker_init = Signal("worker_init")
 worker_ready = Signal("worker_ready")
 heartbeat_sent = Signal("heartbeat_sent")
 worker_shutting_down = Signal("worker_shutting_down", "sig", "how", "exitcode")
 worker_shutdown = Signal("worker_shutdown")
 
-# Not in Celery. Sender: the name of another node, which has started, has stopped, or was silent for too long.
+# Not in Celery. Sender: the name of another node that started, stopped, or stopped sending heartbeats.
 node_join = Signal("node_join", "pid")
 node_leave = Signal("node_leave", "pid")
 node_lost = Signal("node_lost", "pid")

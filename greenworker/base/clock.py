@@ -1,6 +1,6 @@
-"""Time: monotonic seconds for deadlines, aware UTC datetimes for what is stored or sent, timers, and backoff.
+"""Time: monotonic seconds for deadlines, aware UTC datetimes for what is stored or sent, timers and backoff.
 
-Code takes a Clock as an argument, so that tests can pass one that they move by hand.
+Code takes a Clock as an argument so that tests can pass in a fake one.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Protocol
 
-UNIX_TIMES = (1e9, 1e11)  # from 2001 on, in seconds or milliseconds; as seconds from now, thirty years and more
-LONGEST_SILENCE = 60.0  # seconds between two times that a fault is logged while it goes on
+UNIX_TIMES = (1e9, 1e11)  # dates since 2001, in seconds or milliseconds; as a delay, over thirty years
+MAX_LOG_INTERVAL = 60.0  # seconds between log lines about an ongoing failure
 
 
 class Clock(Protocol):
-    """Where the time comes from."""
+    """A source of time."""
 
     def monotonic(self) -> float:
-        """Seconds on a clock that never jumps. Only times of the same boot can be compared: see ``boot_id``."""
+        """Return seconds on a clock that never jumps. Values are comparable only within one boot: see ``boot_id``."""
 
     def utcnow(self) -> datetime:
-        """The wall-clock time as an aware UTC datetime."""
+        """Return the wall-clock time as an aware UTC datetime."""
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The system's real clocks."""
 
-    monotonic = staticmethod(time.monotonic)  # not wrapped in a method of ours: it is called four times per task
+    monotonic = staticmethod(time.monotonic)  # not wrapped in a method, because it is called four times per task
 
     def utcnow(self) -> datetime:
         return datetime.now(UTC)
@@ -38,7 +38,7 @@ class SystemClock:
 
 @functools.cache
 def boot_id() -> str:
-    """Identifies the current boot of this machine; empty where the kernel does not say."""
+    """Return the id of the machine's current boot, or an empty string if the kernel does not provide one."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -46,14 +46,14 @@ def boot_id() -> str:
 
 
 def aware(moment: datetime) -> datetime:
-    """The same moment in UTC. As in Celery, a naive datetime counts as UTC, whatever the machine's time zone."""
+    """Convert ``moment`` to UTC. As in Celery, a naive datetime is taken as UTC, whatever the local time zone."""
     return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
 
 
 def due(when: datetime | float | str | None, now: datetime) -> datetime | None:
-    """``when`` as an aware UTC datetime: a number is seconds after ``now``, text is ISO 8601, None stays None.
+    """Convert ``when`` to an aware UTC datetime. A number is seconds after ``now``, a string is ISO 8601.
 
-    Raises ValueError for text that is no date, for a number beyond the calendar, and for other types.
+    Return None for None. Raise ValueError for an invalid date string, an out-of-range number or any other type.
     """
     if when is None:
         return None
@@ -66,10 +66,10 @@ def due(when: datetime | float | str | None, now: datetime) -> datetime | None:
         try:
             return aware(when)
         except OverflowError:
-            raise ValueError(f"expected a date that the calendar has in UTC, too, got {when}") from None
+            raise ValueError(f"expected a date that is within range in UTC, got {when}") from None
     if type(when) in (int, float) and UNIX_TIMES[0] <= when < UNIX_TIMES[1]:
         raise ValueError(
-            f"expected seconds from now, got {when!r}, which looks like a Unix time: give a date instead, "
+            f"expected seconds from now, got {when!r}, which looks like a Unix timestamp: pass a datetime instead, "
             f"datetime.fromtimestamp({when!r}, UTC)"
         )
     try:
@@ -81,24 +81,24 @@ def due(when: datetime | float | str | None, now: datetime) -> datetime | None:
 
 
 class TimerEntry(Protocol):
-    """One call that is due later."""
+    """A scheduled call."""
 
     def cancel(self) -> None:
-        """Drop the call. Does nothing if the call was made or cancelled already."""
+        """Cancel the call. Do nothing if it has already run or been cancelled."""
 
 
 class Timer(Protocol):
-    """Calls functions when they are due. Implemented by worker/timer."""
+    """Schedules function calls. Implemented by worker/timer."""
 
     def call_at(self, deadline: float, call: Callable[[], None]) -> TimerEntry:
         """Call ``call`` once, at ``deadline`` (monotonic), in the timer's greenlet. ``call`` must not block."""
 
     def call_later(self, delay: float, call: Callable[[], None]) -> TimerEntry:
-        """The same, ``delay`` seconds from now."""
+        """Like ``call_at``, but ``delay`` seconds from now."""
 
 
 class Ticker:
-    """Calls ``call`` every ``interval`` seconds, for the first time after one interval. ``call`` must not block."""
+    """Calls ``call`` every ``interval`` seconds, starting after one interval. ``call`` must not block."""
 
     def __init__(self, timer: Timer, interval: float, call: Callable[[], None]) -> None:
         self._timer, self._interval, self._call = timer, interval, call
@@ -106,39 +106,41 @@ class Ticker:
         self._entry = timer.call_later(interval, self._tick)
 
     def stop(self) -> None:
-        """Make no more calls; does not wait for one that is running. Harmless twice."""
+        """Stop ticking, without waiting for a call in progress. Idempotent."""
         self._stopped = True
         self._entry.cancel()
 
     def _tick(self) -> None:
         if not self._stopped:
-            self._entry = self._timer.call_later(self._interval, self._tick)  # before the call, which may raise
+            self._entry = self._timer.call_later(self._interval, self._tick)  # first, because the call may raise
             self._call()
 
 
 class Reminder:
-    """Decides when to log a fault that goes on: at once, then at doubling intervals of up to LONGEST_SILENCE seconds.
+    """Throttles logging of an ongoing failure: at once, then at doubling intervals of up to MAX_LOG_INTERVAL.
 
-    So the log shows that the fault goes on, but is not filled by it overnight.
+    The log shows that the failure persists, but does not fill up overnight.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._began = self._due_at = clock.monotonic()
+        self._started_at = self._due_at = clock.monotonic()
 
     def is_due(self) -> bool:
-        """Whether to log the fault now. If True, the caller must do so: the next time is counted from here."""
+        """Return True if the failure should be logged now. The caller must then log it: the next interval starts
+        here.
+        """
         now = self._clock.monotonic()
         if now < self._due_at:
             return False
-        self._due_at = now + min(now - self._began, LONGEST_SILENCE)
+        self._due_at = now + min(now - self._started_at, MAX_LOG_INTERVAL)
         return True
 
 
 def backoff(shortest: float, longest: float) -> Iterator[float]:
-    """Yield, without end, the seconds to wait before the next try: doubled each time, up to ``longest``.
+    """Yield retry delays in seconds forever, doubling each time up to ``max_delay``.
 
-    Each wait is shortened at random by up to half, so that clients of a server that failed do not all return at once.
+    Jitter shortens each delay by up to half, so that the clients of a failed server do not all reconnect at once.
     """
     delay = shortest
     while True:

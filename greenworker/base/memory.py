@@ -1,4 +1,4 @@
-"""How much memory is left for this process: by its control group, by its limits (ulimit), and by the machine."""
+"""This process's memory use, and how much more its cgroup, its ulimits and the machine allow."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def resident_bytes() -> int:
-    """How many bytes of this process are in RAM."""
+    """Return the resident set size of this process in bytes."""
     return _pages()[1] * _PAGE_BYTES
 
 
 def bytes_left() -> int:
-    """How many bytes this process may still take, at least 0, if nobody else takes any."""
+    """Return how many more bytes this process can allocate (at least 0), ignoring other processes."""
     total, resident, data = (_pages()[column] * _PAGE_BYTES for column in (0, 1, 5))
     left = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES - resident]
     left += [limit - resident for limit in memory_limits()]
@@ -29,5 +29,5 @@ def bytes_left() -> int:
 
 
 def _pages() -> list[int]:
-    """total, resident, shared, text, lib, data: see proc(5)."""
+    """Return the page counts total, resident, shared, text, lib and data: see proc(5)."""
     return [*map(int, Path("/proc/self/statm").read_text().split())]

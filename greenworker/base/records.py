@@ -1,10 +1,10 @@
-"""``record``: a dataclass with slots that takes little of a process's start. Only mypy keeps it frozen.
+"""``record``: a slotted dataclass that is cheap to define. It is frozen only for mypy, not at run time.
 
-``dataclasses`` writes up to six methods for each class and compiles them at every start. For the hundred records here,
-that took a seventh of the time until a worker was ready. Of a record, only ``__init__`` is compiled; the other methods
-are made from the same few functions.
+``dataclasses`` generates and compiles up to six methods per class on every start. For the hundred records in this
+package, that took a seventh of a worker's startup time. A record compiles only ``__init__``; its other methods are
+closures over a few shared functions.
 
-Classes whose objects users get hold of, such as settings, are ordinary frozen dataclasses: not all users run mypy.
+Classes that users handle, such as settings, are ordinary frozen dataclasses, because not every user runs mypy.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def record(cls: type[T]) -> type[T]:
-    """Class decorator, used as ``@dataclass(frozen=True, slots=True)`` is. Methods that the class defines are kept."""
-    made = dataclass(slots=True, eq=False, repr=False)(cls)
-    for name, method in _methods(made).items():
-        if vars(cls).get(name) is None:  # Python sets __hash__ to None where a class defines __eq__
-            setattr(made, name, method)
-    return made
+    """Use like ``@dataclass(frozen=True, slots=True)``. Methods that the class defines itself are preserved."""
+    record_class = dataclass(slots=True, eq=False, repr=False)(cls)
+    for name, method in _methods(record_class).items():
+        if vars(cls).get(name) is None:  # Python sets __hash__ to None when a class defines __eq__
+            setattr(record_class, name, method)
+    return record_class
 
 
 def _methods(cls: Any) -> dict[str, Callable[..., Any]]:

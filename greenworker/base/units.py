@@ -1,4 +1,4 @@
-"""Converts durations and sizes as people write them (``30s``, ``64MiB``) to seconds and bytes, and back."""
+"""Parsing and formatting of human-readable durations (``30s``) and sizes (``64MiB``)."""
 
 from __future__ import annotations
 
@@ -43,38 +43,38 @@ _DURATION_PART = re.compile(r"(\d{1,18}(?:\.\d{1,30})?)(ms|[smhdw])", re.ASCII)
 
 
 def parse_duration(text: str) -> float:
-    """Return seconds for ``30s``, ``5m``, ``1h``, ``500ms``, ``1d``, ``2w``, ``1h30m``; a plain number is seconds.
+    """Parse ``30s``, ``5m``, ``1h``, ``500ms``, ``1d``, ``2w`` or ``1h30m`` into seconds. A plain number is seconds.
 
-    Units may be words (``30 sec``, ``1 hour 30 minutes``). Raises ValueError for anything else, including negative
+    Units may be spelled out (``30 sec``, ``1 hour 30 minutes``). Raise ValueError for anything else, including negative
     numbers, ``nan`` and ``inf``.
     """
     stripped = _WORD.sub(lambda word: _UNIT_OF_WORD.get(word[1].lower(), word[0]), text.strip())
-    whole = _NUMBER_AND_UNIT.fullmatch(stripped)
-    if whole and whole[2] in {"", *_SECONDS_PER_UNIT}:
-        return _times(whole[1], _SECONDS_PER_UNIT[whole[2] or "s"])
+    match = _NUMBER_AND_UNIT.fullmatch(stripped)
+    if match and match[2] in {"", *_SECONDS_PER_UNIT}:
+        return _scale(match[1], _SECONDS_PER_UNIT[match[2] or "s"])
     parts = _DURATION_PART.findall(stripped)
     units = [_SECONDS_PER_UNIT[unit] for _, unit in parts]
     if not parts or "".join(map("".join, parts)) != stripped or units != sorted(set(units), reverse=True):
         raise ValueError("expected a duration such as 30s, 5m, 1h or 500ms (a plain number is seconds)")
-    return math.fsum(_times(number, unit) for (number, _), unit in zip(parts, units, strict=True))
+    return math.fsum(_scale(number, unit) for (number, _), unit in zip(parts, units, strict=True))
 
 
 def format_duration(seconds: float) -> str:
     """Return the shortest text that :func:`parse_duration` reads back as exactly ``seconds``."""
     for unit in ("d", "h", "m", "s", "ms"):
         count = seconds / _SECONDS_PER_UNIT[unit]
-        if count >= 1 and count.is_integer() and _times(str(int(count)), _SECONDS_PER_UNIT[unit]) == seconds:
+        if count >= 1 and count.is_integer() and _scale(str(int(count)), _SECONDS_PER_UNIT[unit]) == seconds:
             return f"{int(count)}{unit}"
     return "0s" if seconds == 0 else f"{Decimal(repr(seconds)):f}s"
 
 
 def parse_size(text: str) -> int:
-    """Return bytes for ``64MiB``, ``512KiB``, ``1GiB``, ``10MB``; a plain number is bytes. Raises ValueError."""
-    whole = _NUMBER_AND_UNIT.fullmatch(text.strip())
-    unit = whole[2].lower() if whole else "?"
-    if whole is None or (unit or "b") not in _BYTES_PER_UNIT:
+    """Parse ``64MiB``, ``512KiB``, ``1GiB`` or ``10MB`` into bytes, or raise ValueError. A plain number is bytes."""
+    match = _NUMBER_AND_UNIT.fullmatch(text.strip())
+    unit = match[2].lower() if match else "?"
+    if match is None or (unit or "b") not in _BYTES_PER_UNIT:
         raise ValueError("expected a size such as 64MiB, 512KiB or 1GiB (a plain number is bytes)")
-    size = _times(whole[1], _BYTES_PER_UNIT[unit or "b"])
+    size = _scale(match[1], _BYTES_PER_UNIT[unit or "b"])
     if not float(size).is_integer():
         raise ValueError("expected a size that is a whole number of bytes")
     return int(size)
@@ -88,8 +88,8 @@ def format_size(size_bytes: int) -> str:
     return f"{size_bytes}B"
 
 
-def _times(number: str, unit: float) -> float:
-    """``number`` times ``unit``. Whole numbers stay int, so that large sizes are exact; 500 ms is exactly 0.5 s."""
+def _scale(number: str, unit: float) -> float:
+    """Multiply ``number`` by ``unit`` exactly: whole numbers stay int, and 500 ms is exactly 0.5 s."""
     if unit == MILLISECOND:
         return float(number) / 1_000
     return int(number) * unit if "." not in number else float(number) * unit

@@ -1,4 +1,4 @@
-"""Boot steps and blueprints: how the worker and its consumer are put together, started and stopped."""
+"""Boot steps and blueprints: how the worker and its consumer are assembled, started and stopped."""
 
 from greenworker.bootsteps.blueprint import TRANSITIONS, Blueprint, Event, IllegalMoveError, State
 from greenworker.bootsteps.order import Placement, placed

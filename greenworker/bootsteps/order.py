@@ -1,7 +1,7 @@
-"""The steps that users add to a blueprint: found, checked, and put in order among the worker's own.
+"""Loads and validates user-defined boot steps, and sorts them in among the built-in ones.
 
-The order follows from what each step requires, and where it stands in a list decides only what that leaves open. All
-that is wrong is told at once, with the file of each step, before any step is made.
+Dependencies determine the order; a step's position in a list only breaks ties. All problems are reported together, with
+each step's source file, before any step is instantiated.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from greenworker.errors import SettingsError
 
 StepClass = type[Step[Any]]
 Base = TypeVar("Base")
-Place = tuple[float, ...]  # steps that are free to start at the same time start in the order of these
+_Position = tuple[float, ...]  # sort key among steps whose dependencies have all started
 
-_BEFORE = -0.5  # between a step and the one before it
-_END = 1e9  # after all steps that have a place, and before those that are last
+_BEFORE = -0.5  # between a step and its predecessor
+_END = 1e9  # after all positioned steps, and before those marked ``last``
 
-# Celery's names for the steps of its worker, where they differ from ours by more than "_" and capital letters.
-_CELERYS = {"workercomponent": "autoscale"}
+# Celery's names for its worker steps, where they differ from ours by more than underscores and case.
+_CELERY_ALIASES = {"workercomponent": "autoscale"}
 
 
 class StepOrderError(SettingsError, ValueError):
-    """The steps of a blueprint cannot be put in order."""
+    """The steps of a blueprint cannot be ordered."""
 
 
 @record
 class Placement:
-    """A step and its position: ``before`` or ``after`` the step of that name, or at the end."""
+    """A step and its position: ``before`` or ``after`` the named step, or else at the end."""
 
     step: StepClass
     before: str | None = None
@@ -43,12 +43,12 @@ class Placement:
     def __post_init__(self) -> None:
         if self.before and self.after:
             raise ValueError(
-                f"step {self.step.name!r} is placed before {self.before!r} and after {self.after!r}: give one of them"
+                f"step {self.step.name!r} is placed before {self.before!r} and after {self.after!r}: set only one"
             )
 
 
 def placed(steps: Sequence[StepClass], extra: Iterable[Placement]) -> tuple[StepClass, ...]:
-    """``steps`` with those of ``extra`` inserted. Raises ValueError if a placement names a step that does not exist."""
+    """Return ``steps`` with ``extra`` inserted. Raise ValueError if a placement names an unknown step."""
     order = list(steps)
     for placement in extra:
         anchor = placement.before or placement.after
@@ -59,21 +59,21 @@ def placed(steps: Sequence[StepClass], extra: Iterable[Placement]) -> tuple[Step
             order.insert(names.index(anchor) + (0 if placement.before else 1), placement.step)
         else:
             raise ValueError(
-                f"step {placement.step.name!r} should stand beside {anchor!r}, but the steps are: {', '.join(names)}"
+                f"step {placement.step.name!r} refers to unknown step {anchor!r}; the steps are: {', '.join(names)}"
             )
     return tuple(order)
 
 
 def user_steps(section: str, steps: Iterable[StepClass | str]) -> list[StepClass]:
-    """The steps that users have named for a blueprint, ``section``, and those that these require by class.
+    """Load the user-defined steps for the blueprint ``section``, plus any steps they require by class.
 
-    Raises SettingsError with all that cannot be loaded, or belongs into the other blueprint.
+    Raise SettingsError listing every step that cannot be loaded or belongs in the other blueprint.
     """
     problems: list[str] = []
     found: list[StepClass] = []
-    waiting = list(steps)
-    while waiting:
-        named = waiting.pop(0)
+    pending = list(steps)
+    while pending:
+        named = pending.pop(0)
         try:
             step: StepClass = load_class(f"[{section}] steps", named, Step) if isinstance(named, str) else named
         except SettingsError as exc:
@@ -84,24 +84,24 @@ def user_steps(section: str, steps: Iterable[StepClass | str]) -> list[StepClass
         found.append(step)
         if section != "consumer" and issubclass(step, ConsumerStep) and step.takes_messages():
             problems.append(
-                f"[{section}] steps: {described(step)} takes messages (get_consumers), but has no connection here: "
-                "name it in [consumer] steps"
+                f"[{section}] steps: {described(step)} defines get_consumers, but this blueprint has no connection: "
+                "list it in [consumer] steps"
             )
-        waiting += [each for each in step.requires if _is_users(each)]
+        pending += [each for each in step.requires if _is_user_class(each)]
     if problems:
         raise SettingsError(problems)
     return found
 
 
-def _is_users(required: Any) -> bool:
-    """Whether it names a class to load, as in Celery, and not a step that is there."""
+def _is_user_class(required: Any) -> bool:
+    """Return True if the requirement is a class to load, as in Celery, rather than the name of an existing step."""
     if isinstance(required, type):
         return issubclass(required, Step)
     return ":" in required and not required.startswith("celery.")
 
 
 def load_class(setting: str, name: str, base: type[Base]) -> type[Base]:
-    """The class of that name, derived from ``base``. Raises SettingsError, which names the ``setting``."""
+    """Import the class ``name``, a subclass of ``base``. Raise a SettingsError that names ``setting`` on failure."""
     module, _, attribute = name.partition(":")
     try:
         found: Any = getattr(importlib.import_module(module), attribute)
@@ -118,87 +118,93 @@ def _public_name(cls: type) -> str:
     return f"{module}.{cls.__qualname__}"
 
 
-def in_order(blueprint: str, own: Sequence[StepClass], users: Sequence[StepClass]) -> tuple[StepClass, ...]:
-    """All steps, in the order in which they start. That of ``own`` stays as it is.
+def in_order(blueprint: str, builtin: Sequence[StepClass], users: Sequence[StepClass]) -> tuple[StepClass, ...]:
+    """Return all steps in start order. The relative order of ``builtin`` is preserved.
 
-    Raises SettingsError for names that no step has or that two have, and for steps that wait for one another.
+    Raise SettingsError for unknown names, duplicate names and dependency cycles.
     """
-    steps = [*own, *(step for step in users if step not in own)]
-    problems = list(_doubles(blueprint, steps))
-    follows = dict(zip(own[1:], ({step} for step in own), strict=False))  # the steps that must start before each
+    steps = [*builtin, *(step for step in users if step not in builtin)]
+    problems = list(_duplicate_names(blueprint, steps))
+    predecessors = dict(
+        zip(builtin[1:], ({step} for step in builtin), strict=False)
+    )  # the steps that must start before each
     for step in steps:
-        problems += _enter(step, steps, follows, blueprint)
+        problems += _add_constraints(step, steps, predecessors, blueprint)
     if problems:
         raise StepOrderError(problems)
-    sorter = TopologicalSorter(follows)
+    sorter = TopologicalSorter(predecessors)
     try:
         sorter.prepare()
     except CycleError as exc:
-        raise StepOrderError([_circle(blueprint, exc.args[1], own)]) from None
-    places = _places(own, steps)
+        raise StepOrderError([_cycle_message(blueprint, exc.args[1], builtin)]) from None
+    positions = _positions(builtin, steps)
     order: list[StepClass] = []
-    ready: list[tuple[Place, int, StepClass]] = []
+    ready: list[tuple[_Position, int, StepClass]] = []
     while sorter.is_active():
         for step in sorter.get_ready():
-            heapq.heappush(ready, (places[step], steps.index(step), step))
+            heapq.heappush(ready, (positions[step], steps.index(step), step))
         order.append(heapq.heappop(ready)[2])
         sorter.done(order[-1])
     return tuple(order)
 
 
-def _enter(
-    step: StepClass, steps: Sequence[StepClass], follows: dict[StepClass, set[StepClass]], blueprint: str
+def _add_constraints(
+    step: StepClass, steps: Sequence[StepClass], predecessors: dict[StepClass, set[StepClass]], blueprint: str
 ) -> Iterator[str]:
-    """Enter into ``follows`` what ``step`` says of its place. Yields what is wrong with that."""
-    earlier, later = (*_named(step.requires), *_named(step.after)), _named(step.before)
-    own = follows.setdefault(step, set())
+    """Add the ordering constraints of ``step`` to ``predecessors``, and yield any problems with them."""
+    earlier, later = (*_references(step.requires), *_references(step.after)), _references(step.before)
+    required = predecessors.setdefault(step, set())
     for reference in (*earlier, *later):
         found = _find(reference, steps)
         if found is None:
             names = ", ".join(each.name for each in steps if each is not step)
             yield (
-                f"{blueprint} blueprint: {described(step)} names {_name_of(reference)!r} in its requires, "
-                f"before or after, and there is no such step. The steps are: {names}"
+                f"{blueprint} blueprint: {described(step)} refers to unknown step {_name_of(reference)!r} in its "
+                f"requires, before or after. The steps are: {names}"
             )
         elif reference in later:
-            follows.setdefault(found, set()).add(step)
+            predecessors.setdefault(found, set()).add(step)
         else:
-            own.add(found)
+            required.add(found)
     if step.before and step.after:
-        yield f"{blueprint} blueprint: {described(step)} has a before and an after: give one of them"
+        yield f"{blueprint} blueprint: {described(step)} has both before and after: set only one"
 
 
-def _places(own: Sequence[StepClass], steps: Sequence[StepClass]) -> dict[StepClass, Place]:
-    """Where each step would start if nothing kept it: own steps at whole numbers, the users' beside them."""
-    places: dict[StepClass, Place] = {
-        step: (_END + number,) if step.last else (float(number),) for number, step in enumerate(own)
+def _positions(builtin: Sequence[StepClass], steps: Sequence[StepClass]) -> dict[StepClass, _Position]:
+    """Return each step's preferred position: whole numbers for built-in steps, with user steps in between."""
+    positions: dict[StepClass, _Position] = {
+        step: (_END + number,) if step.last else (float(number),) for number, step in enumerate(builtin)
     }
 
-    def place(step: StepClass) -> Place:
-        if step not in places:
+    def position(step: StepClass) -> _Position:
+        if step not in positions:
             number = float(steps.index(step))
-            places[step] = (_END - 1, number)  # for the case that it stands beside one that stands beside it
+            positions[step] = (_END - 1, number)  # provisional, in case two steps are placed next to each other
             name = step.before or step.after or step.near
-            beside = None if name is None else _find(name, steps)
-            if beside is not None:
-                at = place(beside)
-                places[step] = (*at, number) if step.after else (*at[:-1], at[-1] + _BEFORE, number)
-        return places[step]
+            anchor = None if name is None else _find(name, steps)
+            if anchor is not None:
+                anchor_position = position(anchor)
+                positions[step] = (
+                    (*anchor_position, number)
+                    if step.after
+                    else (*anchor_position[:-1], anchor_position[-1] + _BEFORE, number)
+                )
+        return positions[step]
 
     for step in steps:
-        place(step)
-    return places
+        position(step)
+    return positions
 
 
-def _named(references: Any) -> Collection[Any]:
-    """The steps that one attribute names: a single one or several."""
+def _references(references: Any) -> Collection[Any]:
+    """Return the steps that an attribute refers to, whether it holds one or several."""
     if references is None:
         return ()
     return (references,) if isinstance(references, (str, type)) else references
 
 
 def _find(reference: Any, steps: Sequence[StepClass]) -> StepClass | None:
-    """The step that ``reference`` means: a class, a step's name, "module:Class", or Celery's name of its own step."""
+    """Resolve ``reference``: a class, a step name, "module:Class", or the name of one of Celery's built-in steps."""
     if isinstance(reference, type) and reference in steps:
         return reference
     name = _name_of(reference)
@@ -207,41 +213,43 @@ def _find(reference: Any, steps: Sequence[StepClass]) -> StepClass | None:
             return step
     if name.startswith("celery.worker."):
         squashed = name.replace(":", ".").rpartition(".")[2].lower()
-        squashed = _CELERYS.get(squashed, squashed)
+        squashed = _CELERY_ALIASES.get(squashed, squashed)
         return next((step for step in steps if step.name.replace("_", "") == squashed), None)
     return None
 
 
 def _name_of(reference: Any) -> str:
-    """``module:Class`` of a class. (Celery's steps have their module in ``__qualname__``, too.)"""
+    """Return ``module:Class`` for a class. (Celery's steps also have their module in ``__qualname__``.)"""
     if not isinstance(reference, type):
         return str(reference)
     return f"{reference.__module__}:{reference.__qualname__.removeprefix(f'{reference.__module__}.')}"
 
 
 def described(step: type) -> str:
-    """A step for people: its class, and the file that has it."""
+    """Describe a step for error messages: its class and source location."""
     try:
-        place = f" ({inspect.getsourcefile(step)}:{inspect.getsourcelines(step)[1]})"
-    except (OSError, TypeError):  # it was made by code that is in no file
-        place = ""
-    return f"step {_name_of(step)}{place}"
+        location = f" ({inspect.getsourcefile(step)}:{inspect.getsourcelines(step)[1]})"
+    except (OSError, TypeError):  # the class has no source file
+        location = ""
+    return f"step {_name_of(step)}{location}"
 
 
-def _doubles(blueprint: str, steps: Sequence[StepClass]) -> Iterator[str]:
+def _duplicate_names(blueprint: str, steps: Sequence[StepClass]) -> Iterator[str]:
     first: dict[str, StepClass] = {}
     for step in steps:
         if first.setdefault(step.name, step) is not step:
             yield (
                 f"{blueprint} blueprint: two steps are named {step.name!r}, {described(first[step.name])} and "
-                f"{described(step)}: a name finds one step, so give one of them another name"
+                f"{described(step)}: names must be unique, so rename one of them"
             )
 
 
-def _circle(blueprint: str, circle: Sequence[StepClass], own: Sequence[StepClass]) -> str:
-    """``circle``: steps that each must start before the next, the first one again at the end."""
-    theirs = "; ".join(dict.fromkeys(described(step) for step in circle if step not in own))
+def _cycle_message(blueprint: str, cycle: Sequence[StepClass], builtin: Sequence[StepClass]) -> str:
+    """Format a dependency cycle. Each step in ``cycle`` must start before the next; the first is repeated at the
+    end.
+    """
+    user_defined = "; ".join(dict.fromkeys(described(step) for step in cycle if step not in builtin))
     return (
-        f"{blueprint} blueprint: steps wait for one another, so none of them can start: "
-        f"{' before '.join(step.name for step in circle)}. Change requires, before or after of {theirs}"
+        f"{blueprint} blueprint: circular dependency between steps: "
+        f"{' before '.join(step.name for step in cycle)}. Change requires, before or after of {user_defined}"
     )

@@ -1,6 +1,6 @@
-"""The base classes of boot steps, the worker's own and those that users write.
+"""Base classes for boot steps, both built-in and user-defined.
 
-The names and signatures are Celery's, so that a step written for Celery needs no more than another import.
+The names and signatures are Celery's, so porting a step from Celery only takes changing the import.
 """
 
 from __future__ import annotations
@@ -12,75 +12,75 @@ Parent = TypeVar("Parent")
 
 
 class Step(Generic[Parent]):
-    """One part of a worker or consumer, which is its ``parent``.
+    """One component of a worker or consumer, which is its ``parent``.
 
-    Unlike a Celery step, a plain Step may start and stop, too. What a step shares with other steps is an attribute that
-    the parent's class declares.
+    Unlike in Celery, a plain Step can also start and stop. Steps share state through attributes that the parent's class
+    declares.
     """
 
-    name: ClassVar[str] = ""  # of a class that has none: module.Class
-    requires: ClassVar[Collection[Any]] = ()  # the steps that must start before: names, classes or "module:Class"
-    before: ClassVar[str | None] = None  # a user's step starts right before or right after the step of this name
+    name: ClassVar[str] = ""  # defaults to module.Class
+    requires: ClassVar[Collection[Any]] = ()  # steps that must start first: names, classes or "module:Class"
+    before: ClassVar[str | None] = None  # start immediately before (or after) the named step
     after: ClassVar[str | None] = None
-    near: ClassVar[str | None] = None  # as before, unless something that the step requires starts later
-    last: ClassVar[bool] = False  # steps that say nothing of their place start before those that are last
+    near: ClassVar[str | None] = None  # like ``before``, unless a required step starts later
+    last: ClassVar[bool] = False  # steps with no position of their own start before these
     enabled: bool = True
-    _named_itself: ClassVar[bool] = True
+    _auto_named: ClassVar[bool] = True
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         if vars(cls).get("name"):
-            cls._named_itself = False
-        elif cls._named_itself:
+            cls._auto_named = False
+        elif cls._auto_named:
             cls.name = f"{cls.__module__}.{cls.__qualname__}"
 
     def __init__(self, parent: Parent | None = None, **options: Any) -> None:
-        """Called for all steps of a blueprint before any of them is created."""
+        """Initialize the step. All steps of a blueprint are instantiated before any ``create`` is called."""
 
     def include_if(self, parent: Parent) -> bool:
-        """Whether this step takes part, asked once, before ``create``."""
+        """Return True if this step should be included. Called once, before ``create``."""
         return self.enabled
 
     def include(self, parent: Parent) -> bool:
-        """Create the step if it takes part; returns whether it does."""
+        """Create the step if it should be included, and return whether it was."""
         if not self.include_if(parent):
             return False
         self.create(parent)
         return True
 
     def create(self, parent: Parent) -> Any:
-        """Make what the step owns, once. Open nothing yet."""
+        """Build the step's objects without opening anything. Called once."""
 
     def start(self, parent: Parent) -> None:
-        """Start, and return when the steps after this one can use what it provides."""
+        """Start, and return once later steps can use what this one provides."""
 
     def close(self, parent: Parent) -> None:
-        """The worker shuts down: take no new work. Does not wait. Called once, before ``stop``."""
+        """Stop accepting new work, without blocking. Called once at shutdown, before ``stop``."""
 
     def stop(self, parent: Parent) -> None:
-        """Stop, and wait until the step's work has ended."""
+        """Stop, and wait for the step's work to finish."""
 
     def terminate(self, parent: Parent) -> None:
-        """Stop now, without waiting for running work."""
+        """Stop immediately, without waiting for running work."""
         self.stop(parent)
 
     def info(self, parent: Parent) -> Mapping[str, Any] | None:
-        """What remote control (``inspect stats``) shows of this step."""
+        """Return the details to show for this step in ``inspect stats``."""
         return {}
 
 
 class StartStopStep(Step[Parent]):
-    """A step that owns one service object with ``start``, ``stop`` and, where it has them, ``close`` and ``terminate``.
+    """A step that owns a service: an object with ``start`` and ``stop``, and optionally ``close`` and ``terminate``.
 
-    A subclass returns the service from ``create``, or from ``make``, which must return one. Or it overrides ``start``
-    and ``stop``, and has none.
+    A subclass either returns the service from ``create`` or ``make``, or overrides ``start`` and ``stop`` and has no
+    service.
     """
 
     service: Any = None
 
     @property
     def obj(self) -> Any:
-        """Celery's name of ``service``."""
+        """Celery's name for ``service``."""
         return self.service
 
     @obj.setter
@@ -94,7 +94,7 @@ class StartStopStep(Step[Parent]):
         if not self.include_if(parent):
             return False
         created = self.create(parent)
-        if created is not None and created is not self:  # in Celery's documentation a step is its own service
+        if created is not None and created is not self:  # in Celery's documentation, a step is its own service
             self.service = created
         return True
 
@@ -123,33 +123,33 @@ class StartStopStep(Step[Parent]):
 
 
 class ConsumerStep(StartStopStep[Parent]):
-    """A step of the consumer blueprint, which is stopped and started again at every reconnect.
+    """A step of the consumer blueprint, which is restarted on every reconnect.
 
-    ``stop`` may be called with a dead connection (reconnect) or a live one (shutdown), and must work with both.
+    ``stop`` must work with both a dead connection (reconnect) and a live one (shutdown).
     """
 
     consumers: Sequence[Any] = ()
 
     def get_consumers(self, channel: Any) -> Iterable[Any] | None:
-        """The ``kombu.Consumer`` of each queue to take other programs' messages from, made for ``channel``.
+        """Return a ``kombu.Consumer`` on ``channel`` for each queue of non-task messages to consume.
 
-        Their callbacks run in a (green) thread for users' steps, one after another. They may wait, and must ack the
-        messages. If one raises, that is logged, and the message comes again.
+        Their callbacks run one at a time, in a (green) thread reserved for user-defined steps. They may block, and must
+        ack their messages. If a callback raises, the exception is logged and the message is redelivered.
         """
         return ()
 
     @classmethod
     def takes_messages(cls) -> bool:
-        """Whether the class has a ``get_consumers`` of its own."""
+        """Return True if the class overrides ``get_consumers``."""
         return cls.get_consumers is not ConsumerStep.get_consumers
 
     def start(self, parent: Parent) -> None:
-        """Make the consumers. They begin to consume when all steps have started: see consumer/custom_consumers."""
+        """Create the consumers. They start consuming once all steps have started: see consumer/custom_consumers."""
         super().start(parent)
         if self.takes_messages():
             channel = parent.connection.channel()  # type: ignore[attr-defined]  # only consumers have such steps
             self.consumers = tuple(self.get_consumers(channel) or ())
 
     def stop(self, parent: Parent) -> None:
-        self.consumers = ()  # their connection is closed next, which ends them
+        self.consumers = ()  # their connection is closed next, which cancels them
         super().stop(parent)

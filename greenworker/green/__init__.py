@@ -1,1 +1,1 @@
-"""Green threads. No other part of greenworker names gevent or eventlet."""
+"""Green threads. No other part of greenworker refers to gevent or eventlet."""

@@ -1,6 +1,4 @@
-"""Picks the green-thread library for a pool, tells whether the process was patched for one, and calls what would block
-it in a native thread.
-"""
+"""Selects the concurrency backend for a pool, detects monkey-patching, and offloads blocking calls to a thread."""
 
 from __future__ import annotations
 
@@ -14,10 +12,10 @@ from greenworker.green.base import Library
 
 Returned = TypeVar("Returned")
 
-LOOK_INTERVAL = 0.005  # seconds between two looks whether a native thread is done
+POLL_INTERVAL = 0.005  # seconds between checks whether a native thread has finished
 
-# The modules are imported only when asked for: importing gevent or eventlet has effects on the process.
-LIBRARIES: Mapping[str, str] = {
+# Imported lazily, because importing gevent or eventlet has process-wide side effects.
+BACKENDS: Mapping[str, str] = {
     "gevent": "greenworker.green.gevent",
     "eventlet": "greenworker.green.eventlet",
     "threads": "greenworker.green.native",
@@ -26,28 +24,29 @@ LIBRARIES: Mapping[str, str] = {
 
 
 def library(pool: str) -> Library:
-    """The library for ``pool``, the name of a pool. Raises ValueError if there is no such pool."""
+    """Return the concurrency backend for the pool named ``pool``. Raise ValueError if there is no such pool."""
     try:
-        module = importlib.import_module(LIBRARIES[pool])
+        module = importlib.import_module(BACKENDS[pool])
     except KeyError:
-        raise ValueError(f"no pool is called {pool!r}; there are: {', '.join(LIBRARIES)}") from None
-    made: Library = module.LIBRARY
-    return made
+        raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(BACKENDS)}") from None
+    backend: Library = module.BACKEND
+    return backend
 
 
 def is_patched() -> bool:
-    """Whether the standard library is green in this process: then native threads must not use it to wait."""
+    """Return True if the standard library is monkey-patched, in which case native threads must not block in it."""
     return not isinstance(time.sleep, BuiltinFunctionType)
 
 
 def in_native_thread(function: Callable[[], Returned]) -> Returned:
-    """Call ``function``, which works in C without the GIL, while other green threads run. It must use nothing green.
+    """Call ``function`` in a native thread while other greenlets keep running, and return its result.
 
-    What is thrown into the caller meanwhile is raised once the function has ended, since that still uses what it was
-    given. Without green threads, or if the system gives no more threads, it is simply called.
+    ``function`` should be C code that releases the GIL, and must not use green primitives. An exception thrown into the
+    caller is deferred until the function returns, because the function is still using its arguments. Without green
+    threads, or if no thread can be started, the function is called directly.
     """
     name = getattr(time.sleep, "__module__", "").partition(".")[0]
-    if name not in LIBRARIES:
+    if name not in BACKENDS:
         return function()
     returned: list[Returned] = []
     raised: list[BaseException] = []
@@ -55,7 +54,7 @@ def in_native_thread(function: Callable[[], Returned]) -> Returned:
     def call() -> None:
         try:
             returned.append(function())
-        except BaseException as exc:  # raised below
+        except BaseException as exc:  # re-raised below
             raised.append(exc)
 
     try:
@@ -65,8 +64,8 @@ def in_native_thread(function: Callable[[], Returned]) -> Returned:
     thrown: BaseException | None = None
     while not (returned or raised):
         try:
-            time.sleep(LOOK_INTERVAL)
-        except BaseException as exc:  # raised below
+            time.sleep(POLL_INTERVAL)
+        except BaseException as exc:  # re-raised below
             thrown = thrown or exc
     if thrown is not None or raised:
         raise thrown or raised.pop()

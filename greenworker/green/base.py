@@ -1,14 +1,14 @@
-"""The interface to a green-thread library, for what the patched standard library does not offer.
+"""The interface of a concurrency backend: whatever the patched standard library does not cover.
 
-In a patched process ``threading``, ``time.sleep``, ``queue`` and ``socket`` are green, so that the same code serves
-gevent, eventlet and plain threads. A Library adds what each of them does in its own way:
+In a monkey-patched process ``threading``, ``time.sleep``, ``queue`` and ``socket`` are cooperative, so the same code
+runs on gevent, eventlet and native threads. A Backend adds the parts that differ between the three:
 
-* LoopWaiter waits until a socket is readable or another greenlet or thread calls ``ring``, whichever comes first.
-* SlotRunner starts the greenlets that tasks run in. A SlotHandle parks, wakes and interrupts one of them.
-* HubCaller lets native threads call functions in the hub, the library's event loop.
-* ``original`` returns functions as they were before patching.
+* LoopWaiter waits until a socket is readable or another greenlet or thread calls ``notify``.
+* SlotRunner spawns the greenlets that tasks run in. A SlotHandle parks, wakes and interrupts one of them.
+* HubCaller lets native threads schedule calls in the hub, the backend's event loop.
+* ``original`` returns unpatched functions.
 
-``green/backends.py`` picks the Library for a pool.
+``green/backends.py`` selects the Backend for a pool.
 """
 
 from __future__ import annotations
@@ -20,67 +20,69 @@ from typing import Any, Protocol, TypeVar
 
 
 class LoopWaiter(Protocol):
-    """Waits for one loop. Used by the greenlet (or thread) of that loop alone, except for ``ring``."""
+    """The blocking wait of one loop. Except for ``notify``, only that loop's greenlet or thread may use it."""
 
     def wait(self, fd: int, timeout: float) -> bool:
-        """Wait until ``fd`` is readable, ``ring`` was called, or ``timeout`` seconds are over.
+        """Wait until ``fd`` is readable, ``notify`` is called, or ``timeout`` seconds have passed.
 
-        Returns True if ``fd`` is readable or has failed, which the next read will show. If ``ring`` was called since
-        the last ``wait``, this one does not sleep: it only lets other greenlets run. Nobody else may wait for ``fd`` or
-        close it meanwhile.
+        Return True if ``fd`` is readable or has an error, which the next read will report. If ``notify`` was called
+        since the last ``wait``, only yield to other greenlets instead of sleeping. No other code may wait on ``fd`` or
+        close it in the meantime.
         """
 
     def give_way(self) -> None:
-        """Let other greenlets run what they can at once. The caller then has to look for all that it is rung for: rings
-        that came meanwhile do not end its next ``wait``.
+        """Yield to the greenlets that are ready to run.
+
+        This consumes pending notifications: they do not interrupt the next ``wait``, so the caller must check for work
+        afterwards.
         """
 
     def ring(self) -> None:
-        """End the current ``wait``, or the next one. Any greenlet or native thread may call this; it never blocks."""
+        """Interrupt the current ``wait``, or the next one. Never blocks; safe from any greenlet or native thread."""
 
     def close(self) -> None:
-        """Close the waiter's descriptors and watchers. Harmless twice."""
+        """Close the waiter's file descriptors and watchers. Idempotent."""
 
 
 class SlotHandle(Protocol):
-    """A slot: one greenlet (or thread) that runs jobs one after the other.
+    """A slot: one greenlet (or thread) that runs jobs one at a time.
 
-    ``run`` is the job that it has now. The pool writes it.
+    ``run`` is its current job, set by the pool.
     """
 
     run: Any
 
     def park(self) -> bool:
-        """Called inside the slot: wait for ``wake``.
+        """Wait for ``wake``. Call from inside the slot.
 
-        It may return True without a ``wake``, and may raise what other code throws into the greenlet. Returns False if
-        the greenlet was killed: the slot must end then.
+        May return True spuriously, and raises whatever other code throws into the greenlet. Return False if the
+        greenlet was killed, in which case the slot must exit.
         """
 
     def wake(self) -> None:
-        """Let the parked slot go on, soon. Any greenlet of the same hub may call it, once for each ``park``."""
+        """Schedule the parked slot to resume. Any greenlet of the same hub may call this, once per ``park``."""
 
     def throw(self, exc: BaseException, still_wanted: Callable[[], bool]) -> bool:
-        """Raise ``exc`` in the slot, soon, wherever it waits, if ``still_wanted()`` returns True at that moment.
+        """Schedule ``exc`` to be raised in the slot, wherever it is waiting, provided ``still_wanted()`` is True then.
 
-        Never waits. Returns False, and does nothing, if the library cannot do this.
+        Never blocks. Return False and do nothing if the backend does not support this.
         """
 
     def frame(self) -> FrameType | None:
-        """The innermost frame of the slot; None for a greenlet that runs at this very moment, or has ended."""
+        """Return the slot's innermost frame, or None if its greenlet is currently running or has finished."""
 
     def renew_context(self) -> bool:
-        """Called inside the slot: give it an empty ``contextvars.Context`` for the next job.
+        """Give the slot an empty ``contextvars.Context`` for its next job. Call from inside the slot.
 
-        Returns False if the library cannot do this. The caller then has to use ``Context.run``, whose frame costs 0.4
-        KB for each sleeping greenlet.
+        Return False if the backend does not support this. The caller must then use ``Context.run``, whose frame costs
+        0.4 KB per sleeping greenlet.
         """
 
     def clean(self) -> bool:
-        """Called inside the slot, between two jobs: cancel timeouts of the library that the last job left running.
+        """Cancel any gevent or eventlet timeouts that the last job left running. Call from the slot, between jobs.
 
-        Returns False if the next job would still find something of the last one on the greenlet: ``threading.local``
-        cannot be emptied. Returns True if the library cannot tell.
+        Return False if state from the last job would still leak into the next: ``threading.local`` cannot be cleared.
+        Return True if the backend cannot detect this.
         """
 
 
@@ -89,73 +91,73 @@ SlotBody = Callable[[Owner, SlotHandle], None]
 
 
 class SlotRunner(Protocol):
-    """Starts slots."""
+    """Spawns slots."""
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
-        """Start a slot, soon, which calls ``body(owner, handle)`` and ends when that returns. ``run`` is its first job.
+        """Schedule a new slot that calls ``body(owner, handle)`` and exits when it returns. ``run`` is its first job.
 
-        ``body`` should be a plain function: a bound method costs 0.2 KB for each greenlet.
+        ``body`` should be a plain function: a bound method costs 0.2 KB per greenlet.
         """
 
 
 class HubCaller(Protocol):
-    """Calls functions in the hub, for native threads."""
+    """Lets native threads schedule calls in the hub."""
 
     def call(self, function: Callable[[], object]) -> None:
-        """Have ``function``, which must not block, called soon in the hub. Any native thread may call this."""
+        """Schedule ``function``, which must not block, in the hub. Safe to call from any native thread."""
 
     def close(self) -> None:
-        """Close the caller's descriptors. Harmless twice."""
+        """Close the caller's file descriptors. Idempotent."""
 
 
 class Library(Protocol):
-    """What gevent, eventlet or plain threads provide."""
+    """A concurrency backend: gevent, eventlet or native threads."""
 
     name: str  # "gevent", "eventlet" or "native"
     green: bool
 
     def make_waiter(self) -> LoopWaiter:
-        """A waiter for the loop that calls this."""
+        """Create a waiter for the calling loop."""
 
     def make_runner(self) -> SlotRunner:
-        """A runner whose slots live in the calling thread's hub."""
+        """Create a runner whose slots run in the calling thread's hub."""
 
     def make_caller(self) -> HubCaller:
-        """A caller into the calling thread's hub."""
+        """Create a HubCaller for the calling thread's hub."""
 
     def original(self, module: str, name: str) -> Any:
-        """``module.name`` as it was before patching."""
+        """Return the unpatched ``module.name``."""
 
     def current(self) -> Any:
-        """The calling greenlet; None for plain threads. While it waits, its ``gr_frame`` is its innermost frame."""
+        """Return the current greenlet, or None with native threads. While it waits, ``gr_frame`` is its top frame."""
 
     def hub(self) -> Any:
-        """The greenlet in which the calling thread's hub runs; None for plain threads."""
+        """Return the greenlet of the calling thread's hub, or None with native threads."""
 
     def run_soon(self, function: Callable[[], object]) -> None:
-        """Have the calling thread's hub call ``function``, which must not block. Plain threads call it at once."""
+        """Schedule ``function``, which must not block, in this thread's hub. With native threads, call it at once."""
 
-    def let_greenlets_nest(self) -> None:
-        """From now on, a greenlet that another one waits for returns to that, even if it has waited in the hub.
+    def allow_nested_greenlets(self) -> None:
+        """Make a nested greenlet return to its parent even after it has waited in the hub.
 
-        SQLAlchemy runs its synchronous code in such greenlets where it is used with asyncio.
+        SQLAlchemy's asyncio support runs its synchronous code in such greenlets.
         """
 
     def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
-        """Hand to ``share`` (see HubCalls) what native threads cannot call by themselves. Call it once in a process.
+        """Pass each function that is unsafe in native threads to ``share`` (see HubCalls). Call once per process.
 
-        Returns a context manager, in which each native thread has to do its work.
+        Return a context manager that each native thread must enter while it works.
         """
 
     def note_timeouts(self) -> None:
-        """From now on, record each timeout of the library on the greenlet that starts it, for ``SlotHandle.clean``.
+        """Start recording each timeout on the greenlet that starts it, for ``SlotHandle.clean``.
 
-        Call it once in a process. Does nothing for plain threads.
+        Call once per process. Does nothing with native threads.
         """
 
     def install_context_inheritance(self) -> None:
-        """From now on, have each greenlet start with a copy of the ``contextvars`` of the one that spawns it.
+        """Make every new greenlet start with a copy of its spawner's ``contextvars``.
 
-        Neither library does so by itself. It is needed so that log lines of greenlets that a task spawns have the
-        task's id. Call it once in a process. Does nothing for plain threads.
+        Neither gevent nor eventlet does this by default. It puts the task's id on log lines from greenlets that the
+        task spawns. Call once per process. Does nothing with native threads.
         """

@@ -1,7 +1,7 @@
-"""The Library for eventlet. Waiting uses listeners of its hub, and slots are GreenThreads.
+"""The eventlet backend. Waits use the hub's listeners, and slots are GreenThreads.
 
-eventlet is being retired by its maintainers. Everything that greenworker does with it is in this file and in one
-function of ``patching.py``, so that it is easy to remove.
+eventlet's maintainers are retiring it. To make it easy to remove, eventlet-specific code is confined to this file and
+to the patches in ``patching.py`` and ``processes.py``.
 """
 
 from __future__ import annotations
@@ -29,67 +29,66 @@ from eventlet import patcher
 from greenlet import GreenletExit, getcurrent
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
-from greenworker.green.patching import let_threads_inherit
+from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.run_queue import Turns
-from greenworker.green.timeouts import TIMEOUTS, cancel_pending, noting_start
+from greenworker.green.timeouts import TIMEOUTS, cancel_pending, tracking_start
 from greenworker.green.waiting import HubWaiter
 
 
-class Bell:
-    """An eventfd that the hub listens to, with which native threads call a function in the hub.
+class HubWakeup:
+    """An eventfd that the hub listens on, through which native threads trigger a callback in the hub.
 
-    There is no other way: nothing else wakes a sleeping hub, and its lists are not thread-safe.
+    Nothing else wakes a sleeping eventlet hub, and its lists are not thread-safe.
     """
 
-    def __init__(self, on_rung: Callable[[], None]) -> None:
+    def __init__(self, callback: Callable[[], None]) -> None:
         self._hub = eventlet.hubs.get_hub()
-        self._on_rung = on_rung
-        # A native lock. ``ring`` must not write to the descriptor's number after it was closed and given to another
-        # file.
-        self._closing = LIBRARY.original("_thread", "allocate_lock")()
+        self._callback = callback
+        # A native lock. ``notify`` must not write to the descriptor after it has been closed and reused.
+        self._closing = BACKEND.original("_thread", "allocate_lock")()
         self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._listener: Any = self._hub.add(self._hub.READ, self._fd, self._rung, self._rung, None)
+        self._listener: Any = self._hub.add(self._hub.READ, self._fd, self._on_readable, self._on_readable, None)
 
-    def ring(self) -> None:
-        """Have ``on_rung`` called in the hub. Any native thread may call it. Does nothing after ``close``."""
+    def notify(self) -> None:
+        """Schedule ``callback`` in the hub. Safe to call from any native thread. Does nothing after ``close``."""
         with self._closing:
             if self._fd >= 0:
                 os.eventfd_write(self._fd, 1)
 
     def close(self) -> None:
-        """Stop listening. Harmless twice."""
+        """Stop listening. Idempotent."""
         with self._closing:
             if self._fd >= 0:
                 self._hub.remove(self._listener)
                 os.close(self._fd)
                 self._fd = -1
 
-    def _rung(self, fd: int) -> None:
+    def _on_readable(self, fd: int) -> None:
         os.eventfd_read(fd)
-        self._on_rung()
+        self._callback()
 
 
 class EventletWaiter(HubWaiter):
-    """Implements base.LoopWaiter.
+    """The LoopWaiter for eventlet.
 
-    Each wait adds a listener, which costs two system calls. gevent's waiter keeps its watcher, but eventlet allows only
-    one reader for each socket, and others read it, too (for the end of a TLS connection).
+    Each wait adds a listener, at the cost of two system calls. gevent's waiter reuses its watcher, but eventlet allows
+    only one reader per socket, and other code reads from it too (to shut down a TLS connection).
     """
 
     def __init__(self) -> None:
         hub = eventlet.hubs.get_hub()
         super().__init__(hub, partial(hub.schedule_call_global, 0))
-        self._thread_ident = LIBRARY.original("_thread", "get_ident")
-        self._home = self._thread_ident()
+        self._thread_ident = BACKEND.original("_thread", "get_ident")
+        self._hub_thread = self._thread_ident()
         self._readable = False
-        self._bell = Bell(self._on_ring)
-        self._poll = LIBRARY.original("select", "poll")
-        self._poll_in = LIBRARY.original("select", "POLLIN")
+        self._wakeup = HubWakeup(self._on_notify)
+        self._poll = BACKEND.original("select", "poll")
+        self._poll_in = BACKEND.original("select", "POLLIN")
 
     def wait(self, fd: int, timeout: float) -> bool:
         self._readable = False
         self._waiting = getcurrent()
-        if self._rung:  # the bell's event may have been handled while nobody waited
+        if self._notified:  # the wakeup may have been handled while no greenlet was waiting
             timeout = 0.0
         timer = listener = None
         try:
@@ -103,25 +102,25 @@ class EventletWaiter(HubWaiter):
                 timer.cancel()
             if listener is not None:
                 self._hub.remove(listener)
-        self._rung = False
+        self._notified = False
         return self._readable or self._is_readable(fd)
 
     def ring(self) -> None:
-        if self._rung:
+        if self._notified:
             return
-        self._rung = True
-        if self._thread_ident() == self._home:
-            self._hub.schedule_call_global(0, self._on_ring)
+        self._notified = True
+        if self._thread_ident() == self._hub_thread:
+            self._hub.schedule_call_global(0, self._on_notify)
         else:
-            self._bell.ring()
+            self._wakeup.notify()
 
     def close(self) -> None:
-        self._rung = True  # so that later calls of ``ring`` do nothing
-        self._bell.close()
+        self._notified = True  # turns later ``notify`` calls into no-ops
+        self._wakeup.close()
 
     def _is_readable(self, fd: int) -> bool:
-        # The hub runs scheduled calls before it polls, so a loop that is rung all the time would never learn that its
-        # socket is readable.
+        # The hub runs scheduled calls before it polls, so a loop that is notified constantly would never see its socket
+        # become readable.
         poll = self._poll()
         poll.register(fd, self._poll_in)
         return bool(poll.poll(0))
@@ -131,31 +130,30 @@ class EventletWaiter(HubWaiter):
         self._end_wait()
 
     def _on_closed(self, *_exc_info: Any) -> None:
-        """The descriptor was closed while we waited for it. The next read will raise an error."""
+        """Handle the descriptor being closed during a wait. The next read will raise."""
         self._readable = True
         self._end_wait()
 
 
 class EventletSlot:
-    """Implements base.SlotHandle by a GreenThread.
+    """A SlotHandle backed by a GreenThread.
 
-    Road not taken: in a bare greenlet, ``threading.current_thread()``, which every log line calls, takes 50 times as
-    long.
+    Not a raw greenlet: in one, ``threading.current_thread()``, which every log line calls, is 50 times slower.
     """
 
-    __slots__ = ("_greenlet", "_hub", "_parked", "_turns", "run")
+    __slots__ = ("_greenlet", "_hub", "_parked", "_run_queue", "run")
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, turns: Turns) -> None:
+    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: Turns) -> None:
         self.run = run
         self._hub = hub
-        self._turns = turns
+        self._run_queue = run_queue
         self._parked = False
         self._greenlet = eventlet.greenthread.GreenThread(hub.greenlet)
-        # As eventlet.spawn does it, but through Turns.
-        turns.add(partial(self._greenlet.switch, body, (owner, self), {}))
+        # Like eventlet.spawn, but through the run queue.
+        run_queue.add(partial(self._greenlet.switch, body, (owner, self), {}))
 
     def park(self) -> bool:
-        """Wait for ``wake``, in the slot itself. False if the greenlet was killed."""
+        """Wait for ``wake``. Return False if the greenlet was killed."""
         self._parked = True
         try:
             self._hub.switch()
@@ -166,7 +164,7 @@ class EventletSlot:
         return True
 
     def wake(self) -> None:
-        self._turns.add(self._wake_now)
+        self._run_queue.add(self._wake_now)
 
     def throw(self, exc: BaseException, still_wanted: Callable[[], bool]) -> bool:
         self._hub.schedule_call_global(0, self._throw_now, exc, still_wanted)
@@ -180,7 +178,7 @@ class EventletSlot:
         return True
 
     def clean(self) -> bool:
-        """Always returns True, since it cannot tell: eventlet keeps a ``threading.local``'s values in that object."""
+        """Always return True. Leaks cannot be detected, because eventlet stores values on the ``threading.local``."""
         cancel_pending(self._greenlet.__dict__.pop(TIMEOUTS, ()))
         return True
 
@@ -194,39 +192,39 @@ class EventletSlot:
 
 
 class EventletRunner:
-    """Implements base.SlotRunner."""
+    """The SlotRunner for eventlet."""
 
     def __init__(self) -> None:
         self._hub = eventlet.hubs.get_hub()
-        # Both are the same: between two rounds of scheduled calls the hub always polls.
+        # One function serves both purposes, because the hub always polls between rounds of scheduled calls.
         run_soon = partial(self._hub.schedule_call_global, 0)
-        self._turns = Turns(run_soon, run_soon)
+        self._run_queue = Turns(run_soon, run_soon)
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
-        return EventletSlot(body, owner, run, self._hub, self._turns)
+        return EventletSlot(body, owner, run, self._hub, self._run_queue)
 
 
 class EventletCaller:
-    """Implements base.HubCaller. Any native thread fills ``_line`` and rings the bell, and the hub empties it."""
+    """The HubCaller for eventlet. Native threads append to ``_calls`` and wake the hub, which drains it."""
 
     def __init__(self) -> None:
-        self._line: deque[Callable[[], object]] = deque()
-        self._bell = Bell(self._run)
+        self._calls: deque[Callable[[], object]] = deque()
+        self._wakeup = HubWakeup(self._run)
 
     def call(self, function: Callable[[], object]) -> None:
-        self._line.append(function)
-        self._bell.ring()
+        self._calls.append(function)
+        self._wakeup.notify()
 
     def close(self) -> None:
-        self._bell.close()
+        self._wakeup.close()
 
     def _run(self) -> None:
-        while self._line:
-            self._line.popleft()()
+        while self._calls:
+            self._calls.popleft()()
 
 
-class EventletLibrary:
-    """See green/base.Library."""
+class EventletBackend:
+    """The Backend for eventlet."""
 
     name = "eventlet"
     green = True
@@ -252,13 +250,13 @@ class EventletLibrary:
     def run_soon(self, function: Callable[[], object]) -> None:
         eventlet.hubs.get_hub().schedule_call_global(0, function)
 
-    def let_greenlets_nest(self) -> None:
+    def allow_nested_greenlets(self) -> None:
         hub_class = eventlet.hubs.hub.BaseHub
         hub_class.switch = _nesting_switch(hub_class.switch)
 
     def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
-        # A native lock. eventlet asks for it while it holds the lock of imports, which is native, too; nobody waits for
-        # anything else while he has it.
+        # Use a native lock: eventlet acquires it while holding the import lock, which is also native. No holder of this
+        # lock ever waits for anything else.
         threading._active_limbo_lock = self.original("_thread", "RLock")()  # type: ignore[attr-defined]
         share(eventlet.semaphore.Semaphore, "acquire", "release")
         share(eventlet.lock.Lock, "release")
@@ -269,12 +267,12 @@ class EventletLibrary:
         return _own_hub
 
     def note_timeouts(self) -> None:
-        if not hasattr(eventlet.Timeout.start, "greenworker_notes"):
-            eventlet.Timeout.start = noting_start(eventlet.Timeout.start, eventlet.getcurrent)
+        if not hasattr(eventlet.Timeout.start, "greenworker_tracks"):
+            eventlet.Timeout.start = tracking_start(eventlet.Timeout.start, eventlet.getcurrent)
 
     def install_context_inheritance(self) -> None:
-        """eventlet has no hook for this, so the two functions that every spawn goes through are wrapped, once."""
-        let_threads_inherit()
+        """Wrap the two functions that every spawn goes through, since eventlet has no spawn hook. Idempotent."""
+        inherit_context_in_threads()
         if getattr(eventlet.greenthread, "greenworker_inherits", False):
             return
         green_thread = eventlet.greenthread.GreenThread
@@ -284,7 +282,7 @@ class EventletLibrary:
 
 
 def _nesting_switch(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap the hub's ``switch``, which makes the hub the parent of each greenlet that waits."""
+    """Wrap the hub's ``switch``, which would otherwise reparent every waiting greenlet to the hub."""
 
     def switch(hub: Any) -> Any:
         parent = getcurrent().parent
@@ -298,7 +296,7 @@ def _nesting_switch(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 @contextlib.contextmanager
 def _own_hub() -> Iterator[None]:
-    """At the end, close the hub that the calling thread has got if it has waited for a socket."""
+    """On exit, close the hub that eventlet created for the calling thread if that thread waited on a socket."""
     try:
         yield
     finally:
@@ -329,4 +327,4 @@ def inheriting_spawn_n(original: Callable[..., Any]) -> Callable[..., Any]:
     return spawn_n
 
 
-LIBRARY = EventletLibrary()
+BACKEND = EventletBackend()

@@ -1,7 +1,6 @@
-"""The Library for gevent. Waiting uses watchers of its loop, and slots are bare greenlets.
+"""The gevent backend. Waits use the watchers of gevent's loop, and slots are raw greenlets.
 
-The rule this file keeps: only the hub switches into another greenlet, because while the hub runs, no other greenlet
-does.
+Rule: only the hub switches to another greenlet, because no other greenlet is running while the hub is.
 """
 
 from __future__ import annotations
@@ -30,39 +29,39 @@ from gevent._hub_local import set_hub
 from greenlet import GreenletExit, getcurrent, greenlet
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
-from greenworker.green.patching import let_threads_inherit
+from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.run_queue import LONGEST_TURN, Turns
-from greenworker.green.timeouts import TIMEOUTS, cancel_pending, noting_start
+from greenworker.green.timeouts import TIMEOUTS, cancel_pending, tracking_start
 from greenworker.green.waiting import HubWaiter
 
 READ = 1  # libev's EV_READ
-SHORTEST_WAIT = 1e-6  # seconds: a repeating timer of 0 would never fire
+MIN_WAIT = 1e-6  # seconds; a repeating timer of 0 would never fire
 
 
 class GeventWaiter(HubWaiter):
-    """Implements base.LoopWaiter by an io watcher, a timer and an async watcher, which are kept from wait to wait."""
+    """A LoopWaiter built on an io watcher, a timer and an async watcher, all reused between waits."""
 
     def __init__(self) -> None:
         hub = get_hub()
         super().__init__(hub, hub.loop.run_callback)
         self._readable = False
-        self._turned_at = 0.0  # monotonic; when the hub had its last turn
+        self._polled_at = 0.0  # monotonic time at which the hub last polled
         self._fd = -1
         self._io: Any = None
         self._timeout = -1.0
         self._timer: Any = None
-        # Road not taken: run_callback_threadsafe. Callbacks run before the loop polls, so a loop that is rung all the
-        # time would never learn that its socket is readable. An async watcher runs together with what the poll found.
+        # Not run_callback_threadsafe: callbacks run before the loop polls, so a loop that is notified constantly would
+        # never see its socket become readable. An async watcher runs together with the poll's events.
         self._async: Any = self._hub.loop.async_(ref=False)
-        self._async.start(self._on_ring)
+        self._async.start(self._on_notify)
 
     def wait(self, fd: int, timeout: float) -> bool:
         if fd != self._fd:
             self._watch(fd)
         if timeout != self._timeout:
-            self._time(timeout)
+            self._set_timeout(timeout)
         self._readable = False
-        if self._rung:  # the async watcher may have run while nobody waited
+        if self._notified:  # the async watcher may have fired while no greenlet was waiting
             self._async.send()
         self._waiting = getcurrent()
         try:
@@ -74,27 +73,27 @@ class GeventWaiter(HubWaiter):
             self._waiting = None
             self._timer.stop()
             self._io.stop()
-        self._rung = False
-        self._turned_at = time.monotonic()
+        self._notified = False
+        self._polled_at = time.monotonic()
         return self._readable
 
     def give_way(self) -> None:
-        if time.monotonic() - self._turned_at < LONGEST_TURN:
+        if time.monotonic() - self._polled_at < LONGEST_TURN:
             super().give_way()
         else:
-            # gevent makes a hundred rounds of callbacks before it looks at its timers. Where messages are large, each
-            # round may take 50 ms, and all timers would be 5 s late. So this waits for a timer, too.
-            gevent.sleep(SHORTEST_WAIT)
-            self._rung = False
-        self._turned_at = time.monotonic()
+            # gevent runs a hundred rounds of callbacks before it checks its timers. With large messages a round can
+            # take 50 ms, which would make every timer 5 s late. Sleeping on a timer forces the check.
+            gevent.sleep(MIN_WAIT)
+            self._notified = False
+        self._polled_at = time.monotonic()
 
     def ring(self) -> None:
-        if not self._rung:
-            self._rung = True
+        if not self._notified:
+            self._notified = True
             self._async.send()
 
     def close(self) -> None:
-        self._rung = True  # so that later calls of ``ring`` leave the closed watcher alone
+        self._notified = True  # keeps later ``notify`` calls away from the closed watcher
         for watcher in (self._io, self._timer, self._async):
             if watcher is not None:
                 watcher.close()
@@ -104,16 +103,16 @@ class GeventWaiter(HubWaiter):
         if self._io is not None:
             self._io.close()
         self._io = self._hub.loop.io(fd, READ)
-        # If both a ring and the socket end a wait, this callback must come first, so that ``wait`` returns "readable".
+        # If a notification and the socket fire together, this callback must run first so that ``wait`` returns True.
         self._io.priority = self._hub.loop.MAXPRI
         self._fd = fd
 
-    def _time(self, timeout: float) -> None:
+    def _set_timeout(self, timeout: float) -> None:
         if self._timer is not None:
             self._timer.close()
-        # A repeating timer, because only again() begins the whole time anew: start() would go on with what the last
-        # wait has left of it.
-        self._timer = self._hub.loop.timer(0.0, max(SHORTEST_WAIT, timeout))
+        # A repeating timer, because only again() restarts the full timeout: start() would resume with the time left
+        # over from the last wait.
+        self._timer = self._hub.loop.timer(0.0, max(MIN_WAIT, timeout))
         self._timeout = timeout
 
     def _on_readable(self) -> None:
@@ -121,27 +120,27 @@ class GeventWaiter(HubWaiter):
         self._end_wait()
 
     def _on_timeout(self) -> None:
-        # If a socket is closed and a new one gets its number before the hub has run, libev does not notice, and the
-        # watcher never fires. So after a timeout a new watcher is made. One for each wait would cost a third of the
-        # wait.
+        # If a socket is closed and its descriptor reused before the hub runs, libev does not notice and the watcher
+        # never fires. So the watcher is recreated after a timeout. Recreating it for every wait would add a third to
+        # the cost of a wait.
         self._fd = -1
         self._end_wait()
 
 
 class GeventSlot:
-    """Implements base.SlotHandle by a bare greenlet, which needs half the memory and time of a gevent.Greenlet."""
+    """A SlotHandle backed by a raw greenlet, which takes half the memory and time of a gevent.Greenlet."""
 
-    __slots__ = ("_greenlet", "_parked", "_turns", "run")
+    __slots__ = ("_greenlet", "_parked", "_run_queue", "run")
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, turns: Turns) -> None:
+    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: Turns) -> None:
         self.run = run
         self._greenlet = greenlet(body, hub)
-        self._turns = turns
+        self._run_queue = run_queue
         self._parked = False
-        turns.add(partial(self._greenlet.switch, owner, self))
+        run_queue.add(partial(self._greenlet.switch, owner, self))
 
     def park(self) -> bool:
-        """Wait for ``wake``, in the slot itself. False if the greenlet was killed."""
+        """Wait for ``wake``. Return False if the greenlet was killed."""
         self._parked = True
         try:
             self._greenlet.parent.switch()  # the hub
@@ -152,7 +151,7 @@ class GeventSlot:
         return True
 
     def wake(self) -> None:
-        self._turns.add(self._wake_now)
+        self._run_queue.add(self._wake_now)
 
     def throw(self, exc: BaseException, still_wanted: Callable[[], bool]) -> bool:
         self._greenlet.parent.loop.run_callback(self._throw_now, exc, still_wanted)
@@ -166,16 +165,17 @@ class GeventSlot:
         return True
 
     def clean(self) -> bool:
-        left = self._greenlet.__dict__
-        if not left:
+        attributes = self._greenlet.__dict__
+        if not attributes:
             return True
-        cancel_pending(left.pop(TIMEOUTS, ()))
-        # What is left: keys of gevent's threading.local, and the tree locals that spawning a greenlet creates.
-        return not left
+        cancel_pending(attributes.pop(TIMEOUTS, ()))
+        # Anything that remains belongs to gevent's threading.local, or is the tree locals created by spawning a
+        # greenlet.
+        return not attributes
 
     def _wake_now(self) -> None:
-        # A late switch, meant for something that the slot waited for earlier, may have woken it already. Then it runs a
-        # job, which this switch would wake from its own waiting.
+        # A stale switch, meant for an earlier wait, may already have woken the slot. It is then running a job, and
+        # switching to it would interrupt that job's own wait.
         if self._parked:
             self._greenlet.switch()
 
@@ -185,25 +185,27 @@ class GeventSlot:
 
 
 class GeventRunner:
-    """Implements base.SlotRunner."""
+    """The SlotRunner for gevent."""
 
     def __init__(self) -> None:
         self._hub = get_hub()
-        self._polled: Any = self._hub.loop.async_(ref=False)  # runs together with what the poll found, see GeventWaiter
-        # After timers and sockets that are due, or each of them would have to wait for one more task that computes.
-        self._polled.priority = self._hub.loop.MINPRI
-        self._turns = Turns(self._hub.loop.run_callback, self._run_after_poll)
+        self._after_poll: Any = self._hub.loop.async_(
+            ref=False
+        )  # runs together with the poll's events: see GeventWaiter
+        # Run after ready timers and sockets, or each of them would have to wait for one more CPU-bound task.
+        self._after_poll.priority = self._hub.loop.MINPRI
+        self._run_queue = Turns(self._hub.loop.run_callback, self._run_after_poll)
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
-        return GeventSlot(body, owner, run, self._hub, self._turns)
+        return GeventSlot(body, owner, run, self._hub, self._run_queue)
 
     def _run_after_poll(self, function: Callable[[], None]) -> None:
-        self._polled.start(function)
-        self._polled.send()
+        self._after_poll.start(function)
+        self._after_poll.send()
 
 
 class GeventCaller:
-    """Implements base.HubCaller by gevent's own thread-safe callbacks."""
+    """A HubCaller that uses gevent's thread-safe callbacks."""
 
     def __init__(self) -> None:
         self._loop: Any = get_hub().loop
@@ -212,11 +214,11 @@ class GeventCaller:
         self._loop.run_callback_threadsafe(function)
 
     def close(self) -> None:
-        """Nothing to do."""
+        """There is nothing to close."""
 
 
-class GeventLibrary:
-    """See green/base.Library."""
+class GeventBackend:
+    """The Backend for gevent."""
 
     name = "gevent"
     green = True
@@ -243,19 +245,19 @@ class GeventLibrary:
         get_hub().loop.run_callback(function)
 
     def install_context_inheritance(self) -> None:
-        # gevent keeps a set of these functions, so adding one twice is harmless. gevent.spawn_raw does not call them.
+        # gevent stores spawn callbacks in a set, so this is idempotent. gevent.spawn_raw does not call them.
         gevent.Greenlet.add_spawn_callback(inherit_context)
-        let_threads_inherit()
+        inherit_context_in_threads()
 
-    def let_greenlets_nest(self) -> None:
-        """Nothing to do."""
+    def allow_nested_greenlets(self) -> None:
+        """gevent supports this natively."""
 
     def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
         hub = get_hub()
-        share(type(hub), "wait")  # time.sleep ends up here, too
+        share(type(hub), "wait")  # also covers time.sleep
         share(type(hub.resolver), "getaddrinfo", "getnameinfo", "gethostbyaddr", "gethostbyname", "gethostbyname_ex")
         share(gevent.thread, "_start_new_greenlet")
-        if hasattr(gevent.thread, "_ThreadHandle"):  # from Python 3.13 on
+        if hasattr(gevent.thread, "_ThreadHandle"):  # Python 3.13 and later
             share(gevent.thread._ThreadHandle, "join")
         share(gevent.thread.LockType, "acquire", "release")
         share(gevent._socketcommon.SocketMixin, "_wait", "_internal_connect", "_drop_events_and_close", "shutdown")
@@ -268,16 +270,16 @@ class GeventLibrary:
         share(queue.SimpleQueue, "get", "put")
         for kind in queue.Queue, queue.LifoQueue, queue.PriorityQueue:
             share(kind, "get", "put", "join", "task_done")
-        return partial(_borrow, hub)
+        return partial(_use_hub, hub)
 
     def note_timeouts(self) -> None:
-        if not hasattr(gevent.Timeout.start, "greenworker_notes"):
-            gevent.Timeout.start = noting_start(gevent.Timeout.start, getcurrent)
+        if not hasattr(gevent.Timeout.start, "greenworker_tracks"):
+            gevent.Timeout.start = tracking_start(gevent.Timeout.start, getcurrent)
 
 
 @contextlib.contextmanager
-def _borrow(hub: Any) -> Iterator[None]:
-    """Let the calling thread use ``hub``, or it would get one of its own, in which nothing wakes it."""
+def _use_hub(hub: Any) -> Iterator[None]:
+    """Make the calling thread use ``hub``. Otherwise it would get a hub of its own, which nothing would wake."""
     set_hub(hub)
     try:
         yield
@@ -286,8 +288,8 @@ def _borrow(hub: Any) -> Iterator[None]:
 
 
 def inherit_context(spawned: greenlet) -> None:
-    """Give ``spawned``, a greenlet that was not started yet, a copy of the current context."""
+    """Give the unstarted greenlet ``spawned`` a copy of the current context."""
     spawned.gr_context = contextvars.copy_context()
 
 
-LIBRARY = GeventLibrary()
+BACKEND = GeventBackend()

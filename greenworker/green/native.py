@@ -1,4 +1,4 @@
-"""The Library without green threads, for the pools ``threads`` and ``solo``. Slots are threads."""
+"""The native-thread backend, for the ``threads`` and ``solo`` pools. Slots are threads."""
 
 from __future__ import annotations
 
@@ -17,43 +17,43 @@ from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotH
 
 
 class NativeWaiter:
-    """Implements base.LoopWaiter by poll() and an eventfd. For ``_rung`` see waiting.py."""
+    """A LoopWaiter built on poll() and an eventfd. See waiting.py for ``_notified``."""
 
     def __init__(self) -> None:
-        self._rung = False
+        self._notified = False
         self._fd = -1
-        # ``ring`` must not write to the descriptor's number after it was closed and given to another file.
+        # ``notify`` must not write to the descriptor after it has been closed and reused.
         self._closing = threading.Lock()
-        self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._poll = select.poll()
-        self._poll.register(self._bell, select.POLLIN)
+        self._poll.register(self._wakeup_fd, select.POLLIN)
 
     def wait(self, fd: int, timeout: float) -> bool:
         if fd != self._fd:
             self._watch(fd)
         ready = [found for found, _event in self._poll.poll(max(0.0, timeout) * 1e3)]
-        if self._bell in ready:
-            # Read before the flag is cleared. In the other order, a ring between the two would be lost.
-            os.eventfd_read(self._bell)
-        self._rung = False
+        if self._wakeup_fd in ready:
+            # Read before clearing the flag. In the opposite order, a notification between the two would be lost.
+            os.eventfd_read(self._wakeup_fd)
+        self._notified = False
         return fd in ready
 
     def give_way(self) -> None:
-        """Does nothing: the system lets threads take turns."""
+        """Do nothing: the OS schedules threads preemptively."""
 
     def ring(self) -> None:
-        if self._rung:
+        if self._notified:
             return
-        self._rung = True
+        self._notified = True
         with self._closing:
-            if self._bell >= 0:
-                os.eventfd_write(self._bell, 1)
+            if self._wakeup_fd >= 0:
+                os.eventfd_write(self._wakeup_fd, 1)
 
     def close(self) -> None:
         with self._closing:
-            if self._bell >= 0:
-                os.close(self._bell)
-                self._bell = -1
+            if self._wakeup_fd >= 0:
+                os.close(self._wakeup_fd)
+                self._wakeup_fd = -1
 
     def _watch(self, fd: int) -> None:
         if self._fd >= 0:
@@ -63,7 +63,7 @@ class NativeWaiter:
 
 
 class NativeSlot:
-    """Implements base.SlotHandle by a thread, which parks by waiting for a lock that ``wake`` releases."""
+    """A SlotHandle backed by a thread, which parks by blocking on a lock that ``wake`` releases."""
 
     __slots__ = ("_parked", "_thread", "run")
 
@@ -71,52 +71,52 @@ class NativeSlot:
         self.run = run
         self._parked = threading.Lock()
         self._parked.acquire()
-        # A daemon, so that a task in a blocking call cannot keep the process alive after the shutdown timeout.
+        # A daemon thread, so that a blocked task cannot keep the process alive past the shutdown timeout.
         self._thread = threading.Thread(target=body, args=(owner, self), name="greenworker-slot", daemon=True)
         self._thread.start()
 
     def park(self) -> bool:
-        """Wait for ``wake``, in the slot's own thread."""
+        """Wait for ``wake``."""
         return self._parked.acquire()
 
     def wake(self) -> None:
         self._parked.release()
 
     def throw(self, exc: BaseException, still_wanted: Callable[[], bool]) -> bool:
-        """Not possible: nothing can be raised in a thread that is in a blocking call."""
+        """Return False: an exception cannot be raised in a thread that is in a blocking call."""
         return False
 
     def frame(self) -> FrameType | None:
         return without_gc(sys._current_frames).get(self._thread.ident or 0)
 
     def renew_context(self) -> bool:
-        """Not possible: Python code cannot replace a thread's context."""
+        """Return False: Python code cannot replace a thread's context."""
         return False
 
     def clean(self) -> bool:
-        """Does nothing. A ``threading.local`` keeps its values for the next job, as in any thread pool."""
+        """Do nothing. As in any thread pool, ``threading.local`` values carry over to the next job."""
         return True
 
 
 class NativeRunner:
-    """Implements base.SlotRunner."""
+    """The SlotRunner for native threads."""
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return NativeSlot(body, owner, run)
 
 
 class NativeCaller:
-    """Implements base.HubCaller. There is no hub, so functions are called in the calling thread."""
+    """The HubCaller for native threads. There is no hub, so functions run in the calling thread."""
 
     def call(self, function: Callable[[], object]) -> None:
         function()
 
     def close(self) -> None:
-        """Nothing to do."""
+        """There is nothing to close."""
 
 
-class NativeLibrary:
-    """See green/base.Library."""
+class NativeBackend:
+    """The Backend for native threads."""
 
     name = "native"
     green = False
@@ -142,18 +142,18 @@ class NativeLibrary:
     def run_soon(self, function: Callable[[], object]) -> None:
         function()
 
-    def let_greenlets_nest(self) -> None:
-        """Nothing to do."""
+    def allow_nested_greenlets(self) -> None:
+        """Do nothing: there is no hub."""
 
     def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
-        """Nothing to do: there is nothing else than threads."""
+        """Share nothing: all threads are native."""
         return nullcontext
 
     def note_timeouts(self) -> None:
-        """Nothing to do: threads have no such timeouts."""
+        """Do nothing: native threads have no such timeouts."""
 
     def install_context_inheritance(self) -> None:
-        """Nothing to do. A thread begins with an empty context; a task that starts one has to pass its own on."""
+        """Do nothing. A thread starts with an empty context; a task that starts one must pass its own along."""
 
 
-LIBRARY = NativeLibrary()
+BACKEND = NativeBackend()

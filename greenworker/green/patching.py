@@ -1,7 +1,7 @@
-"""Patches the standard library for green threads, and finds modules that will block them all the same.
+"""Monkey-patches the standard library, and detects modules that would still block the event loop.
 
-The rule this file keeps: it is imported before anything is patched, so it must not import anything that uses sockets,
-locks or threads. gevent and eventlet are imported inside functions.
+Rule: this module is imported before anything is patched, so it must not import anything that uses sockets, locks or
+threads. gevent and eventlet are imported inside functions.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from greenworker.errors import PatchError
 GREEN_POOLS = ("gevent", "eventlet")
 POOLS = (*GREEN_POOLS, "threads", "solo")
 
-# Both libraries replace names inside these modules. So `import socket` before patching is harmless, but `from socket
-# import socket` keeps the unpatched class.
+# gevent and eventlet replace names inside these modules. So `import socket` before patching is harmless, but `from
+# socket import socket` holds on to the unpatched class.
 PATCHED_MODULES = (
     "_thread", "os", "queue", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time",
 )  # fmt: skip
 
 
 class Finding(NamedTuple):
-    """Something that may block all tasks of the process: the module, the problem, and what to do about it."""
+    """A problem that may block every task in the process, with the module at fault and the fix."""
 
     module: str
     problem: str
@@ -38,52 +38,52 @@ class Finding(NamedTuple):
 
 
 class Audit(NamedTuple):
-    """What ``patch`` found. ``early``: standard modules that were imported before patching, which is harmless."""
+    """The result of ``patch``. ``early`` lists standard modules imported before patching, which is harmless."""
 
     pool: str
     findings: tuple[Finding, ...] = ()
     early: tuple[str, ...] = ()
 
 
-class Driver(NamedTuple):
-    """A library that waits for the network in C code, which patching cannot change.
+class BlockingDriver(NamedTuple):
+    """A library that does network I/O in C, where monkey-patching has no effect.
 
-    ``mended_by``: if one of these modules is loaded, the library's own green mode is on.
+    If any module in ``fixed_by`` is loaded, the library's own cooperative mode is enabled.
     """
 
     module: str
     remedy: str
-    mended_by: tuple[str, ...] = ()
+    fixed_by: tuple[str, ...] = ()
 
 
-DRIVERS = (
-    Driver("psycopg2", "install psycogreen: greenworker switches it on"),
-    Driver("MySQLdb", "use PyMySQL, which is Python and is patched"),
-    Driver("_mysql_connector", "connect with use_pure=True"),
-    Driver("confluent_kafka", "use kafka-python, or call it with poll(0) and time.sleep between"),
-    Driver(
+BLOCKING_DRIVERS = (
+    BlockingDriver("psycopg2", "install psycogreen, which greenworker enables automatically"),
+    BlockingDriver("MySQLdb", "use PyMySQL, which is pure Python"),
+    BlockingDriver("_mysql_connector", "connect with use_pure=True"),
+    BlockingDriver("confluent_kafka", "use kafka-python, or alternate poll(0) with time.sleep"),
+    BlockingDriver(
         "grpc",
-        "call grpc.experimental.{pool}.init_{pool}() before the first channel is made",
+        "call grpc.experimental.{pool}.init_{pool}() before creating the first channel",
         ("grpc.experimental.gevent", "grpc.experimental.eventlet"),
     ),
-    Driver("cx_Oracle", "use oracledb in its thin mode"),
-    Driver("oracledb", "do not call init_oracle_client(): the thin mode is Python and is patched"),
-    Driver("pyodbc", "run its tasks in a worker with the pool 'threads'"),
-    Driver("pymssql", "hand pymssql.set_wait_callback() a green wait, or run its tasks with the pool 'threads'"),
-    Driver("ibm_db", "run its tasks in a worker with the pool 'threads'"),
-    Driver("pylibmc", "use pymemcache, which is Python and is patched"),
-    Driver("pycurl", "use requests or httpx, which are Python and are patched"),
-    Driver("zmq", "import zmq.green in its place", ("zmq.green",)),
+    BlockingDriver("cx_Oracle", "use oracledb in thin mode"),
+    BlockingDriver("oracledb", "do not call init_oracle_client(): thin mode is pure Python"),
+    BlockingDriver("pyodbc", "run its tasks in a worker with the 'threads' pool"),
+    BlockingDriver("pymssql", "pass a cooperative wait to pymssql.set_wait_callback(), or use the 'threads' pool"),
+    BlockingDriver("ibm_db", "run its tasks in a worker with the 'threads' pool"),
+    BlockingDriver("pylibmc", "use pymemcache, which is pure Python"),
+    BlockingDriver("pycurl", "use requests or httpx, which are pure Python"),
+    BlockingDriver("zmq", "import zmq.green instead", ("zmq.green",)),
 )
 
 
 def patch(pool: str) -> Audit:
-    """Patch the process for ``pool``, the name of a pool; returns what was imported too early.
+    """Monkey-patch the process for the pool named ``pool``, and return a report of what was imported too early.
 
-    For pools without green threads it does nothing. Raises ValueError if there is no such pool.
+    Do nothing for pools without green threads. Raise ValueError if there is no such pool.
     """
     if pool not in POOLS:
-        raise ValueError(f"no pool is called {pool!r}; there are: {', '.join(POOLS)}")
+        raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(POOLS)}")
     if pool not in GREEN_POOLS:
         return Audit(pool)
     before = dict(sys.modules)
@@ -91,29 +91,28 @@ def patch(pool: str) -> Audit:
     findings = list(_thread_findings(before))
     findings += _patch_gevent() if pool == "gevent" else _patch_eventlet()
     findings += _capture_findings(before, unpatched)
-    call_when_imported("asyncio", functools.partial(_mend_asyncio, pool))
-    _mend_processes(pool)
+    call_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
+    _patch_processes(pool)
     call_when_imported("uvloop", _replace_uvloop)
     call_when_imported("trio", _refuse_trio)
     return Audit(pool, tuple(findings), tuple(name for name in unpatched if name not in ALWAYS_LOADED))
 
 
 @contextlib.contextmanager
-def reading_packages_once() -> Iterator[None]:
-    """While such a block runs, entry points are those that the first such block has found.
+def cached_entry_points() -> Iterator[None]:
+    """Serve entry point lookups inside the block from a process-wide cache.
 
-    gevent looks for plugins at each of its 25 steps of patching, and kombu at two imports. For each look, Python reads
-    the metadata of all installed packages. With 70 packages that takes a sixth of the time from a worker's start until
-    it is ready.
+    gevent looks for plugins at each of its 25 patching steps, and kombu at two imports. Every lookup reads the metadata
+    of all installed packages, which with 70 packages takes a sixth of a worker's startup time.
     """
     from importlib import metadata
 
-    look = metadata.entry_points
+    original = metadata.entry_points
     metadata.entry_points = _entry_points().select
     try:
         yield
     finally:
-        metadata.entry_points = look
+        metadata.entry_points = original
 
 
 @functools.cache
@@ -123,42 +122,42 @@ def _entry_points() -> Any:
     return metadata.entry_points()
 
 
-# The interpreter imports these before any code of ours runs.
+# The interpreter imports these before any of our code runs.
 ALWAYS_LOADED = ("_thread", "os", "time")
 
 
 def blocking_drivers(pool: str) -> tuple[Finding, ...]:
-    """Loaded libraries that block the whole process while they wait. Call it after the app was imported."""
+    """Return the loaded libraries whose network calls block the whole process. Call after importing the app."""
     if pool not in GREEN_POOLS:
         return ()
     return tuple(
-        Finding(driver.module, "waits for the network in C and blocks every task", driver.remedy.format(pool=pool))
-        for driver in DRIVERS
+        Finding(driver.module, "its network calls block the event loop", driver.remedy.format(pool=pool))
+        for driver in BLOCKING_DRIVERS
         if driver.module in sys.modules
-        and not any(name in sys.modules for name in driver.mended_by)
-        and not _waits_green(driver.module)
+        and not any(name in sys.modules for name in driver.fixed_by)
+        and not _is_cooperative(driver.module)
     )
 
 
 def check(findings: Iterable[Finding], strict: bool) -> None:
-    """If ``strict`` and there are findings, raise a PatchError that names them all."""
+    """In strict mode, raise a PatchError listing the findings, if there are any."""
     lines = [str(finding) for finding in findings]
     if lines and strict:
-        raise PatchError("not everything is green, and [worker] strict is on:\n" + "\n".join(lines))
+        raise PatchError("[worker] strict is on, and some modules can block the event loop:\n" + "\n".join(lines))
 
 
 def _patch_gevent() -> list[Finding]:
-    """Patch with gevent. Its warnings are returned as findings."""
+    """Patch with gevent, and return its warnings as findings."""
     import warnings
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         from gevent import monkey
 
-        with reading_packages_once():
+        with cached_entry_points():
             monkey.patch_all()
-    _derive_classes()
-    _mend_psycopg2()
+    _subclass_c_classes()
+    _patch_psycopg2()
     return [
         Finding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught
@@ -166,10 +165,10 @@ def _patch_gevent() -> list[Finding]:
     ]
 
 
-def _derive_classes() -> None:
-    """Put empty subclasses in place of gevent's classes in C, whose methods could never be replaced.
+def _subclass_c_classes() -> None:
+    """Replace gevent's C classes, whose methods cannot be patched, with empty subclasses.
 
-    GeventLibrary.share_with_threads does so if native threads come to use them.
+    GeventBackend.share_with_threads patches those methods once native threads need them.
     """
     import queue
     import threading
@@ -185,55 +184,54 @@ def _patch_eventlet() -> list[Finding]:
     import warnings
 
     with warnings.catch_warnings():
-        # eventlet warns at import that its maintainers are retiring it. The reference page for `pool` says so, too. A
-        # worker that warned about its operator's choice at every start would teach people not to read warnings.
+        # eventlet warns on import that it is being retired. The reference for `pool` says so too. Warning about the
+        # operator's own choice on every start would only teach people to ignore warnings.
         warnings.simplefilter("ignore")
         import eventlet
         from eventlet import patcher
 
-    # eventlet gets the original of a module by importing it again. Done for `selectors` now, because the patched
-    # `select` has no epoll any more, so that `original` could not return a selector with epoll later.
+    # eventlet gets an unpatched module by importing it again. Do that for `selectors` now: the patched `select` has no
+    # epoll, so a later `original` call could not return an epoll selector.
     patcher.original("selectors")
     if sys.version_info >= (3, 13):
         import threading
 
-        # The function's defaults have a lock that eventlet cannot replace there, and would report at every start.
-        end_of_dummy: Any = threading._DeleteDummyThreadOnDel.__del__  # type: ignore[attr-defined]
-        end_of_dummy.__defaults__ = None
+        # This function's defaults hold a lock that eventlet cannot replace and would report on every start.
+        dummy_finalizer: Any = threading._DeleteDummyThreadOnDel.__del__  # type: ignore[attr-defined]
+        dummy_finalizer.__defaults__ = None
         eventlet.monkey_patch()
-        end_of_dummy.__defaults__ = threading._active_limbo_lock, threading._active  # type: ignore[attr-defined]
-        _mend_joins()
+        dummy_finalizer.__defaults__ = threading._active_limbo_lock, threading._active  # type: ignore[attr-defined]
+        _patch_join()
     else:
         eventlet.monkey_patch()
     return []
 
 
-def _mend_joins() -> None:
-    """Have ``Thread.join`` return when its time is over. eventlet's way for Python 3.13 and later raises a Timeout."""
+def _patch_join() -> None:
+    """Make ``Thread.join`` return on timeout. On Python 3.13 and later, eventlet's version raises Timeout instead."""
     import eventlet
     from eventlet.green import thread
 
     join = thread._ThreadHandle.join
 
-    def returning(handle: Any, timeout: float | None = None) -> None:
+    def join_without_raising(handle: Any, timeout: float | None = None) -> None:
         if timeout is None:
             join(handle)
         else:
             eventlet.with_timeout(timeout, join, handle, timeout_value=None)
 
-    thread._ThreadHandle.join = returning
+    thread._ThreadHandle.join = join_without_raising
 
 
-def _mend_psycopg2() -> None:
-    """Have psycopg2 let other greenlets run while it waits. It has a hook for this, which psycogreen fills for gevent.
+def _patch_psycopg2() -> None:
+    """Make psycopg2 cooperative under gevent, through the wait callback that psycogreen provides.
 
-    Either package may not be installed. To import psycopg2 at once would cost every worker 5 MB, and most do not use
-    it.
+    Either package may be missing. Importing psycopg2 eagerly would cost every worker 5 MB, and most never use it.
     """
-    call_when_imported("psycopg2", _switch_psycogreen_on)
+    call_when_imported("psycopg2", _enable_psycogreen)
 
 
-def _switch_psycogreen_on() -> None:
+def _enable_psycogreen() -> None:
     try:
         from psycogreen.gevent import patch_psycopg
     except ImportError:
@@ -241,17 +239,17 @@ def _switch_psycogreen_on() -> None:
     patch_psycopg()
 
 
-def _mend_asyncio(pool: str) -> None:
-    from greenworker.green.aio.loops import mend
+def _patch_asyncio(pool: str) -> None:
+    from greenworker.green.aio.loops import patch_asyncio
     from greenworker.green.backends import library
 
-    mend(library(pool))
+    patch_asyncio(library(pool))
 
 
-def _mend_processes(pool: str) -> None:
-    from greenworker.green.processes import mend
+def _patch_processes(pool: str) -> None:
+    from greenworker.green.processes import patch_processes
 
-    mend(pool, call_when_imported)
+    patch_processes(pool, call_when_imported)
 
 
 def _replace_uvloop() -> None:
@@ -261,13 +259,13 @@ def _replace_uvloop() -> None:
 
 
 def _refuse_trio() -> None:
-    """Have trio say that it cannot run here: it needs unpatched locks, and ``select.epoll``, which patching removes."""
+    """Make trio fail with a clear error. It needs unpatched locks and ``select.epoll``, which patching removes."""
     from types import SimpleNamespace
 
     def epoll() -> None:
         raise RuntimeError(
-            "trio cannot run in a process with green threads: give this task a queue and a worker of its own, with "
-            "[worker] pool = threads"
+            "trio cannot run in a process with green threads: route this task to a separate queue, served by a worker "
+            "with [worker] pool = threads"
         )
 
     module: Any = sys.modules.get("trio._core._io_epoll")
@@ -276,7 +274,7 @@ def _refuse_trio() -> None:
 
 
 def call_when_imported(name: str, call: Callable[[], None]) -> None:
-    """Call it after the module ``name`` was imported: now, if it was, or right after its import."""
+    """Call ``call`` right after the module ``name`` is imported, or immediately if it already has been."""
     if name in sys.modules:
         call()
     else:
@@ -284,7 +282,7 @@ def call_when_imported(name: str, call: Callable[[], None]) -> None:
 
 
 class _Finder:
-    """An import hook that calls a function after a module was imported."""
+    """An import hook that calls a function after a module has been imported."""
 
     def __init__(self, name: str, call: Callable[[], None]) -> None:
         self._name = name
@@ -293,7 +291,7 @@ class _Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Called by Python's import system. Returns the spec that the other finders have found, with our call added."""
+        """Return the spec that the other finders produce, with our callback added to its loader."""
         if name != self._name:
             return None
         others = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
@@ -313,8 +311,8 @@ def _call_after_loading(loader: Any, call: Callable[[], None]) -> None:
     loader.exec_module = exec_module
 
 
-def _waits_green(module: str) -> bool:
-    """Whether a driver has been set up to let other greenlets run while it waits, if it can."""
+def _is_cooperative(module: str) -> bool:
+    """Return True if the driver has a cooperative mode and it is enabled."""
     if module == "psycopg2":
         from psycopg2.extensions import get_wait_callback
 
@@ -329,13 +327,13 @@ def _thread_findings(before: Mapping[str, ModuleType]) -> Iterator[Finding]:
         return
     for thread in before["threading"].enumerate():
         if thread is not before["threading"].main_thread():
-            yield Finding("threading", f"the thread {thread.name!r} was started before patching", "start it later")
+            yield Finding("threading", f"thread {thread.name!r} was started before patching", "start it later")
 
 
 def _capture_findings(
     before: Mapping[str, ModuleType], unpatched: Mapping[str, Mapping[str, Any]]
 ) -> Iterator[Finding]:
-    """Find modules outside the standard library that were imported early and so keep unpatched functions or locks."""
+    """Find third-party modules that were imported before patching and hold unpatched functions or locks."""
     replaced = {
         id(old): f"{module}.{name}"
         for module, names in unpatched.items()
@@ -348,10 +346,10 @@ def _capture_findings(
             continue
         for name, value in list(vars(module).items()):
             if id(value) in replaced:
-                problem = f"was imported before patching and keeps the unpatched {replaced[id(value)]} as {name!r}"
+                problem = f"was imported before patching and holds the unpatched {replaced[id(value)]} as {name!r}"
                 yield Finding(module_name, problem, "import it after patching")
             elif isinstance(value, lock_types):
-                problem = f"was imported before patching and keeps the lock {name!r}, which blocks every task"
+                problem = f"was imported before patching and holds the native lock {name!r}, which blocks every task"
                 yield Finding(module_name, problem, "import it after patching")
 
 
@@ -361,17 +359,17 @@ def _native_lock_types(unpatched: Mapping[str, Mapping[str, Any]]) -> tuple[type
 
 
 def _is_exempt(module: str) -> bool:
-    """Whether ``module`` may keep originals: the libraries patch standard modules, and need originals themselves."""
+    """Return True if ``module`` may hold originals: the standard library gets patched, and the backends need them."""
     top = module.partition(".")[0]
     return top in sys.stdlib_module_names or top in (*GREEN_POOLS, "greenlet")
 
 
-def let_threads_inherit() -> None:
-    """Have each thread start with a copy of the ``contextvars`` of the one that starts it.
+def inherit_context_in_threads() -> None:
+    """Make every new thread start with a copy of its starter's ``contextvars``.
 
-    Up to Python 3.13 it has those of its greenlet; later ones give it an empty context, unless it is told otherwise.
+    Up to Python 3.13 a green thread inherits them from its greenlet. Later versions default to an empty context.
     """
-    import contextvars  # these two may not be imported before patching
+    import contextvars  # neither of these may be imported before patching
     import threading
 
     start: Any = threading.Thread.start

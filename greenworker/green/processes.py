@@ -1,12 +1,11 @@
-"""Has tasks of green pools start other processes: by ``multiprocessing``, ``ProcessPoolExecutor``, ``os.fork``.
+"""Lets tasks in green pools start processes with ``multiprocessing``, ``ProcessPoolExecutor`` or ``os.fork``.
 
-gevent and eventlet patch ``subprocess``, but not ``multiprocessing``, whose pipes and locks keep the whole process
-waiting. Rules this file keeps:
+gevent and eventlet patch ``subprocess`` but not ``multiprocessing``, whose pipes and locks block the whole process.
+Rules:
 
-* By default, a child is a new interpreter (the start method ``spawn``). A copy of this process would have the worker's
-  connections and locks, too.
-* If the project asks for a copy all the same, none of the greenlets that were copied runs in it.
-* Only the main thread has the loop that is told of a child's end. Other native threads get what is not patched.
+* The default start method is ``spawn``. A forked child would inherit the worker's connections and locks.
+* If the project forks anyway, none of the inherited greenlets runs in the child.
+* Only the main thread's event loop is notified when a child exits. Other native threads use the unpatched functions.
 """
 
 from __future__ import annotations
@@ -24,30 +23,30 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.001, 0.05  # seconds between two looks
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.05  # seconds
 
 Wait = Callable[[Any], object]
 
 
-def mend(pool: str, call_when_imported: Callable[[str, Callable[[], None]], None]) -> None:
-    """Mend what is imported, and have ``call_when_imported`` do the rest: most workers never import multiprocessing."""
-    home = _native_ident(pool)()
+def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], None]], None]) -> None:
+    """Patch ``os`` now, and ``multiprocessing`` through ``call_when_imported``, since most workers never import it."""
+    main_thread = _native_ident(pool)()
 
     def is_main_thread() -> bool:
-        return bool(_native_ident(pool)() == home)
+        return bool(_native_ident(pool)() == main_thread)
 
-    os.register_at_fork(after_in_child=partial(_leave_greenlets, pool))
+    os.register_at_fork(after_in_child=partial(_abandon_greenlets, pool))
     os.system = partial(_system, is_main_thread)
     os.waitpid = partial(_waitpid, os.waitpid, is_main_thread)
     os.wait = partial(os.waitpid, -1, 0)
     call_when_imported("multiprocessing.context", _spawn_by_default)
-    call_when_imported("multiprocessing.connection", partial(_mend_connections, pool))
-    call_when_imported("multiprocessing.synchronize", _mend_locks)
-    call_when_imported("multiprocessing.managers", _mend_managers)
+    call_when_imported("multiprocessing.connection", partial(_patch_connections, pool))
+    call_when_imported("multiprocessing.synchronize", _patch_locks)
+    call_when_imported("multiprocessing.managers", _patch_managers)
     if pool == "gevent":
         call_when_imported("multiprocessing.util", partial(_watch_children, is_main_thread))
     else:
-        call_when_imported("multiprocessing.resource_tracker", _mend_tracker)
+        call_when_imported("multiprocessing.resource_tracker", _patch_resource_tracker)
 
 
 def _native_ident(pool: str) -> Any:
@@ -60,10 +59,10 @@ def _native_ident(pool: str) -> Any:
     return patcher.original("_thread").get_ident
 
 
-def _leave_greenlets(pool: str) -> None:
-    """In a forked child: begin with a loop that knows nobody.
+def _abandon_greenlets(pool: str) -> None:
+    """Start a forked child with a fresh event loop, so that none of the parent's greenlets runs.
 
-    The greenlets of the parent stay as they are. If they were collected, their ``finally`` clauses would run here.
+    Those greenlets are frozen: if they were garbage-collected, their ``finally`` clauses would run in the child.
     """
     gc.freeze()
     if pool == "gevent":
@@ -81,7 +80,7 @@ def _leave_greenlets(pool: str) -> None:
 
 
 def _system(is_main_thread: Callable[[], bool], command: str) -> int:
-    """As ``os.system``, but other greenlets run meanwhile."""
+    """A cooperative ``os.system``."""
     if not is_main_thread():
         return posix.system(command)
     code = subprocess.call(command, shell=True, close_fds=False)
@@ -91,17 +90,17 @@ def _system(is_main_thread: Callable[[], bool], command: str) -> int:
 def _waitpid(
     waitpid: Callable[[int, int], tuple[int, int]], is_main_thread: Callable[[], bool], pid: int, options: int
 ) -> tuple[int, int]:
-    """As ``os.waitpid``, but other greenlets run meanwhile, whoever has started the child."""
+    """A cooperative ``os.waitpid``, which works however the child was started."""
     found = 0, 0
 
-    def look() -> bool:
+    def check() -> bool:
         nonlocal found
         found = waitpid(pid, options | os.WNOHANG)
         return found[0] != 0
 
     if options & os.WNOHANG or not is_main_thread():
         return waitpid(pid, options)
-    _look_until(look, None)
+    _poll_until(check, None)
     return found
 
 
@@ -115,11 +114,11 @@ def _spawn_by_default() -> None:
     default._default_context = default.get_context("spawn")
 
 
-def _mend_connections(pool: str) -> None:
-    """Have pipes wait in the hub. What is written fits into a pipe that has any room, so that it never blocks."""
+def _patch_connections(pool: str) -> None:
+    """Make pipes wait in the hub. Writes are limited to PIPE_BUF, so that they never block on a writable pipe."""
     from multiprocessing import connection
 
-    wait_read, wait_write = _waits(pool)
+    wait_read, wait_write = _wait_functions(pool)
 
     def read(fd: int, size: int) -> bytes:
         wait_read(fd)
@@ -138,8 +137,8 @@ def _mend_connections(pool: str) -> None:
         module.wait = wait_read
 
 
-def _waits(pool: str) -> tuple[Wait, Wait]:
-    """Functions that wait until a descriptor can be read, and until it can be written to."""
+def _wait_functions(pool: str) -> tuple[Wait, Wait]:
+    """Return two functions, which wait until a descriptor is readable and writable, respectively."""
     if pool == "gevent":
         from gevent.socket import wait_read, wait_write
 
@@ -151,9 +150,10 @@ def _waits(pool: str) -> tuple[Wait, Wait]:
 
 
 def _wait(native_poll: Callable[[], Any], event: int, objects: Any, timeout: float | None = None) -> list[Any]:
-    """Those of the objects (or the only one) that are ready. For eventlet, which lets only one greenlet wait for each.
+    """Return those of ``objects`` (a list, or one descriptor) that are ready.
 
-    With POLLIN it does the same as ``multiprocessing.connection.wait``.
+    This polls, because eventlet allows only one waiting greenlet per descriptor. With POLLIN it is equivalent to
+    ``multiprocessing.connection.wait``.
     """
     poll = native_poll()
     objects = [objects] if isinstance(objects, int) else objects
@@ -162,30 +162,30 @@ def _wait(native_poll: Callable[[], Any], event: int, objects: Any, timeout: flo
         poll.register(fd, event)
     found: list[Any] = []
 
-    def look() -> bool:
+    def check() -> bool:
         found.extend(by_fd[fd] for fd, _ in poll.poll(0))
         return bool(found)
 
-    _look_until(look, timeout)
+    _poll_until(check, timeout)
     return found
 
 
-def _look_until(condition: Callable[[], bool], timeout: float | None) -> bool:
-    """Look again and again, at growing intervals, while others run. Returns False if it is not so after ``timeout``."""
+def _poll_until(condition: Callable[[], bool], timeout: float | None) -> bool:
+    """Poll ``condition`` at growing intervals, yielding in between. Return False if ``timeout`` expires first."""
     deadline = math.inf if timeout is None else time.monotonic() + timeout
-    pause = SHORTEST_PAUSE
-    time.sleep(0)  # for callers that look without a timeout until others have done something
+    interval = MIN_POLL_INTERVAL
+    time.sleep(0)  # always yield, in case the caller is spinning with a timeout of zero
     while not condition():
-        left = deadline - time.monotonic()
-        if left <= 0:
+        remaining = deadline - time.monotonic()
+        if remaining <= 0:
             return False
-        time.sleep(min(pause, left))
-        pause = min(2 * pause, LONGEST_PAUSE)
+        time.sleep(min(interval, remaining))
+        interval = min(2 * interval, MAX_POLL_INTERVAL)
     return True
 
 
-def _mend_locks() -> None:
-    """Have locks that processes share wait by looking again and again: nothing tells the hub that one is free."""
+def _patch_locks() -> None:
+    """Make inter-process locks wait by polling, since nothing notifies the hub when one is released."""
     from multiprocessing import synchronize
 
     lock: Any = synchronize.SemLock
@@ -200,27 +200,31 @@ def _mend_locks() -> None:
 
 
 def _acquire(semaphore: Any, block: bool = True, timeout: float | None = None) -> bool:
-    return _look_until(partial(semaphore.acquire, False), timeout if block else 0.0)
+    return _poll_until(partial(semaphore.acquire, False), timeout if block else 0.0)
 
 
-def _mend_managers() -> None:
-    """Have a manager's own process, which is not patched, make the locks and queues that are usual there."""
+def _patch_managers() -> None:
+    """Make a manager's server process, which is not patched, create its own native locks and queues."""
     from multiprocessing import managers
 
     registry: Any = managers.SyncManager._registry  # type: ignore[attr-defined]
     for name, (make, *others) in registry.items():
         module = "queue" if name.endswith("Queue") else "threading"
         if make is getattr(sys.modules[module], name.removeprefix("Joinable"), None):
-            registry[name] = partial(make_here, module, name.removeprefix("Joinable")), *others
+            registry[name] = partial(instantiate, module, name.removeprefix("Joinable")), *others
 
 
-def make_here(module: str, name: str, *args: Any) -> Any:
-    """An object of the class that has this name in the process that calls this."""
+def instantiate(module: str, name: str, *args: Any) -> Any:
+    """Instantiate ``module.name``, resolving the name in the calling process."""
     return getattr(importlib.import_module(module), name)(*args)
 
 
-def _mend_tracker() -> None:
-    """All tasks write to one pipe, where eventlet's ``os.write`` lets only one greenlet wait. Each writes a line."""
+def _patch_resource_tracker() -> None:
+    """Give the resource tracker the unpatched ``os``.
+
+    All tasks write to its one pipe, and eventlet's ``os.write`` allows only one waiting greenlet. Each write is a
+    single line.
+    """
     from multiprocessing import resource_tracker
 
     from eventlet import patcher
@@ -230,7 +234,7 @@ def _mend_tracker() -> None:
 
 
 def _watch_children(is_main_thread: Callable[[], bool]) -> None:
-    """Have gevent know of each child: its loop collects the exit codes of all, and keeps only those that it knows."""
+    """Register each child with gevent, whose loop reaps all children but discards the exit status of unknown ones."""
     from multiprocessing import util
 
     from gevent.os import fork_and_watch

@@ -1,8 +1,9 @@
-"""Where another thread, or a greenlet in one, is at the moment: reads its stack, and logs that without taking a lock.
+"""Reads the stacks of other threads and greenlets, and logs without taking locks.
 
-Native threads that watch the others use this. They must never wait for a lock, and logging's own handlers take some.
-Frames of other threads are read through this module alone: ``f_back``, ``f_locals`` and ``cr_frame`` can crash the
-process otherwise (see ``without_gc``). ``f_code``, ``f_lineno`` and ``f_globals`` are safe.
+The watchdog threads use this module. They must never block on a lock, and logging's handlers take locks.
+
+Rule: frames of other threads are read only through this module, because ``f_back``, ``f_locals`` and ``cr_frame`` can
+otherwise crash the process (see ``without_gc``). ``f_code``, ``f_lineno`` and ``f_globals`` are safe.
 """
 
 from __future__ import annotations
@@ -25,20 +26,21 @@ from greenworker.green.base import Library
 
 logger = logging.getLogger(__name__)
 
+_PACKAGE_PREFIX = __name__.partition(".")[0] + "."
 STANDARD_ERROR = 2
-FULL_TIMEOUT = 0.5  # seconds to wait for a reader of standard error that does not keep up
+FULL_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
 
 
 def stack_of(thread: int) -> list[FrameType]:
-    """The frames of the thread with this identity, the innermost first; empty if there is no such thread.
+    """Return the frames of the thread with this ident, innermost first, or an empty list if there is no such thread.
 
-    The whole stack is read in a single call into C, so the thread can neither return nor switch greenlets meanwhile.
+    The whole stack is read in a single C call, so the thread can neither return nor switch greenlets in the meantime.
     """
     return _walk(map(methodcaller("get", thread), islice(iter(sys._current_frames, None), 1)))
 
 
 def stack_from(frame: FrameType | None) -> list[FrameType]:
-    """``frame`` and its callers, the innermost first. It may belong to any thread or greenlet."""
+    """Return ``frame`` and its callers, innermost first. The frame may belong to any thread or greenlet."""
     return _walk([frame])
 
 
@@ -47,30 +49,31 @@ def _walk(innermost: Iterable[Any]) -> list[FrameType]:
 
 
 def local_of(frame: FrameType, name: str) -> Any:
-    """A local variable of one of greenworker's own frames, in any thread; None if it is not set.
+    """Return a local variable of one of greenworker's own frames, in any thread, or None if it is unset.
 
-    Never for a task's frames: reading ``f_locals`` keeps their values alive, and finalizes those of the last reading.
+    Never use this on a task's frames: reading ``f_locals`` keeps its values alive and finalizes those of the previous
+    read.
     """
     return without_gc(getattr, frame, "f_locals").get(name)
 
 
 def describe_task(name: str, id: str) -> str:
-    """The task's name and id, for log lines."""
-    return f"task {name}[{id}]" if id else "code that is no task's"
+    """Format a task's name and id for a log line."""
+    return f"task {name}[{id}]" if id else "code outside any task"
 
 
-def remedy(place: str) -> str:
-    """What to do about a block at ``place``, as a sentence, if it is a well-known one; else nothing."""
-    if "(create_default_context)" in place:
-        return ". It makes a TLS context for a single request: share one web client between tasks"
+def remedy(location: str) -> str:
+    """Return a sentence of advice if ``location`` is a well-known cause of blocking, otherwise an empty string."""
+    if "(create_default_context)" in location:
+        return ". It creates a TLS context per request: share one HTTP client between tasks"
     return ""
 
 
 def place_of(stack: Sequence[FrameType]) -> str:
-    """The line of the task's body, which is to be changed, and the innermost line, which blocks.
+    """Describe where a task blocks: the line in the task's body, which needs changing, and the innermost line.
 
-    ``stack`` goes from the innermost frame to the executor's. Next to that, there may be more of the worker's own,
-    such as those that run a coroutine.
+    ``stack`` runs from the innermost frame to the executor's. The outermost frames may include more of the worker's
+    own, such as those that run a coroutine.
     """
     outermost_first = reversed(stack)
     body = next((frame for frame in outermost_first if not _is_ours(frame)), stack[0])
@@ -78,24 +81,24 @@ def place_of(stack: Sequence[FrameType]) -> str:
 
 
 def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("greenworker.")
+    return str(frame.f_globals.get("__name__")).startswith(_PACKAGE_PREFIX)
 
 
 def text_of(stack: Sequence[FrameType]) -> str:
-    """A stack, given with the innermost frame first, as in a traceback."""
+    """Format a stack, given innermost frame first, like a traceback."""
     summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in reversed(stack))
     return "".join(summary.format()).rstrip()
 
 
 def describe(frame: FrameType) -> str:
-    """``file:line (function)``."""
+    """Format a frame as ``file:line (function)``."""
     return f"{frame.f_code.co_filename}:{frame.f_lineno} ({frame.f_code.co_name})"
 
 
-def keep_running_natively(library: Library, name: str, loop: Callable[[], object]) -> None:
-    """``keep_running`` for a native thread: takes no lock, and waits in no patched function."""
-    log = partial(log_without_locks, library.original("select", "poll"), logger, logging.ERROR)
-    keep_running(name, loop, library.original("time", "sleep"), log)
+def keep_running_natively(backend: Library, name: str, loop: Callable[[], object]) -> None:
+    """Like ``run_with_restart``, but for a native thread: take no locks and call no patched functions."""
+    log = partial(log_without_locks, backend.original("select", "poll"), logger, logging.ERROR)
+    keep_running(name, loop, backend.original("time", "sleep"), log)
 
 
 def log_without_locks(
@@ -107,31 +110,31 @@ def log_without_locks(
     extra: Mapping[str, object] | None = None,
     exc_info: Any = None,
 ) -> None:
-    """Write a line directly to the file of the root logger's first handler, in its format, or to systemd's journal.
+    """Write a log line straight to the file of the root logger's first handler, in its format, or to the journal.
 
-    ``poll``: ``select.poll`` as it was before patching. The other arguments are as in logging. If it is a pipe that
-    nobody reads any more, the line is lost.
+    ``poll`` is the unpatched ``select.poll``. The other arguments are as in ``logging``. If the file is a pipe that is
+    no longer being read, the line is lost.
     """
     if level < logger.getEffectiveLevel():
         return
     record = logger.makeRecord(logger.name, level, __file__, 0, message, args, exc_info, extra=extra)
-    handler = next(iter(logging.getLogger().handlers), logging.lastResort)  # the app may have taken them all away
+    handler = next(iter(logging.getLogger().handlers), logging.lastResort)  # the app may have removed them all
     to_journal = getattr(handler, "to_journal", None)  # see service/logs.py
     if to_journal is not None and to_journal(record, may_lose=False):
         return
     line = (record.getMessage() if handler is None else handler.format(record)).encode(errors="replace") + b"\n"
-    file = _file_of(handler)
-    room = poll()
-    room.register(file, select.POLLOUT)
+    file = _handler_fd(handler)
+    poller = poll()
+    poller.register(file, select.POLLOUT)
     with contextlib.suppress(OSError):
-        # In pieces that fit into a pipe that has any room, or the write could wait for ever.
-        while line and room.poll(FULL_TIMEOUT * 1e3):
+        # Write in chunks that fit into any writable pipe. A larger write could block forever.
+        while line and poller.poll(FULL_TIMEOUT * 1e3):
             written = posix.write(file, line[: select.PIPE_BUF])  # not os.write, which eventlet patches
             line = line[written:]
 
 
-def _file_of(handler: logging.Handler | None) -> int:
-    """The descriptor that the handler writes to; standard error if it has none."""
+def _handler_fd(handler: logging.Handler | None) -> int:
+    """Return the file descriptor that the handler writes to, or stderr if it has none."""
     stream: Any = getattr(handler, "stream", None)
     try:
         return int(stream.fileno())

@@ -1,7 +1,7 @@
-"""What the waiters of gevent and eventlet have in common: a greenlet waits until a callback of the hub switches to it.
+"""The code shared by the gevent and eventlet waiters: a greenlet waits until a hub callback switches back to it.
 
-The rule this file keeps: ``_rung`` is set by ``ring``, and cleared at the very end of ``wait`` and ``give_way``. While
-it is set, further calls of ``ring`` have nothing to do: the loop looks for its work only after these have returned.
+Rule: ``notify`` sets ``_notified``, and ``wait`` and ``yield_now`` clear it as their very last step. While it is set,
+further ``notify`` calls can be skipped, because the loop checks for work only after those methods return.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from greenlet import getcurrent, greenlet
 
 
 class HubWaiter:
-    """Base for implementations of base.LoopWaiter.
+    """Base class for green LoopWaiters.
 
-    ``_waiting`` is the greenlet inside ``wait`` or ``give_way``, written by it and by the hub's callbacks.
+    ``_waiting`` is the greenlet inside ``wait`` or ``yield_now``. That greenlet and the hub's callbacks write it.
     """
 
     def __init__(self, hub: Any, run_soon: Callable[[Callable[[], None]], object]) -> None:
-        """``run_soon`` has the hub call a function, after those that it was given before."""
+        """``run_soon`` schedules a function in the hub, in FIFO order."""
         self._hub = hub
         self._run_soon = run_soon
         self._waiting: greenlet | None = None
-        self._rung = False
+        self._notified = False
 
     def give_way(self) -> None:
         self._waiting = getcurrent()
@@ -33,10 +33,10 @@ class HubWaiter:
                 self._hub.switch()
         finally:
             self._waiting = None
-        self._rung = False
+        self._notified = False
 
-    def _on_ring(self) -> None:
-        if self._rung:  # else the loop has looked for its work since
+    def _on_notify(self) -> None:
+        if self._notified:  # otherwise the loop has already checked for work
             self._end_wait()
 
     def _end_wait(self) -> None:

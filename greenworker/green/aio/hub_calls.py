@@ -1,8 +1,8 @@
-"""Lets functions that run in native threads (``asyncio.to_thread``) share with green threads what these have.
+"""Lets functions in native threads (``asyncio.to_thread``) use the locks and sockets of green threads.
 
-Green locks and sockets do not work across threads: releasing a lock in another thread does not wake a greenlet that
-waits for it (eventlet), a thread that waits for one may wait for ever, and a socket belongs to one hub (gevent). So
-native threads have such calls made in the hub, and wait for them.
+Green primitives do not work across threads. Releasing a lock in another thread does not wake a greenlet that waits for
+it (eventlet), a thread that waits for one may hang forever, and a socket belongs to a single hub (gevent). So native
+threads forward such calls to the hub and wait for the result.
 """
 
 from __future__ import annotations
@@ -15,95 +15,95 @@ from typing import Any, TypeVar, cast
 
 from greenworker.green.base import Library, SlotHandle
 
-LOOK_INTERVAL = 1.0  # seconds between two checks that the hub still serves calls
+POLL_INTERVAL = 1.0  # seconds between checks that the hub is still serving calls
 
 Returned = TypeVar("Returned")
 
 
 class HubCalls:
-    """Any greenlet or thread may use it. In pools without green threads, each thread simply makes its own calls."""
+    """Forwards calls from any thread to the hub. In pools without green threads, calls are made directly."""
 
-    def __init__(self, library: Library) -> None:
+    def __init__(self, backend: Library) -> None:
         """Must be called in the hub's thread."""
-        self._green = library.green
-        self._thread_ident = library.original("_thread", "get_ident")
-        self._make_lock = library.original("_thread", "allocate_lock")
-        self._home = self._thread_ident()
-        self._caller = library.make_caller()
-        self._runner = library.make_runner()
+        self._green = backend.green
+        self._thread_ident = backend.original("_thread", "get_ident")
+        self._make_lock = backend.original("_thread", "allocate_lock")
+        self._hub_thread = self._thread_ident()
+        self._caller = backend.make_caller()
+        self._runner = backend.make_runner()
         self._closed = False
 
     def call(self, function: Callable[[], Returned]) -> Returned:
-        """Call ``function`` in the hub, and wait for it; returns what it returns, and raises what it raises.
+        """Call ``function`` in the hub and wait for it. Return its result, or raise its exception.
 
-        It runs in a greenlet of its own, with the caller's contextvars.
+        It runs in a new greenlet, with the caller's contextvars.
         """
-        if self._is_at_home():
+        if self._can_call_directly():
             return function()
-        call = _Call(partial(contextvars.copy_context().run, function), self._make_lock())
-        self._look()
-        self._caller.call(partial(self._runner.spawn, _Call.make, call, None))
-        while not call.made.acquire(timeout=LOOK_INTERVAL):
-            self._look()
+        call = _ForwardedCall(partial(contextvars.copy_context().run, function), self._make_lock())
+        self._check_open()
+        self._caller.call(partial(self._runner.spawn, _ForwardedCall.run, call, None))
+        while not call.done.acquire(timeout=POLL_INTERVAL):
+            self._check_open()
         if call.error is not None:
             raise call.error
         return cast(Returned, call.result)
 
     def reach(self, get: Callable[[], Returned]) -> Returned:
-        """The object that ``get`` returns. Native threads get a stand-in, whose methods are called in the hub."""
-        return get() if self._is_at_home() else cast(Returned, _InHub(self.call(get), self.call))
+        """Return the result of ``get()``. Native threads get a proxy whose methods are called in the hub."""
+        return get() if self._can_call_directly() else cast(Returned, _HubProxy(self.call(get), self.call))
 
     def close(self) -> None:
-        """From now on calls from native threads raise RuntimeError. Harmless twice."""
+        """Make further calls from native threads raise RuntimeError. Idempotent."""
         self._closed = True
         self._caller.close()
 
-    def _look(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
-            raise RuntimeError("the worker has ended: nothing can be called of its App any more")
+            raise RuntimeError("the worker has shut down: its App can no longer be used")
 
-    def _is_at_home(self) -> bool:
-        return not self._green or self._thread_ident() == self._home
+    def _can_call_directly(self) -> bool:
+        return not self._green or self._thread_ident() == self._hub_thread
 
     def share(self, owner: Any, *names: str) -> None:
-        """From now on, have calls of these functions or methods of ``owner`` made in the hub."""
+        """Patch the named functions or methods of ``owner`` so that they always run in the hub."""
         for name in names:
-            setattr(owner, name, self._made_in_hub(getattr(owner, name)))
+            setattr(owner, name, self._forward_to_hub(getattr(owner, name)))
 
-    def _made_in_hub(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        thread_ident, home, call = self._thread_ident, self._home, self.call
+    def _forward_to_hub(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        thread_ident, hub_thread, call = self._thread_ident, self._hub_thread, self.call
 
         @functools.wraps(original)
-        def made_in_hub(*args: Any, **kwargs: Any) -> Any:
-            if thread_ident() == home:
+        def forwarding(*args: Any, **kwargs: Any) -> Any:
+            if thread_ident() == hub_thread:
                 return original(*args, **kwargs)
             return call(partial(original, *args, **kwargs))
 
-        return made_in_hub
+        return forwarding
 
 
-class _Call:
-    """``made`` is a native lock that is released when ``result`` or ``error`` is set."""
+class _ForwardedCall:
+    """A forwarded call. ``done`` is a native lock that is released once ``result`` or ``error`` is set."""
 
-    def __init__(self, function: Callable[[], Any], made: Any) -> None:
+    def __init__(self, function: Callable[[], Any], done: Any) -> None:
         self._function = function
-        self.made = made
-        self.made.acquire()
+        self.done = done
+        self.done.acquire()
         self.result: Any = None
         self.error: BaseException | None = None
 
-    def make(self, _slot: SlotHandle) -> None:
-        """Make the call. Runs in a greenlet of the hub."""
+    def run(self, _slot: SlotHandle) -> None:
+        """Run the call, in a greenlet of the hub."""
         try:
             self.result = self._function()
-        except BaseException as exc:  # raised again in the caller's thread
+        except BaseException as exc:  # re-raised in the caller's thread
             self.error = exc
         finally:
-            self.made.release()
+            self.done.release()
 
 
-class _InHub:
-    """A stand-in for ``target``, for native threads."""
+class _HubProxy:
+    """A proxy for ``target``, for use in native threads."""
 
     def __init__(self, target: Any, call: Callable[[Callable[[], Any]], Any]) -> None:
         self._target = target

@@ -1,11 +1,11 @@
-"""Gives each task that runs on a shared asyncio loop a green thread of its own, in which its coroutines run.
+"""Gives each task on a shared asyncio loop its own green thread, in which its coroutines run.
 
-The loop decides when a coroutine makes its next step (from one ``await`` to the next), but switches to the greenlet of
-the task's Host to make it. So the coroutines of a task have the ``threading.local`` of its green thread, which is no
-other task's.
+The loop decides when a coroutine runs its next step (from one ``await`` to the next), but switches to the greenlet of
+the task's StepRunner to run it. A task's coroutines therefore see that green thread's ``threading.local`` values, which
+no other task shares.
 
-The rule this file keeps: a step that waits in the hub (``time.sleep``, ``requests.get``, a lock) keeps only its own
-task waiting. The loop goes on, and asyncio sees a coroutine that awaits a future, a Late one.
+Rule: a step that waits in the hub (``time.sleep``, ``requests.get``, a lock) blocks only its own task. The loop carries
+on, and asyncio sees a coroutine that is awaiting a PendingStep future.
 """
 
 from __future__ import annotations
@@ -20,25 +20,26 @@ from typing import Any
 
 from greenlet import getcurrent
 
-from greenworker.green.aio.loops import Apart, Inside
+from greenworker.green.aio.loops import AsyncioState, StateSwitcher
 
 
-class Late(asyncio.Future[None]):
-    """Done when a step is made at last. asyncio cannot cancel it, and so cancels the coroutine at its next ``await``,
-    as it does with all that run.
+class PendingStep(asyncio.Future[None]):
+    """A future that completes when a blocked step finishes.
+
+    It cannot be cancelled, so asyncio cancels the coroutine at its next ``await``, as it does for any running one.
     """
 
-    _asyncio_future_blocking = True  # so asyncio knows that it was awaited
+    _asyncio_future_blocking = True  # marks the future as awaited
 
     def cancel(self, msg: Any = None) -> bool:
-        """Refused."""
+        """Refuse to be cancelled."""
         return False
 
 
 class CoroutineWrapper(Coroutine[Any, Any, Any]):
-    """Shows the state of the coroutine that it wraps, as ``inspect.getcoroutinestate`` and others ask for it.
+    """Exposes the state of the wrapped coroutine, for ``inspect.getcoroutinestate`` and the like.
 
-    By properties, since with ``__getattr__`` each access to any attribute takes twice as long.
+    It uses properties, because ``__getattr__`` would make every attribute access twice as slow.
     """
 
     __slots__ = ("__name__", "__qualname__", "_body")
@@ -62,11 +63,11 @@ class CoroutineWrapper(Coroutine[Any, Any, Any]):
         return self._body.__await__()  # type: ignore[no-any-return]
 
 
-class Hosted(CoroutineWrapper):
-    """A coroutine whose steps a Host makes, as long as it serves.
+class BoundCoroutine(CoroutineWrapper):
+    """A coroutine whose steps a StepRunner runs, for as long as that runner is serving.
 
-    What is needed for a step stands here, too, for there is one at a time, and an object for each would cost a tenth of
-    it. ``late`` is set where a step takes longer than a turn of the loop.
+    The state of the current step is stored here too: there is only one at a time, and an object per step would add a
+    tenth to its cost. ``pending`` is set while a step outlasts a loop iteration.
     """
 
     __slots__ = (
@@ -76,75 +77,76 @@ class Hosted(CoroutineWrapper):
         "_raised",
         "_yielded",
         "context",
-        "host",
-        "inside",
-        "late",
-        "made",
+        "finished",
+        "pending",
+        "runner",
+        "state",
     )
 
-    def __init__(self, body: Coroutine[Any, Any, Any], host: Host) -> None:
+    def __init__(self, body: Coroutine[Any, Any, Any], runner: Host) -> None:
         super().__init__(body)
-        self.host = host
-        self.context: Any = None  # the asyncio task's
-        self.inside: Inside | None = None
-        self.late: Late | None = None
-        self.made = True  # whether the last step is done
-        self._loop_greenlet = host.loop.greenlet
+        self.runner = runner
+        self.context: Any = None  # the asyncio task's context
+        self.state: AsyncioState | None = None
+        self.pending: PendingStep | None = None
+        self.finished = True  # whether the last step has finished
+        self._loop_greenlet = runner.loop.greenlet
         self._function: Callable[[Any], Any] = body.send
         self._argument: Any = None
         self._yielded: Any = None
         self._raised: BaseException | None = None
 
     def send(self, value: Any) -> Any:
-        if self.late is None:
+        if self.pending is None:
             return self._step(self._body.send, value)
-        self.late = None
-        return self._outcome() if self.made else self._step(self._function, self._argument)  # the host has left
+        self.pending = None
+        # An unfinished step means that the runner has detached.
+        return self._outcome() if self.finished else self._step(self._function, self._argument)
 
     def throw(self, exc: Any, *rest: Any) -> Any:
-        late, self.late = self.late, None
-        if late is not None and self.made:  # asyncio has waited for a step, and was told to cancel meanwhile
+        pending, self.pending = self.pending, None
+        if pending is not None and self.finished:  # the task was cancelled while asyncio was waiting for a step
             awaited = self._outcome()
             if awaited is not None and awaited.cancel():
                 return awaited
         return self._step(self._body.throw, exc)
 
-    def make(self) -> None:
-        """In the host's greenlet: make a step. What it raises is raised again in the loop's greenlet."""
+    def run_step(self) -> None:
+        """Run one step in the runner's greenlet. Any exception is re-raised in the loop's greenlet."""
         try:
             self._yielded = self._function(self._argument)
         except BaseException as exc:
             self._raised = exc
-        self.made = True
+        self.finished = True
 
-    def tell(self) -> None:
-        """End the loop's wait for a step, if there is one."""
-        if self.late is not None:
+    def notify_loop(self) -> None:
+        """Complete the PendingStep that the loop is waiting for, if any."""
+        if self.pending is not None:
             with suppress(RuntimeError):  # the loop was closed
-                self.late.get_loop().call_soon_threadsafe(self.late.set_result, None)
+                self.pending.get_loop().call_soon_threadsafe(self.pending.set_result, None)
 
     def _step(self, function: Callable[[Any], Any], argument: Any) -> Any:
-        host, current = self.host, getcurrent()
-        if host.over or current is not self._loop_greenlet:
+        runner, current = self.runner, getcurrent()
+        if runner.over or current is not self._loop_greenlet:
             return function(argument)
-        self._function, self._argument, self.context, self.made = function, argument, current.gr_context, False
-        if host.busy:
-            host.line_up(self)
-        else:  # these lines make each step, so they stand here and not in a method of the host
-            host.apart.lender = current
-            host.greenlet.gr_context = self.context
-            host.greenlet.switch(self)
-            host.take_turns()
-        if self.made:
+        self._function, self._argument, self.context, self.finished = function, argument, current.gr_context, False
+        if runner.busy:
+            runner.enqueue(self)
+        else:  # this runs for every step, so it is inlined rather than a method of the runner
+            runner.switcher.waiting_loop = current
+            runner.greenlet.gr_context = self.context
+            runner.greenlet.switch(self)
+            runner.yield_if_due()
+        if self.finished:
             return self._yielded if self._raised is None else self._outcome()
-        self.late = Late(loop=host.loop)
-        return self.late
+        self.pending = PendingStep(loop=runner.loop)
+        return self.pending
 
     def _outcome(self) -> Any:
-        """What the coroutine has yielded in the last step, or raised."""
+        """Return what the coroutine yielded in its last step, or raise what it raised."""
         if self._raised is None:
             return self._yielded
-        raised, self._raised = self._raised, None  # else the exception and its traceback would keep each other
+        raised, self._raised = self._raised, None  # breaks the reference cycle between the exception and its traceback
         try:
             raise raised
         finally:
@@ -152,109 +154,109 @@ class Hosted(CoroutineWrapper):
 
 
 class SharedLoop(asyncio.SelectorEventLoop):
-    """A loop that Hosts make steps for. To be made in the greenlet that will run it."""
+    """An event loop whose coroutine steps are run by StepRunners. Create it in the greenlet that will run it."""
 
-    apart: Apart  # see event_loops.mend
+    switcher: StateSwitcher  # set by loops.patch_asyncio
 
     def __init__(self) -> None:
         super().__init__()
         self.greenlet = getcurrent()
-        self.take_turns = self._selector.take_turns  # type: ignore[attr-defined]
-        self.hosts: set[Host] = set()
-        self.set_task_factory(_make_task)  # type: ignore[arg-type]  # for this class alone
+        self.yield_if_due = self._selector.yield_if_due  # type: ignore[attr-defined]
+        self.runners: set[Host] = set()
+        self.set_task_factory(_make_task)  # type: ignore[arg-type]  # only valid for this loop class
 
     def close(self) -> None:
         super().close()
-        for host in tuple(self.hosts):
-            host.end()
-            self.apart.run_soon(host.wake)
+        for runner in tuple(self.runners):
+            runner.end()
+            self.switcher.run_soon(runner.wake)
 
     def _check_thread(self) -> None:
-        """Done in debug mode. Each host's greenlet has a thread identity of its own, but may call the loop."""
+        """Skip debug mode's thread check: each runner's greenlet has its own thread ident, but may call the loop."""
 
 
 def _make_task(loop: SharedLoop, body: Any, **options: Any) -> asyncio.Task[Any]:
-    """The loop's task factory. Tasks that a hosted one starts have the same host."""
+    """Create an asyncio task that inherits the runner of the current one. This is the loop's task factory."""
     parent = asyncio.current_task(loop)
-    host = None if parent is None else getattr(parent.get_coro(), "host", None)
-    if isinstance(host, Host) and not host.over:
-        body = Hosted(body, host)
+    runner = None if parent is None else getattr(parent.get_coro(), "runner", None)
+    if isinstance(runner, Host) and not runner.over:
+        body = BoundCoroutine(body, runner)
     return asyncio.Task(body, loop=loop, **options)
 
 
 class Host:
-    """Makes steps in the greenlet that has made it, one at a time, as long as that is in ``serve``."""
+    """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``."""
 
     def __init__(self, loop: SharedLoop) -> None:
-        self.over = False  # ``serve`` is to return; from then on the loop makes the steps itself
+        self.over = False  # makes ``serve`` return; the loop then runs the steps itself
         self.loop = loop
-        self.apart = loop.apart
-        self.take_turns = loop.take_turns
+        self.switcher = loop.switcher
+        self.yield_if_due = loop.yield_if_due
         self.greenlet = getcurrent()
-        self.busy = True  # it does not wait for a step
-        self._line: deque[Any] = deque()  # those that came while it was busy
-        loop.hosts.add(self)
+        self.busy = True  # False only while waiting for a step
+        self._queue: deque[Any] = deque()  # steps that arrived while it was busy
+        loop.runners.add(self)
 
     def start(self, body: Coroutine[Any, Any, Any], context: Context) -> asyncio.Task[Any]:
-        """Have the loop run ``body`` with the contextvars of ``context``."""
-        task = asyncio.Task(Hosted(body, self), loop=self.loop, context=context)
-        self.loop.call_soon_threadsafe(int)  # it may wait, and not know of the task
+        """Schedule ``body`` on the loop, with the contextvars of ``context``."""
+        task = asyncio.Task(BoundCoroutine(body, self), loop=self.loop, context=context)
+        self.loop.call_soon_threadsafe(int)  # wake the loop, which may be asleep and unaware of the task
         return task
 
     def end(self) -> None:
-        """Have ``serve`` return, soon."""
+        """Ask ``serve`` to return."""
         self.over = True
 
     def wake(self) -> None:
-        """In the hub: have ``serve`` look whether it is over."""
+        """Resume ``serve`` so that it checks whether to return. Call from the hub."""
         if not self.busy:
             self.greenlet.switch()
 
-    def line_up(self, hosted: Hosted) -> None:
-        """In the loop's greenlet: have a step made when there is time for it."""
-        hosted.inside = Inside.now()
-        self._line.append(hosted)
+    def enqueue(self, coroutine: BoundCoroutine) -> None:
+        """Queue a step until the runner is free. Call from the loop's greenlet."""
+        coroutine.state = AsyncioState.current()
+        self._queue.append(coroutine)
 
     def serve(self) -> None:
-        """Make steps until ``over``. Raises what is thrown into the greenlet while it waits for one."""
-        apart, greenlet, line = self.apart, self.greenlet, self._line
+        """Run steps until ``stopped``. Raise whatever is thrown into the greenlet while it waits for a step."""
+        switcher, greenlet, queue = self.switcher, self.greenlet, self._queue
         own_context = greenlet.gr_context
-        lender = None  # of the last step, if it still waits
+        waiting_loop = None  # the loop greenlet that submitted the last step, if it is still waiting
         try:
             while not self.over:
-                if lender is None and line:
-                    hosted = line.popleft()
-                    greenlet.gr_context = hosted.context
-                    hosted.inside.give()
-                    apart.watch()
+                if waiting_loop is None and queue:
+                    coroutine = queue.popleft()
+                    greenlet.gr_context = coroutine.context
+                    coroutine.state.restore()
+                    switcher.watch()
                 else:
-                    giver, lender = lender or apart.hub, None
+                    target, waiting_loop = waiting_loop or switcher.hub, None
                     self.busy = False
                     try:
-                        hosted = giver.switch()  # whoever gave the last step goes on first
+                        coroutine = target.switch()  # first resume the loop that submitted the last step
                     finally:
                         self.busy = True
-                    if type(hosted) is not Hosted:
-                        continue  # a late switch, meant for something that the greenlet waited for earlier
-                hosted.make()
-                lender, apart.lender = apart.lender, None
-                if lender is None:  # it took longer, and the loop went on
-                    Inside.take()
-                    hosted.tell()
+                    if type(coroutine) is not BoundCoroutine:
+                        continue  # a stale switch, meant for an earlier wait of this greenlet
+                coroutine.run_step()
+                waiting_loop, switcher.waiting_loop = switcher.waiting_loop, None
+                if waiting_loop is None:  # the step blocked, and the loop has moved on
+                    AsyncioState.suspend()
+                    coroutine.notify_loop()
         finally:
             greenlet.gr_context = own_context
-            if lender is not None:
-                self._hand_back(lender)
+            if waiting_loop is not None:
+                self._return_to_loop(waiting_loop)
 
     def leave(self) -> None:
-        """Never serve again: the loop makes the steps that are left."""
+        """Stop serving for good, leaving the remaining steps to the loop."""
         self.over = True
-        self.loop.hosts.discard(self)
-        while self._line:
-            self._line.popleft().tell()
+        self.loop.runners.discard(self)
+        while self._queue:
+            self._queue.popleft().notify_loop()
 
-    def _hand_back(self, lender: Any) -> None:
-        self.apart.lender = lender
-        inside = Inside.take()
-        assert inside is not None
-        self.apart.let_lender_go_on(inside)
+    def _return_to_loop(self, waiting_loop: Any) -> None:
+        self.switcher.waiting_loop = waiting_loop
+        state = AsyncioState.suspend()
+        assert state is not None
+        self.switcher.resume_waiting_loop(state)
