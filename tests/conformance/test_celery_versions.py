@@ -12,58 +12,12 @@ import pytest
 from amqp.exceptions import ResourceLocked
 
 from tests.support.celery_versions import VERSIONS, packages
+from tests.support.programs import load_program
 from tests.support.scene import amqp_channel, node
 from tests.support.worker import REPOSITORY, Worker
 
-PROJECT = """\
-import os
-import time
-
-from celery import Celery
-
-app = Celery("proj", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
-
-
-@app.task
-def add(x, y):
-    return x + y
-
-
-@app.task
-def total(numbers):
-    return sum(numbers)
-
-
-@app.task(bind=True, max_retries=3)
-def flaky(self):
-    if self.request.retries < 2:
-        raise self.retry(countdown=0.01)
-    return self.request.retries
-
-
-@app.task(time_limit=0.2)
-def endless():
-    time.sleep(60)
-"""
-CLIENT = """\
-import celery
-from celery import chain, chord
-from proj import add, app, endless, flaky, total
-
-print(celery.__version__)
-results = [
-    chain(add.s(1, 2), add.s(3))(),
-    chord([add.s(i, i) for i in range(4)], total.s())(),
-    flaky.delay(),
-    endless.delay(),
-    app.send_task("proj.unknown"),
-]
-for result in results:
-    value = result.get(timeout=20, propagate=False)
-    print(value if isinstance(value, int) else type(value).__name__)
-print(*[answer for node in app.control.ping(timeout=1) for answer in node.values()])
-print(len(app.control.inspect().registered() or ()))
-"""
+PROJECT = load_program("celery_versions/project")
+CLIENT = load_program("celery_versions/client")
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])

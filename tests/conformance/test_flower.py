@@ -17,28 +17,13 @@ import pytest
 
 from greenworker import App
 from greenworker.settings import load_settings
+from tests.support.programs import load_program
 from tests.support.rabbitmq import free_port
 from tests.support.worker import Worker, environment, wait_until
 
 START_TIMEOUT = 20.0
 NODE = "shop@lab"
-TASKS = """
-import threading
-from greenworker import App
-app, never = App("shop"), threading.Event()
-
-@app.task(name="shop.add")
-def add(x, y):
-    return x + y
-
-@app.task(name="shop.fail")
-def fail():
-    raise ValueError("no stock left")
-
-@app.task(name="shop.wait")
-def wait():
-    never.wait(60)
-"""
+TASKS = load_program("flower/tasks")
 
 
 @dataclass

@@ -30,6 +30,7 @@ from greenworker.errors import BrokerError
 from greenworker.settings import load_settings
 from tests.support.greenproc import run_patched
 from tests.support.leftovers import leftovers
+from tests.support.programs import load_program
 from tests.support.proxy import Proxy
 from tests.support.scene import OpenScene
 from tests.support.worker import wait_until
@@ -145,17 +146,7 @@ def test_commands_change_the_node(peer: Peer) -> None:
 
 
 def test_it_works_on_green_threads_where_many_ask_at_once(peer: Peer) -> None:
-    source = """
-        import threading
-        from greenworker import App
-        app = App("inside", broker=sys.argv[1])
-        answers = []
-        ask = lambda: answers.append(app.control.ping([sys.argv[2]], timeout=20))
-        threads = [threading.Thread(target=ask) for _ in range(10)]
-        [thread.start() for thread in threads]
-        [thread.join() for thread in threads]
-        assert answers == [[{sys.argv[2]: {"ok": "pong"}}]] * 10, answers
-    """
+    source = load_program("remote_control/concurrent_requests")
     run_patched("eventlet" if peer.url.startswith("redis") else "gevent", source, peer.url, NODE)
 
 

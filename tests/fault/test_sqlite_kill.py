@@ -11,34 +11,11 @@ from pathlib import Path
 
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
 
-CONSUME = """
-import sys, pathlib
-from greenworker.broker.source import SourceOptions
-from tests.support.queue_file import Consumer
-acks, path = sys.argv[2] == "ack", pathlib.Path(sys.argv[1])
-consumer = Consumer(path, prefetch=50, options=SourceOptions(lease_timeout=1.0))
-print("ready", flush=True)
-while True:
-    consumer.source.pump(0.2)
-    for delivery in consumer.got:
-        if acks:
-            delivery.ack()
-    consumer.source.flush()
-    for delivery in consumer.got:
-        print(delivery.envelope.body, flush=True)
-    consumer.got.clear()
-"""
-PRODUCE = """
-import sys, pathlib
-from greenworker.broker.sqlite.publisher import SqlitePublisher
-from tests.support.queue_file import outgoing
-publisher = SqlitePublisher(pathlib.Path(sys.argv[1]))
-for number in range(int(sys.argv[3])):
-    publisher.publish([outgoing(f"{sys.argv[2]}-{number}")])
-    print(f"{sys.argv[2]}-{number}", flush=True)
-"""
+CONSUME = load_program("sqlite_kill/consume")
+PRODUCE = load_program("sqlite_kill/produce")
 
 
 def spawn(code: str, *args: object) -> subprocess.Popen[str]:

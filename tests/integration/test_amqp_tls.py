@@ -13,6 +13,7 @@ from tests.support import rabbitmq as rabbitmq_support
 from tests.support.amqp_certificates import Certificates, make_certificates
 from tests.support.amqp_process import run
 from tests.support.greenproc import each_pool
+from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ, free_port
 
 
@@ -56,14 +57,7 @@ def test_tls_is_verified(pool: str, tls_url: str, certificates: Certificates, tm
     other = make_certificates(tmp_path / "other", "somebody else")
     run(
         pool,
-        """
-ca, other_ca = sys.argv[2:]
-for error in (refusal(URL), refusal(URL, tls_ca=other_ca)):
-    assert isinstance(error, LoginRefusedError) and "certificate is not trusted" in str(error), error
-    assert "set [broker] tls_ca" in str(error), error
-open_source(POOL, URL, got.append, tls_ca=ca).close()
-open_source(POOL, URL, got.append, tls_verify=False).close()
-""",
+        load_program("amqp_tls/verification"),
         tls_url,
         certificates.ca,
         other.ca,
@@ -74,21 +68,7 @@ open_source(POOL, URL, got.append, tls_verify=False).close()
 def test_a_listener_over_tls_ends_without_an_error(pool: str, tls_url: str, certificates: Certificates) -> None:
     run(
         pool,
-        """
-import logging.handlers
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import open_connection
-from greenworker.broker.listener import Listener
-errors = []
-threading.excepthook = lambda args: errors.append(args.exc_value)
-told = logging.handlers.BufferingHandler(100)
-logging.getLogger().addHandler(told)
-listener = Listener(lambda: open_connection(URL, ConnectionOptions(tls_ca=sys.argv[2])))
-listener.start()
-wait_until(lambda: listener.listening)
-listener.stop()
-assert errors == [] == told.buffer, (errors, told.buffer)
-""",
+        load_program("amqp_tls/listener"),
         tls_url,
         certificates.ca,
     )
@@ -99,29 +79,7 @@ def test_messages_over_tls(pool: str, tls_url: str, certificates: Certificates) 
     """Many small ones, acked while more come in, and one in many TLS records."""
     run(
         pool,
-        """
-import dataclasses
-queue = QueueSpec("q")
-publisher = open_publisher(URL, tls_ca=sys.argv[2])
-messages = [Outgoing(envelope(number), "q", queue=queue) for number in range(1000)]
-messages[500] = dataclasses.replace(messages[500], envelope=dataclasses.replace(envelope(500), body=b"x" * 3_000_000))
-publisher.publish(messages)
-source = open_source(POOL, URL, got.append, tls_ca=sys.argv[2])
-source.start([queue], 50)
-settled = 0
-def turn():
-    global settled
-    source.pump(0.2)
-    while settled < len(got):
-        got[settled].ack()
-        settled += 1
-wait_until(lambda: len(got) == 1000, turn)
-source.flush()
-assert sorted(map(number_of, got)) == list(range(1000)) and source.unsettled == 0
-assert max(len(delivery.envelope.body) for delivery in got) == 3_000_000
-source.close()
-publisher.close()
-""",
+        load_program("amqp_tls/messages"),
         tls_url,
         certificates.ca,
     )

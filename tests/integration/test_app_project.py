@@ -16,6 +16,7 @@ import pytest
 from greenworker import App
 from greenworker.settings import load_settings
 from tests.support.celery_worker import CeleryWorker
+from tests.support.programs import load_program
 from tests.support.worker import Worker, wait_until, write_ini
 
 PROJECT = {
@@ -30,104 +31,9 @@ from celery import Celery
 app = Celery("proj", broker=os.environ["BROKER"])
 app.autodiscover_tasks(["proj.shop", "proj.mail", "proj.empty"])
 """,
-    "proj/base.py": """
-import json
-import os
-from celery import Task
-
-
-def note(what, task_id, *told):
-    notes = os.open(os.environ["NOTES"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-    os.write(notes, (json.dumps([task_id, what, *told]) + "\\n").encode())
-    os.close(notes)
-
-
-class Noted(Task):
-    default_retry_delay = 0
-    max_retries = 1
-
-    def before_start(self, task_id, args, kwargs):
-        note("before_start", task_id, list(args), kwargs, self.request.id == task_id)
-
-    def on_success(self, retval, task_id, args, kwargs):
-        note("on_success", task_id, retval, list(args), kwargs)
-
-    def on_failure(self, exc, task_id, args, kwargs, einfo):
-        note("on_failure", task_id, repr(exc), list(args), kwargs, str(exc) in einfo.traceback)
-
-    def on_retry(self, exc, task_id, args, kwargs, einfo):
-        note("on_retry", task_id, repr(exc), list(args), kwargs, str(exc) in einfo.traceback)
-
-    def after_return(self, status, retval, task_id, args, kwargs, einfo):
-        note("after_return", task_id, status, repr(retval), list(args), kwargs)
-""",
-    "proj/shop/tasks.py": """
-from celery import shared_task
-from proj.base import Noted, note
-
-
-@shared_task(base=Noted)
-def add(x, y):
-    return x + y
-
-
-@shared_task(base=Noted, bind=True)
-def fails(self, text):
-    raise ValueError(text)
-
-
-@shared_task(base=Noted, bind=True)
-def flaky(self):
-    if not self.request.retries:
-        raise self.retry(exc=KeyError("again"))
-    return self.request.retries
-
-
-@shared_task(base=Noted, bind=True)
-def gives_up(self):
-    raise self.retry(exc=KeyError("again"))
-
-
-@shared_task(bind=True)
-def sends_another(self):
-    note("sent", self.request.id, add.delay(1, y=1).id != self.request.id)
-""",
-    "proj/mail/tasks.py": """
-from celery import Task
-from proj.app import app
-from proj.base import Noted, note
-
-
-class Send(Noted):
-    name = "mail.send"
-    ignore_result = True
-
-    def __init__(self):
-        self.sent = 0
-
-    def run(self, to, text=""):
-        self.sent += 1
-        return [to, text, self.sent, self.max_retries, self.request.retries]
-
-
-app.register_task(Send())
-
-
-class InContext(Task):
-    inside = False
-
-    def __call__(self, *args, **kwargs):
-        self.inside = True
-        try:
-            return super().__call__(*args, **kwargs)
-        finally:
-            self.inside = False
-
-
-@app.task(base=InContext, bind=True, name="mail.inside")
-def inside(self, x):
-    note("inside", self.request.id, x, self.inside, self.request.called_directly)
-""",
+    "proj/base.py": load_program("app_project/proj_base"),
+    "proj/shop/tasks.py": load_program("app_project/proj_shop_tasks"),
+    "proj/mail/tasks.py": load_program("app_project/proj_mail_tasks"),
 }
 KWARGS = {"y": 2}
 RUNS: dict[tuple[str, tuple[Any, ...], str], list[list[Any]]] = {

@@ -8,34 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import fill, load_program
 from tests.support.worker import Worker, run, wait_until
 
-PROJECT = """
-from celery import Celery
-
-app = Celery("project", broker={url!r})
-app.conf.beat_schedule = {{
-    "entry": {{"task": "project.note", "schedule": 1, "args": ("entry",)}},
-    "file": {{"task": "project.note", "schedule": 1, "args": ("not this one",)}},
-    "fast": {{"task": "project.note", "schedule": 0.5, "args": ("fast",)}},
-}}
-
-
-@app.task(bind=True, name="project.note")
-def note(self, word):
-    print(f"ran {{word}} {{self.request.id}}\\n", end="", flush=True)
-
-
-@app.on_after_configure.connect
-def add(sender, **_):
-    sender.add_periodic_task(1, note.s("code"))
-"""
+PROJECT = load_program("beat_celery/project")
 FILE = {"task": "project.note", "schedule": "every 1s", "args": '["file"]'}
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
 def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    files = {"project.py": PROJECT.format(url=request.getfixturevalue(f"{broker}_url"))}
+    files = {"project.py": fill(PROJECT, url=request.getfixturevalue(f"{broker}_url"))}
     workers = [
         Worker(tmp_path, app="project", ini={"beat file": FILE}, files=files, arguments=["-B"], name=name)
         for name in ("one", "two")
@@ -56,7 +38,7 @@ def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request
 
 
 def test_a_scheduler_of_the_projects_own_stays_with_celery_beat(tmp_path: Path) -> None:
-    source = PROJECT.format(url="amqp://broker.invalid") + '\napp.conf.beat_scheduler = "shop.Scheduler"\n'
+    source = fill(PROJECT, url="amqp://broker.invalid") + '\napp.conf.beat_scheduler = "shop.Scheduler"\n'
     (tmp_path / "project.py").write_text(source)
     refused = run(tmp_path, "beat", "-A", "project")
     assert refused.returncode == 78

@@ -12,23 +12,10 @@ from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.settings import load_settings
 from tests.support.beat import BROKERS, BeatNode, broker_url, is_whole
+from tests.support.programs import load_program
 from tests.support.worker import Worker, environment, run, wait_until
 
-SHOP = """
-from greenworker import App, crontab
-
-app = App("shop")
-
-
-@app.task(bind=True)
-def note(self, word):
-    print(f"ran {self.request.id} {word}\\n", end="", flush=True)  # in one write: the log goes there too
-
-
-app.schedule("code", note.s("of the code"), 1)
-app.schedule("nightly", note.s("late"), crontab(hour=3, minute=0))
-app.schedule("file", note.s("not this one"), 1)
-"""
+SHOP = load_program("beat_worker/shop")
 FILE = {"task": "shop.note", "schedule": "every 1s", "args": '["of the file"]'}
 
 

@@ -6,19 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.programs import load_program
 from tests.support.worker import Worker, environment, wait_until
 
-PROJECT = """
-import os
-from celery import Celery
-
-folder = os.environ["FOLDER"]
-app = Celery("shop", broker=f"sqla+sqlite:///{folder}/broker.db", backend=f"file://{folder}/results")
-
-@app.task(name="shop.add")
-def add(x, y):
-    return x + y
-"""
+PROJECT = load_program("celery_project_brokers/project")
 SEND = """
 from shop import add, app
 print(add.delay(1, 2).id, app.send_task("shop.unknown").id)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from celery import Celery
 
+from tests.support.programs import load_program
 from tests.support.worker import Worker, run, wait_until
 
 PROJECT = """
@@ -17,14 +18,7 @@ from celery import Celery
 app = Celery("proj", broker=os.environ["PROJECT_BROKER"])
 app.conf.update(worker_concurrency=4, worker_max_tasks_per_child=9, task_default_queue="proj_queue")
 """
-TASKS = """
-from proj import app
-
-@app.task(name="proj.note")
-def note(text):
-    with open("notes", "a") as file:
-        file.write(text)
-"""
+TASKS = load_program("celery_project_flags/tasks")
 
 
 def test_a_workers_command_line(tmp_path: Path, rabbitmq_url: str) -> None:

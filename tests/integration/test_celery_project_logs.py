@@ -9,43 +9,9 @@ from collections.abc import Mapping
 
 import pytest
 
-PROGRAM = """
-import json, logging, logging.config, os, sys
-from celery import Celery, signals
-from celery.utils.log import get_task_logger
-from greenworker.bridge.logs import begin_logging
-from greenworker.green.backends import library
-from greenworker.settings import load_settings
-from greenworker.service.logs import set_up
+from tests.support.programs import load_program
 
-OWN = {
-    "version": 1,
-    "formatters": {"own": {"format": "own %(message)s"}},
-    "handlers": {"own": {"class": "logging.StreamHandler", "formatter": "own"}},
-    "root": {"handlers": ["own"], "level": "INFO"},
-}
-
-def change(logger, **kwargs):
-    for handler in logger.handlers:
-        handler.setFormatter(logging.Formatter(f"{logger.name} %(message)s"))
-
-def log(project):
-    settings = load_settings(environ={})
-    set_up(settings.log, library("threads"))
-    app = Celery("logs")
-    exec(project, {**globals(), "app": app})
-    begin_logging(app, settings)
-    get_task_logger("shop.tasks").info("task")
-    for name in ("shop", "greenworker.task", "celery.app.trace"):
-        logging.getLogger(name).info(name)
-
-for name, project in json.loads(sys.argv[1]).items():
-    print("#", name, file=sys.stderr, flush=True)
-    if os.fork() == 0:  # each project in a process of its own, without the imports' half a second
-        log(project)
-        os._exit(0)
-    os.wait()
-"""
+PROGRAM = load_program("celery_project_logs/program")
 LINES = ["task", "shop", "greenworker.task", "celery.app.trace"]
 
 

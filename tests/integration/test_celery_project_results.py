@@ -11,31 +11,13 @@ from celery import Celery
 from tests.conftest import skip_or_fail
 from tests.support import postgres, redis_server
 from tests.support.postgres import Postgres
+from tests.support.programs import load_program
 from tests.support.redis_server import RedisServer, client
 from tests.support.worker import Worker, wait_until
 
 CONNECTIONS = 10  # what [results] connections is by default
 QUEUE = "shop"
-PROJECT = """
-import os, time
-from celery import Celery
-
-app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
-app.conf.update(task_default_queue="shop", task_acks_late=True)
-
-@app.task
-def add(x, y):
-    return x + y
-
-@app.task
-def ask(x):
-    return add.delay(x, 1).get(timeout=30)
-
-@app.task
-def note(number):
-    with open("notes", "a") as notes:
-        notes.write(f"{number}\\n")
-"""
+PROJECT = load_program("celery_project_results/project")
 
 
 def worker(folder: Path, broker: str, backend: str) -> Worker:

@@ -5,22 +5,11 @@ from __future__ import annotations
 import pytest
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.worker import wait_until
 
-STUCK = """
-import os, posix, threading  # posix: eventlet's os.read is green
-from tests.support.tasks import app
-
-@app.task(name="stuck.read")
-def read(in_thread):
-    reader, writer = os.pipe()
-    if not in_thread:
-        posix.read(reader, 1)
-    thread = threading.Thread(target=posix.read, args=(reader, 1))
-    thread.start()
-    thread.join()
-"""
+STUCK = load_program("hangs/stuck")
 
 
 def test_a_hang_ends_the_process_and_names_its_task(open_scene: OpenScene) -> None:

@@ -10,37 +10,11 @@ import pytest
 
 from tests.support import queue_file
 from tests.support.beat import broker_url, take_ids
+from tests.support.programs import load_program
 from tests.support.scene import sqlite_url
 from tests.support.worker import environment
 
-CLIENT = """
-import atexit, os, sys, threading
-from greenworker import App
-
-app = App("late", broker=sys.argv[1], results="none")
-work = app.signature("late.work")
-way = sys.argv[2]
-
-def after_main():
-    threading.main_thread().join()
-    work.delay()
-
-if way == "atexit":
-    atexit.register(work.delay)
-elif way == "thread":
-    threading.Thread(target=after_main).start()
-else:
-    work.delay()
-    if way == "daemon" and os.fork():
-        os.wait()
-        os._exit(0)
-    os.closerange(3, 256)
-    others = [open(f"{way}{number}", "w") for number in range(20)]  # they get the numbers of what was closed
-    work.delay()
-    for other in others:
-        other.write("whole")
-        other.close()
-"""
+CLIENT = load_program("late_sends/client")
 
 
 @pytest.mark.parametrize("broker", ["redis", "rabbitmq"])

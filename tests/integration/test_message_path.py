@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.worker import REPOSITORY, wait_until
 
@@ -17,28 +18,7 @@ ARRANGING = {
 
 # Each call notes the files of the package in which a function was called since the call before: those that settle one
 # message and bring the next.
-TASKS = """
-import sys
-from pathlib import Path
-import greenworker
-from greenworker import App
-
-app = App("traced")
-package = Path(greenworker.__file__).parent
-entered = set()
-
-def note(frame, event, argument):
-    if event == "call" and frame.f_code.co_filename.startswith(str(package)):
-        entered.add(str(Path(frame.f_code.co_filename).relative_to(package).with_suffix("")))
-
-@app.task(name="tests.plain")
-def plain():
-    sys.setprofile(None)
-    with open("entered", "a") as file:
-        print(*sorted(entered), file=file)
-    entered.clear()
-    sys.setprofile(note)
-"""
+TASKS = load_program("message_path/tasks")
 
 
 def test_a_plain_message_enters_few_files(open_scene: OpenScene, tmp_path: Path) -> None:

@@ -16,18 +16,12 @@ import httpx
 import pytest
 
 from greenworker.errors import EXIT_OK
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene, node
 from tests.support.worker import Worker, wait_until
 
 TOKEN = "0123456789abcdef"
-GATED = """
-import os, posix
-from tests.support.tasks import app
-
-@app.task(name="gated.blocks")
-def blocks(gate):
-    posix.open(gate, os.O_RDONLY)  # waits in C until somebody opens it for writing
-"""
+GATED = load_program("monitoring/gated")
 
 
 @pytest.fixture(scope="module")

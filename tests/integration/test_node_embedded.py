@@ -7,28 +7,11 @@ from pathlib import Path
 
 from greenworker import App
 from greenworker.settings import load_settings
+from tests.support.programs import load_program
 from tests.support.worker import Worker, run, wait_until
 
 NODE = "plain@lab"
-SHOP = """
-from greenworker import App
-
-app = App("shop")
-app.discount = 0.0
-
-@app.control_command
-def set_discount(node, percent: float):
-    app.discount = percent
-    return {"ok": f"{node.hostname} gives {percent} %"}
-
-@app.inspect_command
-def discount(node):
-    return app.discount
-
-@app.task
-def add(x, y):
-    return x + y
-"""
+SHOP = load_program("node_embedded/shop")
 
 
 def test_every_kind_of_command(tmp_path: Path) -> None:

@@ -14,19 +14,13 @@ import pytest
 from tests.conftest import skip_or_fail
 from tests.support import browser as browser_support
 from tests.support.browser import Browser
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker
 
 TOKEN = "0123456789abcdef"
 MARKUP = "<img src=nowhere onerror=document.title='taken'>"
-GATED = """
-import os, posix
-from tests.support.tasks import app
-
-@app.task(name="gated.blocks")
-def blocks(gate):
-    posix.open(gate, os.O_RDONLY)  # waits in C until somebody opens it for writing
-"""
+GATED = load_program("page/gated")
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import driver_at
 from greenworker.broker.publisher import PublisherOptions
 from tests.support.greenproc import run_python
+from tests.support.programs import fill, load_program
 from tests.support.redis_server import client
 from tests.support.scene import OpenScene
 from tests.support.worker import Worker, wait_until
@@ -49,17 +50,11 @@ def test_lists_that_nobody_reads_are_told_of(open_scene: OpenScene) -> None:
     assert told == 3
 
 
-PROJECT = """
-from celery import Celery
-app = Celery("shop", broker={url!r}, backend={url!r})
-app.conf.broker_transport_options = {options!r}
-@app.task
-def add(a, b): return a + b
-"""
+PROJECT = load_program("redis_layouts/project")
 
 
 def test_a_celery_project_with_such_options(redis_url: str, tmp_path: Path) -> None:
-    files = {"shop.py": PROJECT.format(url=redis_url, options=OPTIONS)}
+    files = {"shop.py": fill(PROJECT, url=redis_url, options=OPTIONS)}
     with Worker(tmp_path, app="shop", files=files, arguments=["-c", "4"]) as worker:
         call = (
             "from shop import add, app; print(add.apply_async((1, 2), priority=5).get(timeout=10), app.control.ping())"

@@ -18,6 +18,7 @@ from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import UNACKED, UNACKED_INDEX
 from greenworker.errors import BrokerError
 from tests.support.greenproc import POOLS, run_patched
+from tests.support.programs import load_program
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.worker import wait_until
 
@@ -64,34 +65,7 @@ def test_a_settlement_never_waits_for_the_next_delivery(pool: str, redis_url: st
     """Prefetch 1: the next message comes only after the ack. With any poll interval in between it would show."""
     printed = run_patched(
         pool,
-        """
-import sys, time, json, threading
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import make_source
-from greenworker.broker.source import SourceOptions
-from greenworker.green.backends import library
-from tests.support.redis_scenes import QUEUE, publish
-url = sys.argv[1]
-publish(url, range(300))
-waiting, there, done = [], threading.Event(), []
-def on_delivery(delivery):
-    waiting.append(delivery)
-    there.set()
-def settle():
-    while True:
-        there.wait(); there.clear()
-        while waiting:
-            waiting.pop().ack(); done.append(1)
-threading.Thread(target=settle, daemon=True).start()
-source = make_source(url, ConnectionOptions(), on_delivery, library(POOL).make_waiter(), SourceOptions())
-source.start([QUEUE], 1)
-began = time.monotonic()
-while len(done) < 300:
-    assert time.monotonic() - began < 30, len(done)
-    source.pump(5.0)
-print(json.dumps(time.monotonic() - began))
-source.close()
-""",
+        load_program("redis_source/prompt_settlement"),
         redis_url,
     )
     assert json.loads(printed) / 300 < 0.02
@@ -102,48 +76,7 @@ source.close()
 def test_an_idle_source_wakes_for_a_message_of_any_priority_and_asks_for_none(pool: str, redis_url: str) -> None:
     printed = run_patched(
         pool,
-        """
-import sys, time, json, threading
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import make_source
-from greenworker.broker.source import SourceOptions
-from greenworker.green.backends import library
-from tests.support.pool_scenes import until
-from tests.support.redis_scenes import QUEUE, open_publisher, outgoing
-from tests.support.redis_server import client
-url = sys.argv[1]
-came = {}
-def on_delivery(delivery):
-    came[delivery.envelope.properties["priority"]] = time.monotonic()
-    delivery.ack()
-source = make_source(url, ConnectionOptions(), on_delivery, library(POOL).make_waiter(), SourceOptions())
-source.start([QUEUE], 10)
-stop = threading.Event()
-def loop():
-    while not stop.is_set():
-        source.pump(5.0)
-threading.Thread(target=loop, daemon=True).start()
-publisher = open_publisher(url)
-publisher.publish([outgoing(0, priority=9)])
-redis = client(url)
-waits = []
-for priority in (0, 3, 6, 9):
-    time.sleep(0.3)  # idle
-    came.clear()
-    publisher.publish([outgoing(1, priority=priority)])
-    began = time.monotonic()
-    until(lambda: priority in came)
-    waits.append(came[priority] - began)
-def scripts():
-    return redis.info("commandstats")["cmdstat_evalsha"]["calls"]
-before = scripts()
-for _ in range(50):
-    redis.set("q-of-somebody-else", 1)
-time.sleep(3.0)
-asked = scripts() - before
-stop.set(); source.wake()
-print(json.dumps([max(waits), asked]))
-""",
+        load_program("redis_source/idle_source"),
         redis_url,
     )
     longest, asked = json.loads(printed)

@@ -10,17 +10,10 @@ from pathlib import Path
 from greenworker import App
 from greenworker.app.services import revoke_store
 from greenworker.settings import load_settings
+from tests.support.programs import load_program
 from tests.support.worker import Worker, run, wait_until
 
-TASKS = """
-from greenworker import App
-
-app = App("inside")
-
-@app.task(name="inside.ping")
-def ping(node):
-    return app.control.ping([node], timeout=20)
-"""
+TASKS = load_program("remote_control_client/tasks")
 
 
 def queues(folder: Path) -> set[str]:

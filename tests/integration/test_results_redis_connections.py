@@ -20,6 +20,7 @@ from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates, redis_server
 from tests.support.amqp_certificates import make_certificates
 from tests.support.greenproc import run_patched
+from tests.support.programs import load_program
 from tests.support.proxy import Proxy
 from tests.support.redis_results import Make, making, meta, stored
 from tests.support.redis_server import RedisServer
@@ -258,53 +259,7 @@ def test_a_thousand_greenlets_share_ten_connections(pool: str, own: RedisServer)
     """All of them store a result and wait for one at the same time; Redis says how many connections there are."""
     run_patched(
         pool,
-        """
-import threading
-import redis
-from datetime import UTC, datetime
-from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
-from greenworker.results.store import ResultsOptions
-from tests.support.worker import wait_until
-
-results = driver_at([sys.argv[1]], ConnectionOptions()).result_store(ResultsOptions(create=True))
-results.start()
-got, most = set(), [0]
-ended = threading.Event()
-
-def connections():
-    return sum(client["name"] == "greenworker" for client in redis.Redis.from_url(sys.argv[1]).client_list())
-
-def watch():
-    while not ended.wait(0.02):
-        most[0] = max(most[0], connections())
-
-def one(number):
-    value = results.wait(f"b{number}", 40).result  # nobody has stored it yet
-    results.store(ResultMeta(f"a{number}", SUCCESS, number, date_done=datetime.now(UTC)), lambda: None)
-    results.get(f"b{number}")
-    got.add(value)
-
-watcher = threading.Thread(target=watch)
-watcher.start()
-threads = [threading.Thread(target=one, args=(number,)) for number in range(1000)]
-for thread in threads:
-    thread.start()
-wait_until(lambda: len(results._channels._listeners) == 1000, 20, "all to listen")
-for number in range(1000):
-    results.store(ResultMeta(f"b{number}", SUCCESS, number, date_done=datetime.now(UTC)), lambda: None)
-for thread in threads:
-    thread.join(40)
-assert got == set(range(1000)), len(got)
-assert results.flush(20)
-ended.set()
-watcher.join()
-assert 2 <= most[0] <= 10, most
-assert all(results.get(f"a{number}").result == number for number in range(0, 1000, 50))
-results.stop()
-assert connections() == 0
-""",
+        load_program("results_redis_connections/shared_connections"),
         own.url(),
     )
 
@@ -313,34 +268,6 @@ def test_a_limit_thrown_into_a_call_leaves_no_reply_for_the_next_caller(own: Red
     """The greenlet is thrown into while it waits for its reply: that connection must not be used again."""
     run_patched(
         "gevent",
-        """
-import gevent
-from datetime import UTC, datetime
-from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
-from greenworker.results.store import ResultsOptions
-from tests.support.proxy import Proxy
-from tests.support.worker import wait_until
-
-port = int(sys.argv[1])
-with Proxy(port) as proxy:
-    driver = driver_at([f"redis://127.0.0.1:{proxy.port}/0"], ConnectionOptions())
-    results = driver.result_store(ResultsOptions(create=True, connections=2))
-    results.start()
-    for name in ("a", "b"):
-        results.store(ResultMeta(name, SUCCESS, name, date_done=datetime.now(UTC)), lambda: None)
-    assert results.flush(10)
-    proxy.freeze()
-    before = proxy.taken
-    victim = gevent.spawn(results.get, "a")
-    wait_until(lambda: proxy.taken > before, what="the request")
-    victim.kill()
-    proxy.resume()
-    for _ in range(20):
-        assert results.get("b").result == "b"
-        assert results.get("a").result == "a"
-    results.stop()
-""",
+        load_program("results_redis_connections/interrupted_call"),
         str(own.port),
     )

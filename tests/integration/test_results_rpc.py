@@ -22,6 +22,7 @@ from greenworker.errors import BrokerError, ResultsError, ResultTimeoutError, Se
 from greenworker.protocol.results import FAILURE, PENDING, STARTED, SUCCESS, ResultMeta, encode_meta
 from greenworker.settings import load_settings
 from tests.support.greenproc import run_patched, run_python
+from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import client
 from tests.support.worker import Worker, wait_until, write_ini
@@ -163,27 +164,7 @@ def exists(connection: Any, queue: str) -> bool:
 def test_a_thousand_waits_share_one_connection(rabbitmq: RabbitMQ, rabbitmq_url: str) -> None:
     run_patched(
         "gevent",
-        """
-import threading
-from greenworker import App
-from greenworker.protocol.results import SUCCESS, ResultMeta
-from tests.support.worker import wait_until
-app = App("rpc", broker=sys.argv[1], results="rpc://")
-address = app.results.reply_to()
-got = set()
-threads = [threading.Thread(target=lambda number=number: got.add(app.results.wait(str(number), 40).result))
-           for number in range(1000)]
-for thread in threads:
-    thread.start()
-wait_until(lambda: len(app.results._waits) == 1000, 20, "all to wait")
-for number in range(1000):
-    app.results.store(ResultMeta(str(number), SUCCESS, number, reply_to=address), lambda: None)
-for thread in threads:
-    thread.join(40)
-assert got == set(range(1000)), len(got)
-assert not app.results._waits
-app.close()
-""",
+        load_program("results_rpc/shared_connection"),
         rabbitmq_url,
     )
 
@@ -191,28 +172,7 @@ app.close()
 @pytest.mark.parametrize("kind", ["unpatched", "gevent", "eventlet"])
 def test_any_kind_of_process_gets_its_results(kind: str, url: str, tmp_path: Path) -> None:
     """A whole round: a worker process, and a client of each kind with many calls at once."""
-    source = """
-import sys, threading
-from greenworker import App
-app = App("results", broker=sys.argv[1], results="rpc://")
-got = []
-def call(number):
-    got.append(app.send_task("shop.add", [number, 1]).get(timeout=30) == number + 1)
-threads = [threading.Thread(target=call, args=(number,)) for number in range(50)]
-for thread in threads:
-    thread.start()
-for thread in threads:
-    thread.join(40)
-assert got == [True] * 50, got
-try:
-    app.send_task("shop.fails", ["x"]).get(timeout=30)
-except Exception as exc:
-    assert type(exc).__name__ == "ShopError" and exc.args == ("x",), exc
-else:
-    raise AssertionError
-app.close()
-print("well")
-"""
+    source = load_program("results_rpc/any_process")
     ini = {"broker": {"url": url}, "results": {"url": "rpc://"}}
     with Worker(tmp_path, app="tests.support.tasks:app", ini=ini):
         printed = run_python(source, url) if kind == "unpatched" else run_patched(kind, source, url)
@@ -309,20 +269,7 @@ def test_what_is_no_result_is_told_and_does_not_end_the_wait(
 
 
 def test_the_worker_reads_results_of_what_its_tasks_send(rabbitmq_url: str, tmp_path: Path, make_app: MakeApp) -> None:
-    files = {
-        "nested.py": """
-from greenworker import App
-app = App("nested")
-
-@app.task(name="inner")
-def inner(x):
-    return x * 2
-
-@app.task(name="outer")
-def outer(x):
-    return inner.delay(x).get(timeout=10) + 1
-"""
-    }
+    files = {"nested.py": load_program("results_rpc/subtasks")}
     ini = {"broker": {"url": rabbitmq_url}, "results": {"url": "rpc://"}}
     app = make_app(rabbitmq_url)
     with Worker(tmp_path, app="nested:app", ini=ini, files=files):

@@ -17,6 +17,7 @@ from kombu.pidbox import Mailbox
 import greenworker.broker.sqlite  # noqa: F401 - registers the transport
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
+from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
 from tests.support.worker import wait_until
 
@@ -27,30 +28,7 @@ PATCH = {
 }
 
 # Prints when each message came: the body says when it was sent. A second greenlet counts, to show that others run.
-LATENCIES = """
-import json, sys, threading, time, pathlib
-from greenworker.broker.source import SourceOptions
-from greenworker.broker.sqlite.source import SqliteSource
-from greenworker.green.backends import library
-from tests.support.queue_file import QUEUE
-pool, path, count = sys.argv[1], pathlib.Path(sys.argv[2]), int(sys.argv[3])
-took, ticks = [], [0]
-def tick():
-    while len(took) < count:
-        time.sleep(0.01)
-        ticks[0] += 1
-def deliver(delivery):
-    took.append(time.monotonic() - float(delivery.envelope.body))
-    delivery.ack()
-source = SqliteSource(path, deliver, library(pool).make_waiter(), SourceOptions())
-source.start([QUEUE], 10)
-threading.Thread(target=tick, daemon=True).start()
-print("ready", flush=True)
-while len(took) < count:
-    source.pump(5.0)
-source.close()
-print(json.dumps({"took": took, "ticks": ticks[0]}), flush=True)
-"""
+LATENCIES = load_program("sqlite_processes/latencies")
 
 
 def spawn(pool: str, code: str, *args: object) -> subprocess.Popen[str]:
@@ -81,47 +59,13 @@ def test_an_idle_worker_is_woken_within_milliseconds_and_its_greenlets_run_on(po
 @pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_a_lock_held_elsewhere_stops_no_green_thread(pool: str, tmp_path: Path) -> None:
-    code = """
-import sys, time, threading, pathlib, sqlite3
-from greenworker.broker.sqlite.store import *
-path = pathlib.Path(sys.argv[1])
-store = QueueStore(path, StoreOptions(create=True))
-holder = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-holder.execute("BEGIN IMMEDIATE")
-longest, done = [0.0], threading.Event()
-def tick():
-    last = time.monotonic()
-    while not done.is_set():
-        time.sleep(0.005)
-        now = time.monotonic()
-        longest[0] = max(longest[0], now - last)
-        last = now
-threading.Thread(target=tick).start()
-threading.Timer(1.0, holder.execute, ["ROLLBACK"]).start()
-with store.transaction() as tx:
-    pass
-done.set()
-print(longest[0])
-"""
+    code = load_program("sqlite_processes/locked_database")
     process = spawn(pool, code, tmp_path / "queue.db")
     out, _ = process.communicate(timeout=30)
     assert float(out) < 0.5  # a busy timeout in C would be the whole second
 
 
-PIDBOX = """
-import sys, kombu, greenworker.broker.sqlite
-from kombu.pidbox import Mailbox
-with kombu.Connection(f"sqlite:///{sys.argv[1]}", transport_options={"create": True}) as connection:
-    mailbox = Mailbox("test", type="fanout", connection=connection, queue_expires=2.0)
-    node = mailbox.Node(sys.argv[2], channel=connection.channel(), handlers={"ping": lambda state: sys.argv[2]})
-    node.listen()
-    print("ready", flush=True)
-    while True:
-        try:
-            connection.drain_events(timeout=1.0)
-        except TimeoutError:
-            pass
-"""
+PIDBOX = load_program("sqlite_processes/pidbox")
 
 
 def test_remote_control_reaches_every_node_and_a_dead_nodes_queue_goes(tmp_path: Path) -> None:

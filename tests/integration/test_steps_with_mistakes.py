@@ -11,19 +11,11 @@ from pathlib import Path
 import pytest
 
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE
+from tests.support.programs import load_program
 
 FILES = {
     "shop/tasks.py": "from greenworker import App\n\napp = App('shop')\n",
-    "shop/alive.py": """\
-from greenworker import bootsteps
-
-
-class Alive(bootsteps.StartStopStep):
-    requires = ("timer",)
-
-    def start(self, worker):
-        self.calls = worker.timer.call_repeatedly(1.0, print)
-""",
+    "shop/alive.py": load_program("steps_with_mistakes/alive"),
     "shop.ini": "[worker]\nsteps = shop.alive:Alive\n",
 }
 

@@ -10,23 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import load_program
 from tests.support.worker import Worker, environment
 
 # As two people write it who follow the same tutorial. The file itself tells who has run a task.
-TASKS = """
-from pathlib import Path
-from greenworker import App
-
-app = App("tasks")
-
-@app.task
-def add(x, y):
-    return [Path(__file__).parent.name, x + y]
-
-@app.task
-def only_{name}():
-    return "{name}"
-"""
+TASKS = load_program("two_projects/tasks")
 
 
 class Project:
@@ -36,7 +24,7 @@ class Project:
         self.folder = home / name
         self._environ = {"STATE_DIRECTORY": str(home / "state")}
         self.folder.mkdir()
-        files = {"tasks.py": TASKS.format(name=name)} if name != "neither" else {}
+        files = {"tasks.py": TASKS.replace("project_name", name)} if name != "neither" else {}
         self.worker = Worker(self.folder, app="tasks:app", files=files, environ=self._environ, named=False)
 
     def python(self, program: str) -> list[str]:

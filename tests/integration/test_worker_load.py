@@ -15,6 +15,7 @@ import pytest
 
 from greenworker.errors import EXIT_PUT_BACK
 from tests.support.greenproc import run_patched
+from tests.support.programs import load_program
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 from tests.support.worker import wait_until
 
@@ -57,25 +58,7 @@ def marks(scene: Scene) -> Marks:
 @pytest.fixture(scope="module")
 def bare_bytes() -> float:
     """What a sleeping greenlet takes that gevent started, and that does nothing else."""
-    printed = run_patched(
-        "gevent",
-        """
-        import gevent, re, time
-        from pathlib import Path
-        from tests.support.worker import wait_until
-        def rss_bytes():
-            return 1024 * int(re.search(r"VmRSS:\\s+(\\d+)", Path("/proc/self/status").read_text())[1])
-        asleep = []
-        def sleep():
-            asleep.append(True)
-            time.sleep(600.0)
-        def start(count):
-            for _ in range(count): gevent.spawn(sleep)
-            wait_until(lambda: len(asleep) >= count)
-            return rss_bytes()
-        print((-start(100) + start(10_000)) / 9_900)
-        """,
-    )
+    printed = run_patched("gevent", load_program("worker_load/request_bytes"))
     return float(printed)
 
 

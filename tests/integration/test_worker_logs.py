@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.errors import EXIT_CONFIG
+from tests.support.programs import load_program
 from tests.support.rabbitmq import free_port
 from tests.support.scene import TASKS, OpenScene
 from tests.support.worker import run, write_ini
@@ -91,32 +92,7 @@ def test_received_and_done_lines(open_scene: OpenScene) -> None:
             assert len(re.findall(pattern, worker.output, re.MULTILINE)) == expected, pattern
 
 
-SILENCING = """
-import logging, logging.config
-from greenworker import App, signals
-
-app = App("shop")
-OWN = {
-    "version": 1,
-    "formatters": {"own": {"format": "own %(levelname)s %(message)s"}},
-    "handlers": {"own": {"class": "logging.StreamHandler", "formatter": "own"}},
-    "root": {"handlers": ["own"], "level": "INFO"},
-}
-
-def configure(**kwargs):
-    logging.config.dictConfig(OWN)  # without disable_existing_loggers
-
-configure()
-signals.worker_ready.connect(configure)
-
-@app.task(name="shop.fail")
-def fail(text):
-    if text == "file":
-        logging.config.fileConfig("logging.ini")
-    if text == "nothing":
-        logging.config.dictConfig({"version": 1, "root": {"handlers": []}})
-    raise ValueError(text)
-"""
+SILENCING = load_program("worker_logs/silencing")
 LOGGING_INI = """
 [loggers]
 keys = root

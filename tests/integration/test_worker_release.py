@@ -15,6 +15,7 @@ from tests.conftest import skip_or_fail
 from tests.support import postgres as postgres_support
 from tests.support.journal import Journal
 from tests.support.postgres import Postgres
+from tests.support.programs import load_program
 from tests.support.worker import Worker, wait_until
 
 CONNECTIONS = 10
@@ -37,36 +38,7 @@ ENDS = {
 
 
 # Releases that fail and hang, and one that counts, in front of a task that reads the count.
-RELEASING = """
-import threading
-from greenworker import App
-from greenworker.middleware import release
-from tests.support.journal import note
-
-release.RELEASE_TIMEOUT = 0.2  # read when the worker is made, which is after this import
-app, calls = App("releases"), []
-
-@app.task(name="release.count")
-def counted():
-    return len(calls)
-
-@app.task(name="release.sleep")
-def sleep():
-    note(event="begin")
-    threading.Event().wait(30)
-
-def noted():
-    note(event="released")
-
-def fail():
-    raise SystemExit("a release that exits")
-
-def hang():
-    threading.Event().wait()
-
-def count():
-    calls.append(None)
-"""
+RELEASING = load_program("worker_release/releasing")
 
 
 @pytest.fixture(scope="module")

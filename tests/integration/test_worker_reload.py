@@ -9,24 +9,10 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
 from greenworker.settings import load_settings
+from tests.support.programs import load_program
 from tests.support.worker import Worker, write_ini
 
-TASKS = """
-import os
-from pathlib import Path
-from greenworker import App
-from shop.words import WORD
-from tests.support.worker import wait_until
-
-app = App("shop")
-os.environ.setdefault("SHOP_SETTINGS", WORD)
-
-@app.task(name="shop.say")
-def say(after=None):
-    if after:
-        wait_until(Path(after).exists, 60)
-    return WORD, os.environ["SHOP_SETTINGS"], os.getpid(), len(os.listdir("/proc/self/fd"))
-"""
+TASKS = load_program("worker_reload/tasks")
 
 
 def test_reload(tmp_path: Path) -> None:
@@ -68,22 +54,7 @@ def test_reload(tmp_path: Path) -> None:
 
 def test_signal_on_the_way_from_one_process_to_the_next_is_heard(tmp_path: Path) -> None:
     """What the app does at its exit may take its time."""
-    tasks = """
-import atexit
-from pathlib import Path
-from greenworker import App
-from tests.support.worker import wait_until
-
-app = App("shop")
-
-def farewell():
-    print("farewell", flush=True)
-    wait_until(Path("signalled").exists)
-
-@app.task(name="shop.visit")
-def visit():
-    atexit.register(farewell)
-"""
+    tasks = load_program("worker_reload/signal_during_restart")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}
     urls = {"broker": {"url": f"sqlite:///{tmp_path}/broker.db"}}
     config = write_ini(tmp_path / "client.ini", urls)
@@ -102,19 +73,7 @@ def visit():
 
 def test_worker_that_hangs_on_its_way_to_the_next_process_asks_to_be_replaced(tmp_path: Path) -> None:
     """By its exit code: with 0, systemd would not start it again."""
-    tasks = """
-import atexit, time
-from greenworker import App
-from greenworker.signals import worker_ready
-from greenworker.worker import controller
-
-controller.EXIT_TIMEOUT = 0.5
-app = App("shop")
-
-@worker_ready.connect
-def hang_at_the_exit(**kwargs):
-    atexit.register(time.sleep, 60)
-"""
+    tasks = load_program("worker_reload/hang_during_restart")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}
     with Worker(tmp_path, app="shop.tasks:app", files=files, arguments=["--reload"]) as worker:
         (tmp_path / "shop" / "__init__.py").write_text("# changed")

@@ -13,36 +13,10 @@ import pytest
 from greenworker import App
 from greenworker.errors import EXIT_PUT_BACK, NotRegistered
 from greenworker.settings import load_settings
+from tests.support.programs import load_program
 from tests.support.worker import Worker
 
-BROKEN = """
-from greenworker import App, signals
-
-app = App("broken")
-
-@app.task(name="broken.add", bind=True, max_retries=1, default_retry_delay=0)
-def add(self, x, y):
-    if not self.request.retries:
-        raise self.retry()
-    inner.delay()
-    return x + y
-
-@app.task(name="broken.inner")
-def inner():
-    pass
-
-def raises(**kwargs):
-    raise ValueError(f"receiver of {kwargs['signal'].name}")
-
-def leaves(**kwargs):
-    raise SystemExit(f"receiver of {kwargs['signal'].name}")
-
-for name in signals.__all__:
-    if name != "Signal":
-        getattr(signals, name).connect(raises)
-        if name.startswith("task_"):
-            getattr(signals, name).connect(leaves)
-"""
+BROKEN = load_program("worker_signals/broken")
 ONCE_A_RUN = ("task_received", "task_prerun", "task_postrun")
 
 
@@ -67,22 +41,7 @@ def test_receivers_that_raise_stop_nothing(pool: str, tmp_path: Path) -> None:
 
 
 def test_a_receiver_that_waits_keeps_no_signal_from_being_heard(tmp_path: Path) -> None:
-    tasks = """
-import threading
-from greenworker import App
-from greenworker.signals import worker_shutting_down
-
-app, never = App("shop"), threading.Event()
-
-@app.task(name="shop.long")
-def long():
-    never.wait(60)
-
-@worker_shutting_down.connect
-def leave_the_load_balancer(how, **kwargs):
-    print("leaving:", how, flush=True)
-    never.wait(60)
-"""
+    tasks = load_program("worker_signals/blocking_receiver")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}
     overrides = {("broker", "url"): f"sqlite:///{tmp_path}/state/broker.db"}
     with (

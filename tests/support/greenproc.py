@@ -21,23 +21,19 @@ in_full_each_pool = pytest.mark.parametrize(
     "pool", [pool if pool == "gevent" else pytest.param(pool, marks=pytest.mark.full) for pool in POOLS]
 )
 
-_PRELUDE = "import sys; from greenworker.green.patching import patch; AUDIT = patch({pool!r}); POOL = {pool!r}\n"
-_POOL_SCENE = """
-import contextvars, gc, logging, threading, time
-logging.disable()
-from greenworker.errors import SoftTimeLimitExceeded, StopTask
-from greenworker.pool.base import CAPABILITIES, PoolClosedError, RunState
-from tests.support.pool_scenes import Gate, started_pool, until
-"""
+
+def patched_source(pool: str, source: str) -> str:
+    """Return ``source`` (dedented) after one line that patches for ``pool``. It must run in ``ROOT``."""
+    return f"from tests.support import patched; patched.start({pool!r})\n{textwrap.dedent(source)}"
 
 
 def run_patched(pool: str, source: str, *argv: str, timeout: float = 60.0, env: dict[str, str] | None = None) -> str:
     """Run ``source`` (dedented) in a process patched for ``pool``; return what it printed.
 
-    ``POOL`` and ``AUDIT`` are there for it, ``sys.argv[1:]`` is ``argv``. Raises AssertionError, with everything that
-    was printed, if the process fails or takes more than ``timeout`` seconds.
+    It can import ``POOL`` from ``patched``, and ``sys.argv[1:]`` is ``argv``. Raise AssertionError, with all output,
+    if the process fails or takes more than ``timeout`` seconds.
     """
-    return run_python(_PRELUDE.format(pool=pool) + textwrap.dedent(source), *argv, timeout=timeout, env=env)
+    return run_python(patched_source(pool, source), *argv, timeout=timeout, env=env)
 
 
 def run_python(source: str, *argv: str, timeout: float = 60.0, env: dict[str, str] | None = None) -> str:
@@ -58,6 +54,7 @@ def run_python(source: str, *argv: str, timeout: float = 60.0, env: dict[str, st
     return done.stdout
 
 
-def pool_scene(pool: str, scene: str) -> None:
+def pool_scene(pool: str, scene: str, *argv: str) -> None:
     """Run ``scene``, which drives a pool with what ``pool_scenes`` has, in a process patched for ``pool``."""
-    assert run_patched(pool, _POOL_SCENE + scene + "\nprint('passed')").splitlines()[-1] == "passed"
+    source = f"import logging; logging.disable()\n{scene}\nprint('passed')"
+    assert run_patched(pool, source, *argv).splitlines()[-1] == "passed"

@@ -22,11 +22,9 @@ from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 from greenworker.protocol.results import FAILURE, PENDING, RETRY, STARTED, SUCCESS, ResultMeta
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
+from tests.support.programs import load_program
 
-SCRIPT = """
-from greenworker.app.registry import task_name
-print(task_name("shop", __name__, "add"), task_name(None, __name__, "add"))
-"""
+SCRIPT = load_program("app_parts/script")
 
 
 @pytest.mark.parametrize("command", [["script.py"], ["-m", "script"]])

@@ -11,56 +11,12 @@ from pathlib import Path
 import pytest
 
 from greenworker import App
+from tests.support.programs import load_program
 from tests.support.worker import environment
 
-SHOP = """
-from greenworker import App, Task, shared_task
-
-app = App("shop")
-other = App("other", set_as_current=False)
-
-@app.task
-def add(x, y=0):
-    return x + y
-
-@other.task(name="other.add")
-def add_there(x):
-    return x
-
-@shared_task
-def shared(x):
-    return x
-
-class Doubling(app.Task):
-    def run(self, x):
-        return 2 * x
-
-doubled = app.register_task(Doubling)
-made = [app.task(name=f"shop.{word}")(lambda x, word=word: word * x) for word in ("a", "b")]
-"""
-WRITE = """
-import pickle, sys
-from shop import *
-
-result = app.AsyncResult("an-id")
-failed = made[0].apply((None,))  # its traceback has frames
-assert failed.failed() and not pickle.loads(pickle.dumps(failed)).successful()
-things = [add, shared, doubled, *made, add.s(1), add_there.s(1), result, other.AsyncResult("another"), app, add.delay]
-sys.stdout.buffer.write(pickle.dumps(things, int(sys.argv[1])))
-"""
-READ = """
-import pickle, sys
-
-things = pickle.load(sys.stdin.buffer)
-import shop
-from shop import app, other
-
-add, shared, doubled, a, b, signature, there, result, another, its_app, delay = things
-assert add is shop.add and shared is shop.shared and doubled is shop.doubled and [a, b] == shop.made
-assert its_app is app and delay == add.delay
-assert (signature._app(), there._app(), result.app, another.app) == (app, other, app, other)
-assert (signature(), doubled(2), b(2), result.id) == (1, 4, "bb", "an-id")
-"""
+SHOP = load_program("pickling/shop")
+WRITE = load_program("pickling/write")
+READ = load_program("pickling/read")
 
 
 @pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])

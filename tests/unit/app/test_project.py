@@ -10,32 +10,10 @@ import pytest
 
 from greenworker.app.project import project_name
 from greenworker.protocol.claims import CLAIM_HEADER, MOST_BYTES, NO_CODE, Claim, read_claim
+from tests.support.programs import load_program
 from tests.support.worker import environment
 
-TASKS = """
-from greenworker import App
-
-app = App("tasks")
-
-@app.task
-def add(x, y):
-    return x + y
-
-@app.task
-def declared(x):
-    '''Its function is elsewhere.'''
-
-@app.task
-def constant():
-    return 1
-
-def told():
-    for name in ("tasks.add", "tasks.declared", "tasks.constant", "tasks.unknown"):
-        print(app.prepare(name, (), {}, {}).envelope.headers.get("x-greenworker-project"))
-
-if __name__ == "__main__":
-    told()
-"""
+TASKS = load_program("project/tasks")
 
 
 @pytest.mark.parametrize(

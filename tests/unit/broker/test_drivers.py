@@ -19,6 +19,7 @@ from greenworker.broker.publisher import PublisherOptions
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.urls import BROKERS
 from tests.support.greenproc import run_patched
+from tests.support.programs import load_program
 
 
 @pytest.mark.parametrize("scheme", [scheme for broker in BROKERS for scheme in broker.schemes])
@@ -56,45 +57,13 @@ def test_each_driver_offers_what_a_worker_needs(url: str, tmp_path: Path) -> Non
 def test_a_worker_loads_the_code_for_its_own_broker_alone(url: str, client: str, tmp_path: Path) -> None:
     printed = run_patched(
         "gevent",
-        """
-        from greenworker.broker.connection import ConnectionOptions
-        from greenworker.broker.drivers import driver_at, make_source
-        from greenworker.broker.publisher import PublisherOptions
-        from greenworker.broker.source import SourceOptions
-        from greenworker.errors import GreenworkerError
-        from greenworker.green.backends import library
-
-        url = sys.argv[1]
-        driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
-        try:
-            make_source(url, ConnectionOptions(), print, library("gevent").make_waiter(), SourceOptions()).close()
-        except GreenworkerError:
-            pass  # there is no broker, but all of its code was needed to find that out
-        drivers = {"amqp", "redis", "sqlite", "kombu"}
-        print(*drivers & {name.split(".")[2] for name in sys.modules if name.startswith("greenworker.broker.")})
-        print(*{"redis", "sqlite3"} & {*sys.modules})
-        """,
+        load_program("drivers/lazy_imports"),
         url.format(tmp_path),
     )
     assert printed.splitlines() == [url.partition(":")[0], client]
 
 
-PIGEONS = '''"""The driver for pigeons, which carry messages into a folder."""
-
-from greenworker.broker.connection import open_kombu
-from greenworker.broker.kombu.driver import KombuDriver
-
-
-class PigeonDriver(KombuDriver):
-    @staticmethod
-    def open(url, connecting):
-        folder = url.partition("://")[2]
-        options = {"data_folder_in": folder, "data_folder_out": folder}
-        return open_kombu(url, lambda: connecting.make_kombu("filesystem://", transport_options=options))
-
-
-DRIVER = PigeonDriver
-'''
+PIGEONS = load_program("drivers/pigeons")
 
 
 def test_a_new_broker_is_one_folder_and_one_row(tmp_path: Path) -> None:
@@ -107,30 +76,7 @@ def test_a_new_broker_is_one_folder_and_one_row(tmp_path: Path) -> None:
     row = 'BROKERS = (\n    BrokerKind("pigeon", ("pigeon",)),\n'
     (copy / "settings" / "urls.py").write_text(table.replace("BROKERS = (\n", row, 1))
 
-    program = """
-import sys
-from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.delivery import Envelope, QueueSpec
-from greenworker.broker.drivers import driver_at, make_source
-from greenworker.broker.publisher import Outgoing, PublisherOptions
-from greenworker.broker.source import SourceOptions
-from greenworker.green.backends import library
-from greenworker.settings.urls import BROKER_URLS
-
-[url], queue, got = BROKER_URLS.parse(sys.argv[1]), QueueSpec("letters"), []
-publisher = driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
-publisher.publish([Outgoing(Envelope(b"coo", "text/plain", "utf-8", {}, {}), "letters", queue=queue)])
-source = make_source(url, ConnectionOptions(), got.append, library("threads").make_waiter(), SourceOptions())
-source.start([queue], 1)
-for _ in range(100):
-    source.pump(0.1)
-    if got:
-        break
-print(got[0].envelope.body)
-got[0].ack()
-source.close()
-publisher.close()
-"""
+    program = load_program("drivers/new_broker")
     (tmp_path / "messages").mkdir()
     done = subprocess.run(
         [sys.executable, "-c", program, f"pigeon://{tmp_path}/messages"],

@@ -26,6 +26,7 @@ from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions
 from greenworker.errors import PublishError, StateFolderError, StopTask
 from greenworker.execution.outcome import PutBack
+from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as several users")
@@ -241,10 +242,7 @@ def test_only_known_values_of_synchronous(path: Path) -> None:
 
 
 def test_many_workers_may_make_the_file_at_the_same_moment(path: Path) -> None:
-    code = (
-        "import sys, pathlib; from greenworker.broker.sqlite.store import *;"
-        " QueueStore(pathlib.Path(sys.argv[1]), StoreOptions(create=True)).close()"
-    )
+    code = load_program("sqlite_files/create")
     children = [subprocess.Popen([sys.executable, "-c", code, str(path)]) for _ in range(6)]
     assert [child.wait(30) for child in children] == [0] * 6
 
@@ -277,23 +275,14 @@ def test_a_file_that_was_replaced_is_not_written_to(path: Path) -> None:
 # --- several users ----------------------------------------------------------------------------------------------------
 
 
-# imported as root: the interpreter's folder may be root's own
-PRODUCE = """
-from tests.support.queue_file import outgoing, publish
-publish(Path(sys.argv[1]), outgoing("from another user"))
-"""
-IMPORTED_FIRST = """
-import sys, os
-from pathlib import Path
-import greenworker.broker.sqlite.publisher, greenworker.broker.sqlite.transport, tests.support.queue_file, pwd, grp
-import greenworker.errors
-"""
-
-
 def produce_as(uid: int, gid: int, path: Path) -> subprocess.CompletedProcess[str]:
-    code = IMPORTED_FIRST + f"os.setgroups([]); os.setgid({gid}); os.setuid({uid})\n" + PRODUCE
+    code = load_program("sqlite_files/produce_as_user")
     return subprocess.run(
-        [sys.executable, "-c", code, str(path)], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", code, str(path), str(uid), str(gid)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
 
 
@@ -363,13 +352,13 @@ def test_a_folder_that_holds_other_things_is_left_alone(open_path: Path, caplog:
 def test_a_worker_that_is_no_member_of_the_group_is_told_so(open_path: Path) -> None:
     open_path.parent.mkdir()
     os.chown(open_path.parent, STRANGER, STRANGER)
-    code = IMPORTED_FIRST + (
-        f"os.setgroups([]); os.setgid({STRANGER}); os.setuid({STRANGER})\n"
-        "from greenworker.broker.sqlite.store import *\n"
-        f"QueueStore(Path(sys.argv[1]), StoreOptions(create=True, file_group={GROUP!r}))\n"
-    )
+    code = load_program("sqlite_files/create_as_non_member")
     done = subprocess.run(
-        [sys.executable, "-c", code, str(open_path)], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", code, str(open_path), str(STRANGER), str(STRANGER), GROUP],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert "no member of it" in done.stderr
 

@@ -21,6 +21,7 @@ from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCE
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.settings.model import Settings
 from tests.support.greenproc import GREEN_POOLS, run_patched
+from tests.support.programs import load_program
 from tests.support.worker import wait_until
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -245,21 +246,7 @@ def test_the_writer_belongs_to_no_task(pool: str, path: Path) -> None:
     """It begins in the task that stores first; its lines, and those of its callbacks, are not that task's."""
     run_patched(
         pool,
-        """
-import contextvars, pathlib, threading
-from greenworker.green.backends import library
-from greenworker.protocol.results import ResultMeta, SUCCESS
-from greenworker.broker.sqlite.results import SqliteResults
-from greenworker.results.store import NullResults, ResultsOptions, ResultStore
-library(POOL).install_context_inheritance()
-variable, seen, stored = contextvars.ContextVar("variable", default=None), [], threading.Event()
-results = SqliteResults(pathlib.Path(sys.argv[1]), ResultsOptions(create=True))
-results.start()
-variable.set("a task")
-results.store(ResultMeta("1", SUCCESS, 1), lambda: (seen.append(variable.get()), stored.set()))
-assert stored.wait(10) and seen == [None], seen
-results.stop()
-""",
+        load_program("sqlite_results/writer_context"),
         str(path),
     )
 

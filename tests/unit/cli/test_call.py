@@ -15,21 +15,10 @@ import pytest
 
 from greenworker.cli.commands.call import QUIET_TIME
 from greenworker.cli.main import run
+from tests.support.programs import load_program
 from tests.support.worker import wait_until
 
-APP = """
-from greenworker import App
-
-app = App("shop")
-
-@app.task(name="shop.add", queue="sums")
-def add(x, y, z=0):
-    return x + y + z
-
-@app.task(name="shop.forget", ignore_result=True)
-def forget():
-    pass
-"""
+APP = load_program("call/app")
 
 Call = Callable[..., tuple[int, str, str]]
 

@@ -8,19 +8,10 @@ import sys
 import pytest
 
 from greenworker.errors import EXIT_INTERRUPTED
+from tests.support.programs import load_program
 
 # The signal comes at the first import of a module, which is a moment that a test can name.
-PROGRAM = """
-import signal, sys
-class Interrupt:
-    def find_spec(self, name, path=None, target=None):
-        if name == sys.argv[1]:
-            signal.raise_signal(signal.SIGINT)
-sys.meta_path.insert(0, Interrupt())
-from greenworker.__main__ import main
-sys.argv[1:] = ["status"]
-sys.exit(main())
-"""
+PROGRAM = load_program("interrupt/program")
 
 
 @pytest.mark.parametrize("module", ["greenworker.cli.main", "greenworker.cli.commands.status", "kombu"])

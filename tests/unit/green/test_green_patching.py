@@ -10,6 +10,7 @@ import pytest
 from greenworker.errors import PatchError
 from greenworker.green.patching import Finding, blocking_drivers, check, patch
 from tests.support.greenproc import GREEN_POOLS, run_patched, run_python
+from tests.support.programs import load_program
 
 green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
 
@@ -17,35 +18,15 @@ green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
 @green_pools
 def test_a_clean_start_patches_everything_without_a_finding_or_a_word(pool: str) -> None:
     run_python(
-        f"""
-        import contextlib, io, sys
-        said = io.StringIO()
-        with contextlib.redirect_stderr(said):
-            from greenworker.green.patching import patch
-            light = set(sys.modules) & {{"socket", "ssl", "threading", "select", "queue", "selectors", "logging"}}
-            audit = patch({pool!r})
-        assert not light, light
-        assert audit.findings == () and audit.early == (), audit
-        import ssl, socket, threading, time
-        for thing in (socket.socket, ssl.SSLContext.wrap_socket, time.sleep):
-            assert thing.__module__.startswith({pool!r}), thing
-        assert said.getvalue() == "", said.getvalue()
-        """,
+        load_program("green_patching/clean_start"),
+        pool,
         env={"PYTHONWARNINGS": "error"} if pool == "gevent" else {},
     )
 
 
 @green_pools
 def test_standard_modules_imported_early_are_told_but_are_no_finding(pool: str) -> None:
-    run_python(
-        f"""
-        import socket, threading, queue
-        from greenworker.green.patching import patch
-        audit = patch({pool!r})
-        assert {{"socket", "threading", "queue"}} <= set(audit.early), audit
-        assert audit.findings == (), audit
-        """
-    )
+    run_python(load_program("green_patching/early_stdlib"), pool)
 
 
 @green_pools
@@ -54,14 +35,7 @@ def test_early_modules_that_keep_unpatched_things_are_named(pool: str, tmp_path:
         "import threading\nfrom socket import socket, create_connection\nfrom time import sleep as nap\n"
         "LOCK = threading.Lock()\nimport time\n"
     )
-    out = run_python(
-        f"""
-        import sys; sys.path.insert(0, {str(tmp_path)!r})
-        import early
-        from greenworker.green.patching import patch
-        for finding in patch({pool!r}).findings: print(finding)
-        """
-    )
+    out = run_python(load_program("green_patching/early_module"), pool, str(tmp_path))
     lines = out.splitlines()
     for name in ("socket.socket", "socket.create_connection", "time.sleep as 'nap'", "the lock 'LOCK'"):
         assert sum(name in line and line.startswith("early: ") for line in lines) == 1, (name, out)
@@ -70,27 +44,12 @@ def test_early_modules_that_keep_unpatched_things_are_named(pool: str, tmp_path:
 
 @green_pools
 def test_a_thread_started_before_patching_is_named(pool: str) -> None:
-    out = run_python(
-        f"""
-        import threading
-        stop = threading.Event()
-        thread = threading.Thread(target=stop.wait, args=(5,), name="sampler", daemon=True); thread.start()
-        from greenworker.green.patching import patch
-        for finding in patch({pool!r}).findings: print(finding)
-        """
-    )
+    out = run_python(load_program("green_patching/early_thread"), pool)
     assert "the thread 'sampler' was started before patching" in out
 
 
 def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
-    out = run_python(
-        """
-        import ssl
-        class Context(ssl.SSLContext): pass
-        from greenworker.green.patching import patch
-        for finding in patch("gevent").findings: print(finding.module, finding.problem)
-        """
-    )
+    out = run_python(load_program("green_patching/early_ssl"))
     assert out.startswith("gevent Monkey-patching ssl"), out
 
 
@@ -100,16 +59,7 @@ def test_loaded_drivers_that_block_in_c_are_named_with_what_mends_them(pool: str
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("")
     (tmp_path / "zmq" / "green.py").write_text("")
-    out = run_patched(
-        pool,
-        f"""
-        sys.path.insert(0, {str(tmp_path)!r})
-        from greenworker.green.patching import blocking_drivers
-        assert blocking_drivers(POOL) == ()
-        import MySQLdb, grpc, zmq.green
-        for finding in blocking_drivers(POOL): print(finding)
-        """,
-    )
+    out = run_patched(pool, load_program("green_patching/blocking_drivers"), str(tmp_path))
     lines = out.splitlines()
     assert [line.partition(":")[0] for line in lines] == ["MySQLdb", "grpc"]
     assert "use PyMySQL" in lines[0]
@@ -121,18 +71,7 @@ def test_psycopg2_is_made_green(pool: str) -> None:
     pytest.importorskip("psycopg2")
     if pool == "gevent":
         pytest.importorskip("psycogreen")
-    run_patched(
-        pool,
-        """
-        import sys
-        assert POOL == "eventlet" or "psycopg2" not in sys.modules, "5 MB for an app that may not use it"
-        import psycopg2
-        from psycopg2.extensions import get_wait_callback
-        from greenworker.green.patching import blocking_drivers
-        assert get_wait_callback() is not None
-        assert "psycopg2" not in [finding.module for finding in blocking_drivers(POOL)]
-        """,
-    )
+    run_patched(pool, load_program("green_patching/with_psycopg2"))
 
 
 @pytest.mark.parametrize("pool", ["threads", "solo"])
@@ -159,16 +98,5 @@ def test_strict_makes_findings_an_error_that_names_each() -> None:
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_a_join_returns_when_its_time_is_over(pool: str) -> None:
     """Where eventlet has to do it otherwise, from Python 3.13 on, it raises a Timeout."""
-    scene = """
-import threading, time
-thread = threading.Thread(target=time.sleep, args=(0.5,))
-thread.start()
-for seconds in (0.0, 0.01):
-    thread.join(seconds)
-    assert thread.is_alive()
-thread.join()
-thread.join(0.0)
-assert not thread.is_alive()
-print("passed")
-"""
+    scene = load_program("green_patching/join_timeout")
     assert run_patched(pool, scene) == "passed\n"

@@ -9,6 +9,7 @@ import pytest
 
 from greenworker.green.run_queue import LONGEST_TURN, Turns
 from tests.support.greenproc import GREEN_POOLS, run_patched
+from tests.support.programs import load_program
 
 
 class Hub:
@@ -83,35 +84,5 @@ def test_one_that_raises_does_not_keep_the_others_asleep() -> None:
 @pytest.mark.parametrize("pool", GREEN_POOLS)
 def test_whoever_is_due_waits_for_one_computing_job_at_most(pool: str) -> None:
     """A crowd of jobs that compute for 20 ms each; without turns the hub runs them all before it looks at the time."""
-    most = run_patched(
-        pool,
-        """
-        import time
-        from greenworker.green.backends import library
-        from greenworker.worker.pool import make_pool
-
-        ends, going_on = [], True
-
-        def compute(run):
-            until = time.monotonic() + 0.02
-            while time.monotonic() < until:
-                pass
-            ends.append(time.monotonic())
-            if going_on:
-                jobs.submit(compute)
-
-        jobs = make_pool(POOL, library(POOL), 50, wake=lambda: None)
-        jobs.start()
-        for _ in range(50):
-            jobs.submit(compute)
-        waited_for = []
-        for _ in range(10):
-            due = time.monotonic() + 0.05
-            time.sleep(0.05)
-            waited_for.append(sum(end > due for end in ends))
-        going_on = False
-        assert jobs.join(20)
-        print(max(waited_for))
-        """,
-    )
+    most = run_patched(pool, load_program("green_turns/cpu_bound_jobs"))
     assert int(most) <= 1

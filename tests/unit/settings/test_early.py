@@ -9,17 +9,11 @@ from pathlib import Path
 import pytest
 
 from greenworker.settings.early import find_pool
+from tests.support.programs import load_program
 
 
 def test_importing_it_brings_in_nothing_that_patching_is_for() -> None:
-    code = """
-import sys
-before = set(sys.modules)
-from greenworker.settings.early import find_pool
-assert find_pool(["worker", "-P", "solo", "-C", "/nope.ini"], {}) == "solo"
-patched = {"socket", "_socket", "threading", "ssl", "_ssl", "select", "selectors", "subprocess", "queue", "logging"}
-print(sorted((set(sys.modules) - before) & patched))
-"""
+    code = load_program("early/light_imports")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout.strip() == "[]"
 

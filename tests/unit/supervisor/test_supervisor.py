@@ -15,18 +15,10 @@ from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
 from greenworker.service.systemd import Service
 from greenworker.settings.model import GuardianSettings, Settings
 from greenworker.supervisor.supervisor import Supervisor
+from tests.support.programs import fill, load_program
 
 # Tells the same report again and again, until its end.
-WORKER = """
-import os, signal, socket, sys, time
-signal.signal(signal.SIGTSTP, signal.SIG_IGN)
-signal.signal(signal.SIGTERM, lambda *_: sys.exit({exit_code}))
-supervisor = socket.socket(fileno=int(os.environ["_GREENWORKER_PLACE"].split()[-1]))
-{code}
-while True:
-    supervisor.sendall(b'{report}\\n')
-    time.sleep(0.5)
-"""
+WORKER = load_program("supervisor/worker")
 
 
 class Workers:
@@ -37,7 +29,7 @@ class Workers:
         self.started: list[subprocess.Popen[bytes]] = []
 
     def __call__(self, environ, descriptors):
-        program = WORKER.format(code=self.code, report=self.report, exit_code=self.exit_code)
+        program = fill(WORKER, code=self.code, report=self.report, exit_code=self.exit_code)
         process = subprocess.Popen([sys.executable, "-S", "-c", program], env=environ, pass_fds=descriptors)
         self.started.append(process)
         return process

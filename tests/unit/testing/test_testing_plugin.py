@@ -13,33 +13,14 @@ import pytest
 from greenworker import App
 from greenworker.settings import load_settings
 from greenworker.testing.worker import CONCURRENCY, worker_settings
+from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY
 
 pytest_plugins = ["pytester"]
 
 INI = "[pytest]\ngreenworker_app = shop.tasks:app\n"
-PROJECT = """
-from greenworker import App
-
-app = App("shop")
-
-@app.task
-def add(x, y):
-    return x + y
-
-@app.task
-def send_mail(address, *, subject):
-    raise OSError("no mail server in tests")
-"""
-CONFTEST = """
-import pytest
-
-@pytest.fixture
-def greenworker_app():
-    from shop.tasks import app
-
-    return app
-"""
+PROJECT = load_program("testing_plugin/project")
+CONFTEST = load_program("testing_plugin/project_conftest")
 EXAMPLE = """
 from shop.tasks import add
 
@@ -83,15 +64,7 @@ def test_without_either_it_says_what_to_do(project: pytest.Pytester) -> None:
 def test_what_was_sent_is_listed_when_it_fails(project: pytest.Pytester) -> None:
     output = run(
         project,
-        """
-        from shop.tasks import add, send_mail
-
-        def test_it(assert_enqueued):
-            add.delay(1, (2, 3))
-            assert_enqueued(add, args=(1, (2, 3)), count=1)
-            assert_enqueued("shop.tasks.send_mail", count=0)
-            assert_enqueued(send_mail, kwargs={"subject": "Hello"})
-        """,
+        load_program("testing_plugin/failure_report"),
         failed=1,
     )
     assert "expected shop.tasks.send_mail(..., subject='Hello') to be sent at least once" in output
@@ -109,18 +82,7 @@ def test_the_assertion_fails_for_what_was_not_sent(project: pytest.Pytester, ass
 def test_unique_tasks_are_enqueued_once(project: pytest.Pytester) -> None:
     run(
         project,
-        """
-        from shop.tasks import app
-
-        @app.task(unique="by args for 1h")
-        def report(day):
-            pass
-
-        def test_it(assert_enqueued):
-            assert report.delay(1) == report.delay(1) != report.delay(2)
-            assert_enqueued(report, args=[1], count=1)
-            assert_enqueued(report, count=2)
-        """,
+        load_program("testing_plugin/unique_tasks"),
         passed=1,
     )
 
@@ -129,37 +91,7 @@ def test_the_app_is_as_before_afterwards(project: pytest.Pytester) -> None:
     """Its own settings, and none of the connections or stores of the fixtures."""
     run(
         project,
-        """
-        import asyncio
-
-        from shop.tasks import add, app
-
-        def settings_of_its_own():
-            return app.settings.broker.url == ("amqp://nowhere.invalid//",) and not app.settings.task.always_eager
-
-        def test_worker(greenworker_worker):
-            assert add.delay(1, 2).get(timeout=5) == 3
-            assert not settings_of_its_own()
-
-        def test_after_worker():
-            assert settings_of_its_own()
-            assert app.run_coroutine(asyncio.sleep(0, "run here")) == "run here"
-
-        def test_eager(eager_app):
-            assert add.delay(1, 2).get() == 3
-
-        def test_after_eager():
-            assert settings_of_its_own()
-
-        def test_recorded(assert_enqueued):
-            add.delay(1, 2)
-            assert len(assert_enqueued.messages) == 1
-            assert_enqueued.clear()
-            assert_enqueued(add, count=0)
-
-        def test_after_recorded():
-            assert settings_of_its_own()
-        """,
+        load_program("testing_plugin/app_restored"),
         passed=6,
     )
 
@@ -167,30 +99,7 @@ def test_the_app_is_as_before_afterwards(project: pytest.Pytester) -> None:
 def test_the_worker_takes_every_queue_that_is_named(project: pytest.Pytester) -> None:
     run(
         project,
-        """
-        import pytest
-        from greenworker import App
-
-        app = App("queues")
-
-        @app.task(queue="mail")
-        def own():
-            return "own"
-
-        @app.task(bind=True, default_retry_delay=0)
-        def retried(self):
-            if self.request.retries < 2:
-                raise self.retry()
-            return self.request.retries
-
-        @pytest.fixture
-        def greenworker_app():
-            return app
-
-        def test_it(greenworker_worker):
-            assert own.delay().get(timeout=5) == "own"
-            assert retried.delay().get(timeout=5) == 2
-        """,
+        load_program("testing_plugin/named_queues"),
         passed=1,
     )
 
@@ -206,21 +115,7 @@ def test_the_worker_sends_no_periodic_tasks_and_keeps_its_size() -> None:
 def test_a_worker_that_cannot_start_fails_the_test_and_says_why(project: pytest.Pytester) -> None:
     output = run(
         project,
-        """
-        import os
-        import pytest
-        from dataclasses import replace
-        from greenworker import App
-        from greenworker.settings import Settings
-
-        @pytest.fixture
-        def greenworker_app():
-            settings = Settings()
-            return App("broken", settings=replace(settings, worker=replace(settings.worker, release=("no:where",))))
-
-        def test_it(greenworker_worker):
-            pass
-        """,
+        load_program("testing_plugin/worker_cannot_start"),
         errors=1,
     )
     assert "the in-process worker did not start" in output
@@ -230,18 +125,7 @@ def test_a_worker_that_cannot_start_fails_the_test_and_says_why(project: pytest.
 def test_loading_the_plugin_imports_and_patches_nothing(project: pytest.Pytester) -> None:
     run(
         project,
-        """
-        import socket, sys, threading
-
-        def test_it():
-            loaded = {"gevent", "eventlet", "kombu", "greenworker.app", "greenworker.settings"} & set(sys.modules)
-            assert not loaded
-            assert "greenworker.testing.plugin" in sys.modules
-
-        def test_with_a_worker(greenworker_worker):
-            assert not {"gevent", "eventlet"} & set(sys.modules)
-            assert threading.Thread.__module__ == "threading" and socket.socket.__module__ == "socket"
-        """,
+        load_program("testing_plugin/light_imports"),
         passed=2,
     )
 

@@ -15,6 +15,7 @@ from greenworker.worker.controller import WorkController
 from greenworker.worker.state_db import CLOCK_AHEAD, SAVE_INTERVAL, StateDB, StateFile
 from greenworker.worker.steps import STEPS
 from tests.support.greenproc import run_python
+from tests.support.programs import load_program
 from tests.support.stress import stress_step
 
 MakeController = Callable[[], WorkController]
@@ -166,23 +167,7 @@ def test_a_folder_that_cannot_be_is_said_once(tmp_path: Path, caplog: pytest.Log
 def test_a_full_disk_is_said_once_and_caught_up_with(path: Path) -> None:
     """A limit on the size of files is what a process can do to itself."""
     said = run_python(
-        """
-        import logging, pathlib, resource, sys
-        from greenworker.worker.state_db import StateFile
-        logging.basicConfig(stream=sys.stdout, format="%(levelname)s %(message)s")
-        file = StateFile(pathlib.Path(sys.argv[1]))
-        revoked, paused = file.table("revoked"), file.table("paused")
-        file.open()
-        revoked.put({"before": True, "gone": True})
-        resource.setrlimit(resource.RLIMIT_FSIZE, (1024, resource.RLIM_INFINITY))
-        for number in range(3):
-            revoked.put({f"meanwhile {number}": True})
-        paused.put({"mail": True})
-        revoked.remove("gone")
-        resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-        revoked.put({"after": True})
-        file.close()
-        """,
+        load_program("state_db/full_disk"),
         str(path),
     ).splitlines()
     assert [line.split()[0] for line in said] == ["ERROR", "WARNING"], said

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from tests.support.greenproc import run_patched
+from tests.support.programs import load_program
 
 # Each is 0.1 to 10 MB, and for few workers. What kombu imports where it is installed (yaml, msgpack) is not ours.
 WHERE_NEEDED = (
@@ -24,10 +25,7 @@ WHERE_NEEDED = (
 def test_what_few_workers_need_is_imported_where_it_is_needed() -> None:
     printed = run_patched(
         "gevent",
-        """
-        import greenworker.cli.run_worker
-        print(*sorted(set(sys.argv[1:]) & set(sys.modules)))
-        """,
+        load_program("worker_imports/worker"),
         *WHERE_NEEDED,
     )
     assert printed.split() == []
@@ -35,10 +33,6 @@ def test_what_few_workers_need_is_imported_where_it_is_needed() -> None:
 
 def test_a_supervisor_takes_little_memory() -> None:
     """It needs 20 MB; with the app and kombu, which it can do without, it would be 34."""
-    code = """
-import sys
-import greenworker.cli.run_supervisor
-print(sorted({"asyncio", "greenworker.app", "h11", "kombu", "prometheus_client"} & set(sys.modules)))
-"""
+    code = load_program("worker_imports/supervisor")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout.strip() == "[]"

@@ -1,0 +1,31 @@
+import dataclasses
+
+import greenworker.broker.amqp.connection
+from greenworker.broker.delivery import Delivery
+from greenworker.broker.publisher import Outgoing, Replacement
+from greenworker.broker.replacer import Addition, Replacer
+from tests.programs.amqp_common import URL, fetch, queue
+from tests.support.amqp_scenes import envelope, open_publisher, wait_until
+
+greenworker.broker.amqp.connection.USER_TIMEOUT_MS = 1_000
+
+
+class Ours:
+    closed = False
+
+    def settle(self, delivery, settlement):
+        pass
+
+
+publisher = open_publisher(URL, timeout=1.0)
+replacer = Replacer(publisher)
+told = []
+for number, kind in enumerate([Addition, *[Replacement] * 999]):
+    large = dataclasses.replace(envelope(number), body=b"x" * (1_000_000 if number == 10 else 10_000))
+    delivery = Delivery(number, "q", large, "", "q", False, Ours())
+    replacer.put(kind(delivery, Outgoing(large, "q", queue=queue)), told.append)
+replacer.start()
+wait_until(lambda: len(told) == 1000)
+assert fetch(URL, 1000) == list(range(1000))
+replacer.stop()
+publisher.close()

@@ -1,0 +1,9 @@
+import time
+
+from tests.programs.amqp_common import URL, failure, outgoing
+from tests.support.amqp_scenes import open_publisher
+
+publisher = open_publisher(URL)
+began = time.monotonic()
+failure(publisher, outgoing(1), timeout=1.0)
+assert 0.9 < time.monotonic() - began < 3, time.monotonic() - began

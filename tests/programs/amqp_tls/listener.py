@@ -1,0 +1,19 @@
+import logging.handlers
+import sys
+import threading
+
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.drivers import open_connection
+from greenworker.broker.listener import Listener
+from tests.programs.amqp_common import URL
+from tests.support.amqp_scenes import wait_until
+
+errors = []
+threading.excepthook = lambda args: errors.append(args.exc_value)
+told = logging.handlers.BufferingHandler(100)
+logging.getLogger().addHandler(told)
+listener = Listener(lambda: open_connection(URL, ConnectionOptions(tls_ca=sys.argv[2])))
+listener.start()
+wait_until(lambda: listener.listening)
+listener.stop()
+assert errors == [] == told.buffer, (errors, told.buffer)

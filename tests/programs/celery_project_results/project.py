@@ -1,0 +1,22 @@
+import os
+
+from celery import Celery
+
+app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+app.conf.update(task_default_queue="shop", task_acks_late=True)
+
+
+@app.task
+def add(x, y):
+    return x + y
+
+
+@app.task
+def ask(x):
+    return add.delay(x, 1).get(timeout=30)
+
+
+@app.task
+def note(number):
+    with open("notes", "a") as notes:
+        notes.write(f"{number}\n")

@@ -1,0 +1,18 @@
+import sys
+
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.drivers import driver_at, make_source
+from greenworker.broker.publisher import PublisherOptions
+from greenworker.broker.source import SourceOptions
+from greenworker.errors import GreenworkerError
+from greenworker.green.backends import library
+
+url = sys.argv[1]
+driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
+try:
+    make_source(url, ConnectionOptions(), print, library("gevent").make_waiter(), SourceOptions()).close()
+except GreenworkerError:
+    pass  # there is no broker, but all of its code was needed to find that out
+drivers = {"amqp", "redis", "sqlite", "kombu"}
+print(*drivers & {name.split(".")[2] for name in sys.modules if name.startswith("greenworker.broker.")})
+print(*{"redis", "sqlite3"} & {*sys.modules})

@@ -1,0 +1,30 @@
+import time
+
+from greenworker.green.backends import library
+from greenworker.worker.pool import make_pool
+from tests.support.patched import POOL
+
+ends, going_on = [], True
+
+
+def compute(run):
+    until = time.monotonic() + 0.02
+    while time.monotonic() < until:
+        pass
+    ends.append(time.monotonic())
+    if going_on:
+        jobs.submit(compute)
+
+
+jobs = make_pool(POOL, library(POOL), 50, wake=lambda: None)
+jobs.start()
+for _ in range(50):
+    jobs.submit(compute)
+waited_for = []
+for _ in range(10):
+    due = time.monotonic() + 0.05
+    time.sleep(0.05)
+    waited_for.append(sum(end > due for end in ends))
+going_on = False
+assert jobs.join(20)
+print(max(waited_for))

@@ -1,0 +1,29 @@
+import socket
+import sys
+import time
+
+from greenworker.green.backends import library
+from tests.support.patched import POOL
+
+LIB = library(POOL)
+waiter = LIB.make_waiter()
+near, far = socket.socketpair()
+near.setblocking(False)
+fd = near.fileno()
+start_native = LIB.original("_thread", "start_new_thread")
+native_sleep = LIB.original("time", "sleep")
+
+
+def timed(call):
+    began = time.monotonic()
+    result = call()
+    return result, time.monotonic() - began
+
+
+if sys.argv[1] == "hub":
+    from kombu.asynchronous import Hub
+
+    from greenworker.worker.hub import KombuWaiter
+
+    hub = Hub()
+    waiter = KombuWaiter(hub)

@@ -1,0 +1,4 @@
+from tests.programs.held_interpreter.common import watch
+
+watch.hurry()
+watch.stop()

@@ -1,0 +1,4 @@
+from greenworker.green.backends import library
+from tests.support.patched import POOL
+
+native = library(POOL).original

@@ -1,0 +1,23 @@
+import contextvars
+import weakref
+
+from tests.support.patched import POOL
+from tests.support.pool_scenes import started_pool, until
+
+
+class Message:
+    pass
+
+
+variable, left = contextvars.ContextVar("variable"), weakref.WeakSet()
+
+
+def job(run):
+    variable.set(Message())
+    left.add(variable.get())
+
+
+pool = started_pool(POOL, 1)
+pool.submit(job)
+assert pool.join(10)
+until(lambda: not left)

@@ -1,0 +1,23 @@
+from greenworker.errors import StopTask
+from tests.support.patched import POOL
+from tests.support.pool_scenes import Gate, started_pool, until
+
+pool, before, after = started_pool(POOL, 2), Gate(), Gate()
+
+
+def job(run):
+    before()
+    run.interruptible = True  # the body would be here
+    run.interruptible = False
+    after()
+
+
+run = pool.submit(job)
+for gate in before, after:
+    until(lambda: gate.inside)
+    assert run.throw(StopTask()) is True  # it runs, so it is tried, and dropped
+    later = pool.submit(lambda run: None)
+    until(lambda: later.ended)  # the hub has tried it, as it keeps the order
+    assert gate.inside and run.interrupted is None
+    gate.open()
+assert pool.join(10)

@@ -1,0 +1,30 @@
+import sys
+from datetime import UTC, datetime
+
+import gevent
+
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.drivers import driver_at
+from greenworker.protocol.results import SUCCESS, ResultMeta
+from greenworker.results.store import ResultsOptions
+from tests.support.proxy import Proxy
+from tests.support.worker import wait_until
+
+port = int(sys.argv[1])
+with Proxy(port) as proxy:
+    driver = driver_at([f"redis://127.0.0.1:{proxy.port}/0"], ConnectionOptions())
+    results = driver.result_store(ResultsOptions(create=True, connections=2))
+    results.start()
+    for name in ("a", "b"):
+        results.store(ResultMeta(name, SUCCESS, name, date_done=datetime.now(UTC)), lambda: None)
+    assert results.flush(10)
+    proxy.freeze()
+    before = proxy.taken
+    victim = gevent.spawn(results.get, "a")
+    wait_until(lambda: proxy.taken > before, what="the request")
+    victim.kill()
+    proxy.resume()
+    for _ in range(20):
+        assert results.get("b").result == "b"
+        assert results.get("a").result == "a"
+    results.stop()

@@ -1,0 +1,19 @@
+import contextvars
+import pathlib
+import sys
+import threading
+
+from greenworker.broker.sqlite.results import SqliteResults
+from greenworker.green.backends import library
+from greenworker.protocol.results import SUCCESS, ResultMeta
+from greenworker.results.store import ResultsOptions
+from tests.support.patched import POOL
+
+library(POOL).install_context_inheritance()
+variable, seen, stored = contextvars.ContextVar("variable", default=None), [], threading.Event()
+results = SqliteResults(pathlib.Path(sys.argv[1]), ResultsOptions(create=True))
+results.start()
+variable.set("a task")
+results.store(ResultMeta("1", SUCCESS, 1), lambda: (seen.append(variable.get()), stored.set()))
+assert stored.wait(10) and seen == [None], seen
+results.stop()

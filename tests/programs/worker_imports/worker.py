@@ -1,0 +1,4 @@
+import sys
+import greenworker.cli.run_worker
+
+print(*sorted(set(sys.argv[1:]) & set(sys.modules)))
