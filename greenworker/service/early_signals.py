@@ -1,9 +1,9 @@
-"""Signals that come while a worker starts: they are noted here until it can act on them (signals.py).
+"""Records signals that arrive during startup, until the worker can act on them (worker/process/signals.py).
 
-By default each of them would end the process without a word in the log. A worker that restarts itself is more exposed
-to that than others: whoever sends it one HUP may well send another.
+By default each of them would kill the process with nothing in the log. A worker that restarts itself is especially
+exposed, because one HUP is often followed by another.
 
-Imports nothing that touches sockets or threads, since this runs before patching.
+This runs before patching, so it imports nothing that touches sockets or threads.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import os
 import signal
 from types import FrameType
 
-# What comes from timers, profilers and operators. Others that end a process are meant to, or tell of a crash.
+# Sent by timers, profilers and operators. The other fatal signals are either meant to kill or indicate a crash.
 HARMLESS = (signal.SIGUSR2, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPOLL)
 END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 KEPT = (signal.SIGHUP, signal.SIGUSR1, *HARMLESS)
 
 
 class EarlySignals:
-    """The handler of these signals until the worker has its own. ``came``: those that it has noted."""
+    """The signal handler used until the worker installs its own. It records signals in ``received``."""
 
     def __init__(self) -> None:
         self.came: set[int] = set()
@@ -29,7 +29,7 @@ class EarlySignals:
 
 
 def note_early_signals() -> None:
-    """Note signals from now on. Those that the process was started with as ignored (``nohup``) stay so."""
+    """Start recording signals. Signals that were ignored when the process started (``nohup``) stay ignored."""
     handler = EarlySignals()
     for signum in KEPT:
         if signal.getsignal(signum) is signal.SIG_DFL and not (signum is signal.SIGHUP and on_terminal()):
@@ -38,12 +38,12 @@ def note_early_signals() -> None:
 
 
 def hold_signals() -> None:
-    """Have these signals wait until the program that is about to replace this one calls ``note_early_signals``."""
+    """Block these signals across an exec, until the new program calls ``record_early_signals``."""
     signal.pthread_sigmask(signal.SIG_BLOCK, KEPT)
 
 
 def on_terminal() -> bool:
-    """Whether the process belongs to a terminal, whose end a HUP would tell, wherever its output goes."""
+    """Return True if the process has a controlling terminal, in which case HUP means that the terminal closed."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:

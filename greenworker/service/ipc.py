@@ -1,14 +1,14 @@
-"""A worker's place among those of one supervisor: its share of the limits, and how the two speak with each other.
+"""The IPC between a supervisor and its workers, and each worker's index and share of the limits.
 
-Both sides write lines of JSON to a pair of connected sockets. The worker writes:
+Both sides write JSON lines to a socket pair. The worker writes:
 
-* ``{"ready": ...}`` each second: a Report;
-* ``{"measures": {...}}`` after it, if the supervisor answers over HTTP: see worker/process/inspector.py;
-* ``{"answer": [NUMBER, VALUE]}`` to a question;
-* ``{"blocked": {...}}`` while a task keeps everything else from running.
+* ``{"ready": ...}`` every second: a Report;
+* ``{"measures": {...}}`` after each Report, if the supervisor serves HTTP: see worker/process/inspector.py;
+* ``{"answer": [NUMBER, VALUE]}`` in reply to a query;
+* ``{"blocked": {...}}`` while a task blocks the event loop.
 
-The supervisor writes questions: ``[NUMBER, NAME, ARGUMENTS]``; the name WORKER_EXITED only notifies. When its end
-closes, it is gone, and the worker shuts down, too.
+The supervisor writes queries, ``[NUMBER, NAME, ARGUMENTS]``; WORKER_EXITED is only a notification. If the supervisor's
+end of the socket closes, it has died, and the worker shuts down too.
 """
 
 from __future__ import annotations
@@ -34,22 +34,21 @@ from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
-FAMILY = (
-    "_GREENWORKER_FAMILY"  # in the environment of all workers that one supervisor has started: what they have in common
-)
+FAMILY = "_GREENWORKER_FAMILY"  # environment variable: an id shared by all workers of one supervisor
 REPORT_INTERVAL = 1.0  # seconds
-SHORTEST_RELOAD = 2 * REPORT_INTERVAL  # so long a reload is reported, even if it is refused at once
-START_INTERVAL = 0.1  # the same until the worker is ready, for somebody waits for that
-WORKER_EXITED = "worker_exited"  # another worker process has exited, and may have left tasks behind
-MOST_ANSWERS = 20  # questions that are answered at once
+SHORTEST_RELOAD = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
+START_INTERVAL = 0.1  # the report interval until the worker is ready, so that readiness is noticed quickly
+WORKER_EXITED = "worker_exited"  # another worker process exited and may have left tasks behind
+MAX_QUERIES = 20  # queries answered concurrently
 
 
 @record
 class Report:
-    """What a worker tells each second. ``started``: tasks so far. ``late``: seconds by which its loop was late.
+    """The status that a worker reports every second.
 
-    ``reloading``: it ends to start again, or others are about to take its place. ``remote_shutdown``: remote
-    control asked it to shut down. ``fresh_memory``: its resident bytes when it began to consume.
+    ``started``: tasks started so far. ``late``: event loop lag in seconds. ``reloading``: it is shutting down to
+    restart, or is about to be replaced. ``remote_shutdown``: remote control asked it to shut down. ``fresh_memory``:
+    its resident bytes when it started consuming.
     """
 
     ready: bool = False
@@ -63,15 +62,15 @@ class Report:
 
     @property
     def interval(self) -> float:
-        """Seconds until the next one."""
+        """Seconds until the next report."""
         return REPORT_INTERVAL if self.ready else START_INTERVAL
 
 
 @record
 class Place:
-    """``number``, from 0 on, of ``count`` places. ``descriptor`` is the worker's end of the sockets.
+    """A worker's zero-based ``index`` among ``count`` workers. ``descriptor`` is its end of the socket pair.
 
-    The count is 0 if there is a supervisor only to answer over HTTP. The worker then behaves as one without any.
+    ``count`` is 0 if the supervisor exists only to serve HTTP. The worker then behaves like an unsupervised one.
     """
 
     number: int
@@ -80,25 +79,25 @@ class Place:
 
     @classmethod
     def of_this_process(cls, environ: Mapping[str, str]) -> Place | None:
-        """The place that a supervisor has given this process; None if there is none."""
+        """Return the identity that a supervisor assigned to this process, or None if it is unsupervised."""
         return cls(*map(int, environ[PLACE].split())) if has_place(environ) else None
 
     def environ(self) -> dict[str, str]:
-        """What tells the worker of its place."""
-        # systemd hears of the supervisor alone.
+        """Return the environment variables that pass this identity to the worker."""
+        # Only the supervisor notifies systemd.
         return {PLACE: f"{self.number} {self.count} {self.descriptor}", "NOTIFY_SOCKET": ""}
 
     @property
     def alone(self) -> bool:
-        """Whether there is a supervisor only to answer over HTTP."""
+        """Whether the supervisor exists only to serve HTTP."""
         return self.count == 0
 
     def share_of(self, total: int) -> int:
-        """This worker's part of a number, at least 1."""
+        """Return this worker's share of ``total``, at least 1."""
         return max(1, total // self.count + (self.number < total % self.count))
 
     def shared_out(self, settings: Settings) -> Settings:
-        """``settings`` with this worker's part of the slots."""
+        """Return ``settings`` with the slots reduced to this worker's share."""
         if self.alone:
             return replace(settings, worker=replace(settings.worker, processes=None))
         worker = settings.worker
@@ -106,111 +105,111 @@ class Place:
         return replace(settings, worker=replace(worker, concurrency=self.share_of(worker.concurrency), autoscale=span))
 
     def report(
-        self, look: Callable[[], Report], end: Callable[[], None], inspector: Inspector | None = None
-    ) -> SupervisorLine:
-        """From now on, tell the supervisor each second what ``look`` returns. Call ``end`` when it is gone.
+        self, get_report: Callable[[], Report], on_lost: Callable[[], None], inspector: Inspector | None = None
+    ) -> SupervisorChannel:
+        """Start sending the result of ``get_report`` to the supervisor every second. Call ``on_lost`` if it dies.
 
-        ``inspector``: what else it is told, if it wants to know more.
+        ``inspector`` provides metrics and answers queries, for a supervisor that serves HTTP.
         """
-        line = SupervisorLine(self.descriptor, look, inspector)
-        for name, loop in ("reports", line.serve), ("questions", lambda: line.listen(end)):
+        channel = SupervisorChannel(self.descriptor, get_report, inspector)
+        for name, loop in ("reports", channel.serve), ("queries", lambda: channel.listen(on_lost)):
             threading.Thread(target=keep_running, args=(name, loop), name=name, daemon=True).start()
-        return line
+        return channel
 
 
 class Inspector(Protocol):
-    """What a supervisor that answers over HTTP wants to know of a worker. All is made for JSON."""
+    """What a supervisor that serves HTTP needs from a worker. All return values are JSON-serializable."""
 
     def measures(self) -> Mapping[str, Any]:
-        """What has been measured since the last call."""
+        """Return the metrics collected since the last call."""
 
     def block(self, thread: int) -> Mapping[str, Any]:
-        """What keeps everything else from running in ``thread``. For a native thread: takes no lock, does not wait."""
+        """Describe the code that is blocking ``thread``. Called from a native thread, so it must not lock or wait."""
 
-    def answer(self, question: str, arguments: Mapping[str, Any]) -> Any:
-        """The answer to a question. May wait, and raise anything."""
+    def answer(self, query: str, arguments: Mapping[str, Any]) -> Any:
+        """Answer a query. May block, and may raise anything."""
 
 
-class SupervisorLine:
-    """The worker's end of the sockets. Its two threads wait without a timeout: for as long as there is a supervisor."""
+class SupervisorChannel:
+    """The worker's end of the IPC channel. Its two threads wait without a timeout, as long as the supervisor lives."""
 
-    def __init__(self, descriptor: int, look: Callable[[], Report], inspector: Inspector | None) -> None:
+    def __init__(self, descriptor: int, get_report: Callable[[], Report], inspector: Inspector | None) -> None:
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self.on_worker_exit: Callable[[], None] = lambda: None
-        self._look = look
+        self._get_report = get_report
         self._inspector = inspector
-        self._writing = threading.Lock()
-        self._room = threading.Semaphore(MOST_ANSWERS)
-        self._tell_at = 0.0  # monotonic; belongs to the native thread that sees blocks
+        self._write_lock = threading.Lock()
+        self._query_permits = threading.Semaphore(MAX_QUERIES)
+        self._next_block_report = 0.0  # monotonic; used only by the watchdog thread
 
     def serve(self) -> None:
-        """Report until the supervisor is gone."""
-        with contextlib.suppress(OSError):  # ``listen`` sees to that
+        """Send reports until the supervisor is gone."""
+        with contextlib.suppress(OSError):  # ``listen`` handles that
             while True:
                 time.sleep(self.report())
 
     def report(self) -> float:
-        """Tell what is new; returns in how many seconds to do so again. Raises OSError if the supervisor is gone."""
-        report = self._look()
+        """Send a report and return the seconds until the next one. Raise OSError if the supervisor is gone."""
+        report = self._get_report()
         self._write(asdict(report))
         if self._inspector is not None:
             try:
                 measures = self._inspector.measures()
-            except Exception:  # the next report must come, or the worker would be taken for one that hangs
-                logger.exception("What this worker has measured is lost")
+            except Exception:  # reports must continue, or the supervisor would consider the worker hung
+                logger.exception("Failed to collect this worker's metrics")
             else:
                 self._write({"measures": measures})
         return report.interval
 
     def on_look(self, thread: int, now: float, due: float) -> None:
-        """See BlockPolicy.on_look: tell what blocks this worker, since ``serve`` cannot."""
-        if self._inspector is None or now - due < REPORT_INTERVAL or now < self._tell_at:
+        """Report what is blocking this worker, since ``serve`` cannot run. Called by the watchdog: see BlockPolicy."""
+        if self._inspector is None or now - due < REPORT_INTERVAL or now < self._next_block_report:
             return
-        self._tell_at = now + REPORT_INTERVAL
+        self._next_block_report = now + REPORT_INTERVAL
         line = json.dumps({"blocked": self._inspector.block(thread)}).encode()
-        with contextlib.suppress(OSError):  # no room now, or the supervisor is gone
-            posix.write(self._socket.fileno(), b"\n%b\n" % line)  # ``_write`` may have been kept from ending its line
+        with contextlib.suppress(OSError):  # the socket is full, or the supervisor is gone
+            posix.write(self._socket.fileno(), b"\n%b\n" % line)  # ``_write`` may have been interrupted mid-line
 
     def report_now(self) -> None:
-        """Report without waiting for the interval: when the worker becomes ready, and when it has stopped."""
+        """Send a report immediately. Used when the worker becomes ready, and when it has stopped."""
         with contextlib.suppress(OSError):  # the supervisor is gone
             self.report()
 
-    def listen(self, end: Callable[[], None]) -> None:
-        """Answer questions until the supervisor is gone."""
+    def listen(self, on_lost: Callable[[], None]) -> None:
+        """Answer queries until the supervisor is gone."""
         text = b""
-        with contextlib.suppress(OSError):  # as if it were closed
+        with contextlib.suppress(OSError):  # treated like a closed socket
             while more := self._socket.recv(65_536):
-                *questions, text = (text + more).split(b"\n")
-                for question in questions:
-                    self._take(*json.loads(question))
-        logger.error("The supervisor of this worker is gone: it ends, too")
-        end()
+                *queries, text = (text + more).split(b"\n")
+                for query in queries:
+                    self._dispatch(*json.loads(query))
+        logger.error("The supervisor is gone; shutting down")
+        on_lost()
 
-    def _take(self, number: int, name: str, arguments: Mapping[str, Any]) -> None:
+    def _dispatch(self, number: int, name: str, arguments: Mapping[str, Any]) -> None:
         if name == WORKER_EXITED:
             self.on_worker_exit()
             self._write({"answer": [number, None]})
-        elif self._room.acquire(blocking=False):
+        elif self._query_permits.acquire(blocking=False):
             threading.Thread(target=self._answer, args=(number, name, arguments), name=name, daemon=True).start()
         else:
-            self._write({"answer": [number, {"error": f"{MOST_ANSWERS} questions have not been answered yet"}]})
+            self._write({"answer": [number, {"error": f"{MAX_QUERIES} queries are already in progress"}]})
 
     def _answer(self, number: int, name: str, arguments: Mapping[str, Any]) -> None:
         try:
             assert self._inspector is not None
             answer = self._inspector.answer(name, arguments)
-        except GreenworkerError as exc:  # what was asked for cannot be done; the text says why
+        except GreenworkerError as exc:  # an expected failure, whose message says why
             answer = {"error": str(exc)}
-        except Exception as exc:  # told to whoever has asked; the worker goes on
-            logger.exception("The supervisor's question %r could not be answered", name)
+        except Exception as exc:  # reported to the caller; the worker keeps running
+            logger.exception("Failed to answer the supervisor's query %r", name)
             answer = {"error": f"{type(exc).__name__}: {exc}"}
         finally:
-            self._room.release()
-        with contextlib.suppress(OSError):  # nobody waits for it any more
+            self._query_permits.release()
+        with contextlib.suppress(OSError):  # the supervisor is gone
             self._write({"answer": [number, answer]})
 
     def _write(self, line: Mapping[str, Any]) -> None:
         text = json.dumps(line, default=str).encode() + b"\n"
-        with self._writing:
+        with self._write_lock:
             self._socket.sendall(text)

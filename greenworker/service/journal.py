@@ -1,7 +1,7 @@
-"""Writes log lines to systemd's journal with fields of their own, so that ``journalctl TASK_ID=...`` finds one task.
+"""Writes log records to the systemd journal with structured fields, so that ``journalctl TASK_ID=...`` works.
 
-The format is that of systemd.io/JOURNAL_NATIVE_PROTOCOL. The journal takes ten lines or so that it has not read yet,
-and then keeps whoever writes waiting. So nothing here waits: what does not go in at once is counted, and told later.
+The format is described at systemd.io/JOURNAL_NATIVE_PROTOCOL. The journal's socket buffers only about ten unread lines
+before it blocks the writer. Nothing here blocks: lines that do not fit are dropped, and their count is logged later.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from collections.abc import Callable, Mapping
 from typing import Any, TextIO
 
 ADDRESS = "/run/systemd/journal/socket"
-STREAM_VARIABLE = "JOURNAL_STREAM"  # device and inode of the stream that leads to the journal
-PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}  # syslog's; else 7
+STREAM_VARIABLE = "JOURNAL_STREAM"  # device and inode of the stream connected to the journal
+PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}  # syslog's; default 7
 
 
 def leads_to_journal(stream: TextIO, environ: Mapping[str, str]) -> bool:
-    """Whether what is written to ``stream`` ends up in the journal."""
+    """Return True if ``stream`` is connected to the journal."""
     try:
         found = os.fstat(stream.fileno())
-    except (OSError, ValueError):  # closed, or no file
+    except (OSError, ValueError):  # closed, or not a real file
         return False
     return environ.get(STREAM_VARIABLE) == f"{found.st_dev}:{found.st_ino}"
 
 
 class Journal:
-    """Needs no lock. If two threads lose lines at the same moment, one line too few may be counted."""
+    """A lock-free writer to the journal. If two threads drop lines at the same moment, the count may be one short."""
 
     def __init__(self, make_socket: Callable[..., Any], address: str = ADDRESS) -> None:
-        """``make_socket``: ``socket.socket`` as it was before patching, since native threads log, too."""
+        """``make_socket`` is the unpatched ``socket.socket``, because native threads log too."""
         self._address = address
         self._socket = make_socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
@@ -39,14 +39,16 @@ class Journal:
     def take(
         self, text: str, record: logging.LogRecord, task: tuple[str, str] | None, *, may_lose: bool = True
     ) -> bool:
-        """Write ``text``, which stands for ``record``. Returns False if it has to go another way.
+        """Write ``text``, the formatted ``record``. Return False if the caller must write it elsewhere.
 
-        ``may_lose``: if the journal takes no more now, the line is dropped, and counted.
+        With ``may_lose``, a line that does not fit into the journal's socket is dropped and counted instead.
         """
         name, task_id = task or ("", "")
         try:
             if self._lost:
-                self._send({"MESSAGE": f"{self._lost} log lines are lost: the journal took no more", "PRIORITY": 4})
+                self._send(
+                    {"MESSAGE": f"{self._lost} log line(s) dropped: the journal was not keeping up", "PRIORITY": 4}
+                )
                 self._lost = 0
             self._send(
                 {
@@ -73,6 +75,6 @@ class Journal:
 
 
 def _field(name: str, value: object) -> bytes:
-    """With the length of the value, so that it may have any bytes in it."""
+    """Encode a field in the length-prefixed form, which allows arbitrary bytes in the value."""
     content = str(value).encode(errors="backslashreplace")
     return name.encode() + b"\n" + len(content).to_bytes(8, "little") + content + b"\n"

@@ -1,4 +1,4 @@
-"""Logging of a worker process: text or JSON, with the task's id and name on every line that comes from a task."""
+"""Logging for a worker process, as text or JSON. Every line that a task logs carries its id and name."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from greenworker.service.journal import Journal, leads_to_journal
 from greenworker.settings.model import LogSettings
 
 COLORS = {logging.WARNING: "\033[33m", logging.ERROR: "\033[31m", logging.CRITICAL: "\033[1;31m"}
-OWN_LOGGERS = ("greenworker", "celery")  # and those below them
+OWN_LOGGERS = ("greenworker", "celery")  # including their children
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
-TASKS = "greenworker.app.context"  # not imported here: a supervisor has no tasks, and would take 10 MB more
+CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
 
 
 class Handler(logging.StreamHandler[TextIO]):
-    """A StreamHandler whose lock is made by ``make_lock``. Where there is a ``journal``, lines go there if they can."""
+    """A StreamHandler with a lock from ``make_lock``. If ``journal`` is given, lines go there when possible."""
 
     def __init__(self, stream: TextIO, make_lock: Callable[[], Any], journal: Journal | None = None) -> None:
         self._make_lock = make_lock
@@ -37,9 +37,9 @@ class Handler(logging.StreamHandler[TextIO]):
             super().emit(record)
 
     def to_journal(self, record: logging.LogRecord, *, may_lose: bool = True) -> bool:
-        """Write to the journal. Never waits, and needs no lock. Returns False if the line has to go another way.
+        """Write to the journal, without blocking or locking. Return False if the line must be written elsewhere.
 
-        ``may_lose``: if the journal takes no more now, the line is dropped, and counted.
+        With ``may_lose``, a line that does not fit into the journal's socket is dropped and counted instead.
         """
         if self._journal is None:
             return False
@@ -49,7 +49,7 @@ class Handler(logging.StreamHandler[TextIO]):
         self.lock = self._make_lock()
 
     def twin(self) -> Handler:
-        """Another handler for the same stream, whose formatter can be changed without changing this one's."""
+        """Return a second handler for the same stream, whose formatter can be changed independently."""
         other = Handler(self.stream, lambda: self.lock, self._journal)
         other.setFormatter(self.formatter)
         other.filters = list(self.filters)
@@ -57,22 +57,22 @@ class Handler(logging.StreamHandler[TextIO]):
 
 
 class TaskFilter(logging.Filter):
-    """Puts ``task_id`` and ``task_name`` on each record: of the task that logs, or that spawned the greenlet.
+    """Adds ``task_id`` and ``task_name`` to each record, from the task that is logging or that spawned the greenlet.
 
-    Records that have them already (by ``extra``) are left alone.
+    Records that already have them (through ``extra``) are left unchanged.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
         if getattr(record, "task_id", None) is None:
-            tasks: Any = sys.modules.get(TASKS)
-            context = tasks.worker_context() if tasks else None
+            module: Any = sys.modules.get(CONTEXT_MODULE)
+            context = module.worker_context() if module else None
             record.task_id = context.id if context is not None else None
             record.task_name = context.task if context is not None else None
         return True
 
 
 class _Formatter(logging.Formatter):
-    """Bounds what one line can take: huge exceptions would stop everything else while they are written."""
+    """Limits the size of a log entry, because writing a huge exception would block the event loop."""
 
     def formatException(self, ei: Any) -> str:  # noqa: N802 - logging's name
         if ei[1] is None:
@@ -80,15 +80,15 @@ class _Formatter(logging.Formatter):
         return traceback_text(ei[1], ei[2]).rstrip("\n")
 
     def message_of(self, record: logging.LogRecord) -> str:
-        """The record's message, shortened if it is endless."""
+        """Return the record's message, truncated to MAX_MESSAGE_CHARS."""
         return shortened(record.getMessage(), MAX_MESSAGE_CHARS)
 
 
 class TextFormatter(_Formatter):
-    """``2026-01-31 12:00:00.123 INFO    greenworker.worker: message``, with ``[name[id]]`` inside a task.
+    """Formats ``2026-01-31 12:00:00.123 INFO    greenworker.worker: message``, adding ``[name[id]]`` inside a task.
 
-    The label is left out if the message names the task itself. Each line of a message is coloured by itself, so that a
-    line that ``grep`` or a pager cuts out of a traceback does not colour what follows it.
+    The label is omitted if the message already names the task. Each line of a message is coloured separately, so that a
+    line that ``grep`` or a pager extracts from a traceback does not colour what follows.
     """
 
     def __init__(self, *, color: bool) -> None:
@@ -107,7 +107,7 @@ class TextFormatter(_Formatter):
 
 
 class JsonFormatter(_Formatter):
-    """One JSON object a line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception."""
+    """One JSON object per line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception."""
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {
@@ -125,7 +125,7 @@ class JsonFormatter(_Formatter):
 
 
 def task_of(record: logging.LogRecord) -> tuple[str, str] | None:
-    """Name and id of the task that TaskFilter has put on ``record``; None for a line from outside of tasks."""
+    """Return the task name and id that TaskFilter added to ``record``, or None if it was logged outside a task."""
     task_id = getattr(record, "task_id", None)
     return (getattr(record, "task_name", None) or "?", task_id) if task_id else None
 
@@ -137,11 +137,11 @@ def _message(formatter: _Formatter, record: logging.LogRecord) -> str:
     return text
 
 
-class _StaysOn:
-    """Mixed into the class of a logger: ``logging.config`` cannot disable it.
+class _AlwaysEnabled:
+    """A logger mixin that prevents ``logging.config`` from disabling the logger.
 
-    Unless told otherwise (``disable_existing_loggers``), dictConfig and fileConfig disable all loggers that they do not
-    know, whenever the app calls them. Nobody asks for that, and it would hide why tasks fail.
+    By default (``disable_existing_loggers``), dictConfig and fileConfig disable every logger that they do not mention.
+    Apps rarely intend that, and it would hide why tasks fail.
     """
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -150,34 +150,36 @@ class _StaysOn:
 
 
 @functools.cache
-def _staying_on(kind: Any) -> Any:
-    return type(kind.__name__, (_StaysOn, kind), {"__module__": kind.__module__})
+def _always_enabled(logger_class: Any) -> Any:
+    return type(logger_class.__name__, (_AlwaysEnabled, logger_class), {"__module__": logger_class.__module__})
 
 
 def _make_logger(name: str) -> logging.Logger:
-    kind: Any = logging.getLoggerClass()
-    logger: logging.Logger = (_staying_on(kind) if name.partition(".")[0] in OWN_LOGGERS else kind)(name)
+    logger_class: Any = logging.getLoggerClass()
+    logger: logging.Logger = (_always_enabled(logger_class) if name.partition(".")[0] in OWN_LOGGERS else logger_class)(
+        name
+    )
     return logger
 
 
-def _keep_own_loggers_on() -> None:
-    """The worker's, and Celery's, in whose place it speaks: those that there are, and those that are made later."""
+def _protect_own_loggers() -> None:
+    """Protect existing and future loggers of greenworker, and of Celery, under whose name it also logs."""
     manager: Any = logging.root.manager
     manager.loggerClass = _make_logger
     for name, logger in list(manager.loggerDict.items()):
-        is_logger = isinstance(logger, logging.Logger) and not isinstance(logger, _StaysOn)  # else a place for one
+        is_logger = isinstance(logger, logging.Logger) and not isinstance(logger, _AlwaysEnabled)  # not a PlaceHolder
         if is_logger and name.partition(".")[0] in OWN_LOGGERS:
-            kind: Any = type(logger)
-            logger.__class__ = _staying_on(kind)
+            logger_class: Any = type(logger)
+            logger.__class__ = _always_enabled(logger_class)
 
 
-def lock_handlers_of_the_app(library: Library) -> None:
-    """Give the handlers that the app's modules have made native locks, too, for the reason given in ``set_up``.
+def lock_handlers_of_the_app(backend: Library) -> None:
+    """Give the handlers that the app created native locks too, for the reason explained in ``set_up``.
 
-    Only handlers that write to streams and files. One that sends over the network may switch to another green thread
-    while it holds its lock, and a native lock would let that thread in.
+    This applies only to stream and file handlers. A network handler may switch to another green thread while it holds
+    its lock, and a native lock would let that thread in.
     """
-    make_lock = library.original("_thread", "RLock")
+    make_lock = backend.original("_thread", "RLock")
     for reference in tuple(logging._handlerList):  # type: ignore[attr-defined]
         handler = reference()
         if isinstance(handler, logging.StreamHandler) and not isinstance(handler, Handler):
@@ -185,27 +187,27 @@ def lock_handlers_of_the_app(library: Library) -> None:
 
 
 def colored(settings: LogSettings, stream: TextIO) -> bool:
-    """Whether text in ``stream`` is coloured."""
+    """Return True if output to ``stream`` should be coloured."""
     return settings.color == "yes" or (settings.color == "auto" and stream.isatty())
 
 
-def set_up(settings: LogSettings, library: Library, stream: TextIO | None = None) -> None:
-    """Log to ``stream`` (standard error) as ``[log]`` says. Replaces the root logger's handlers.
+def set_up(settings: LogSettings, backend: Library, stream: TextIO | None = None) -> None:
+    """Configure logging to ``stream`` (default: stderr) according to ``[log]``, replacing the root logger's handlers.
 
-    The handler also prints what no other one gets, even if the app takes it off the root logger.
+    The handler is also the last resort for unhandled records, even if the app removes it from the root logger.
 
-    Logging gets native locks, which are cheaper than green ones. So functions in native threads (``asyncio.to_thread``)
-    can log even while a task blocks the hub.
+    Logging gets native locks, which are cheaper than green ones and let functions in native threads
+    (``asyncio.to_thread``) log even while a task blocks the hub.
     """
     stream = stream or sys.stderr
-    make_lock = library.original("_thread", "RLock")
+    make_lock = backend.original("_thread", "RLock")
     logging._lock = make_lock()  # type: ignore[attr-defined]  # shared by all loggers
     as_text = settings.format == "text" or (settings.format == "auto" and stream.isatty())
     to_journal = leads_to_journal(stream, os.environ)
-    handler = Handler(stream, make_lock, Journal(library.original("socket", "socket")) if to_journal else None)
+    handler = Handler(stream, make_lock, Journal(backend.original("socket", "socket")) if to_journal else None)
     handler.setFormatter(TextFormatter(color=colored(settings, stream)) if as_text else JsonFormatter())
     handler.addFilter(TaskFilter())
-    _keep_own_loggers_on()
+    _protect_own_loggers()
     root = logging.getLogger()
     root.handlers[:] = [handler]
     logging.lastResort = handler

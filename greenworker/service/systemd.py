@@ -1,8 +1,8 @@
-"""Tells systemd how the service is: sd_notify(3)'s protocol. Does nothing where systemd has not asked for it.
+"""Reports the service's status to systemd with the sd_notify(3) protocol. Does nothing unless systemd asks for it.
 
-A supervisor tells it from its loop, which nothing blocks. In a single process, a task may keep the loop from turning
-for as long as it computes, so a native thread tells it there. That one speaks for the watchdog only while the loop is
-being watched, for that watch finds what hangs, and ends it (watchdog/hangs.py).
+A supervisor reports from its main loop, which never blocks. In a single process, a CPU-bound task can block the event
+loop indefinitely, so a native thread reports instead. That thread pings systemd's watchdog only while our own watchdog
+is monitoring the loop, since ours detects hangs and terminates them (watchdog/hangs.py).
 """
 
 from __future__ import annotations
@@ -18,27 +18,28 @@ from greenworker.green.stacks import keep_running_natively
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 
 SOCKET_VARIABLE = "NOTIFY_SOCKET"
-MORE_TIME = 30.0  # seconds that a stop is granted anew each second. It ends by itself: see [worker] shutdown_timeout
+# Seconds by which systemd's stop timeout is extended, every second. [worker] shutdown_timeout bounds the shutdown.
+STOP_TIMEOUT_EXTENSION = 30.0
 
 
 @dataclass
 class Service:
-    """``address``: of the socket that systemd listens on; empty if it does not."""
+    """Sends notifications to systemd's socket at ``address``, which is empty if systemd is not listening."""
 
     address: str
     _ready: bool = False
-    _before: Report = field(default_factory=Report)
+    _previous: Report = field(default_factory=Report)
     _make_socket: Callable[..., Any] = socket.socket
 
     @classmethod
     def of_this_process(cls, environ: Mapping[str, str]) -> Service:
-        """What systemd has asked for."""
+        """Create a notifier for the socket that systemd named in the environment."""
         return cls(environ.get(SOCKET_VARIABLE, ""))
 
-    def follow(self, look: Callable[[], Report], is_watched: Callable[[], bool], library: Library) -> None:
-        """From now on, tell each second what ``look`` returns, in a native thread.
+    def follow(self, get_report: Callable[[], Report], is_watched: Callable[[], bool], library: Library) -> None:
+        """Start a native thread that sends the result of ``get_report`` to systemd every second.
 
-        ``is_watched``: whether a loop that hangs would be noticed. Both are called in that thread.
+        ``is_watched`` returns whether a hung loop would be detected. Both functions are called in that thread.
         """
         if not self.address:
             return
@@ -47,41 +48,41 @@ class Service:
 
         def serve() -> None:
             while True:
-                report = look()
+                report = get_report()
                 self.tell(report, alive=is_watched())
                 sleep(report.interval)
 
         library.original("_thread", "start_new_thread")(keep_running_natively, (library, "systemd", serve))
 
     def tell(self, report: Report, *, alive: bool = True) -> None:
-        """To be called each second. ``alive``: the watchdog may rest."""
+        """Send the status, and with ``alive`` ping systemd's watchdog. Call this every second."""
         if not self.address:
             return
-        said = [f"STATUS={self._status(report)}"]
+        fields = [f"STATUS={self._status(report)}"]
         if alive:
-            said.append("WATCHDOG=1")
-        self._before = report
+            fields.append("WATCHDOG=1")
+        self._previous = report
         if report.ending:
-            said += ["STOPPING=1", f"EXTEND_TIMEOUT_USEC={MORE_TIME * 1e6:.0f}"]
+            fields += ["STOPPING=1", f"EXTEND_TIMEOUT_USEC={STOP_TIMEOUT_EXTENSION * 1e6:.0f}"]
         elif report.reloading:
             self._ready = False
-            # Each time anew: systemd waits for one that is younger than its own request.
-            said += ["RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}"]
+            # Sent every time, because systemd waits for a timestamp newer than its own reload request.
+            fields += ["RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}"]
         elif report.ready and not self._ready:
-            said.append("READY=1")
-        if self._send("\n".join(said)) and "READY=1" in said:
+            fields.append("READY=1")
+        if self._send("\n".join(fields)) and "READY=1" in fields:
             self._ready = True
 
     def _status(self, report: Report) -> str:
         if not report.ready and not report.ending:
-            return "waits for the broker" if not report.reloading else "starts again"
-        rate = max(0, report.started - self._before.started) / REPORT_INTERVAL
+            return "restarting" if report.reloading else "waiting for the broker"
+        rate = max(0, report.started - self._previous.started) / REPORT_INTERVAL
         lag = f"{report.late * 1e3:.0f} ms" if report.late < 1 else f"{report.late:,.0f} s"
         return f"{report.running:,} running, {rate:,.0f}/s, lag {lag}"
 
     def _send(self, text: str) -> bool:
         """Return whether the socket accepted the message."""
-        # A name that begins with @ is in the abstract namespace, whose names begin with a zero byte.
+        # A leading @ denotes the abstract namespace, whose names start with a zero byte.
         address = "\0" + self.address[1:] if self.address.startswith("@") else self.address
         try:
             with self._make_socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:

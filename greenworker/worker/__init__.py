@@ -1,1 +1,1 @@
-"""The Worker blueprint: what is started once and outlives every connection, a file a step."""
+"""The Worker blueprint: the parts that start once and outlive every broker connection, one file per step."""

@@ -1,7 +1,8 @@
-"""The Autoscale step: gives the pool as many slots as there is work for, within the range of ``[worker] autoscale``.
+"""The autoscale step: sizes the pool to its load, within the range of ``[worker] autoscale``.
 
-The pool grows at once, so that a burst does not wait, and shrinks only after a calm period. Unused slots cost next to
-nothing themselves, but the prefetch follows the pool's size, and prefetched messages are kept from other workers.
+The pool grows immediately, so that a burst does not have to wait, and shrinks only after a quiet period. Idle slots
+cost almost nothing in themselves, but the prefetch count follows the pool size, and prefetched messages are unavailable
+to other workers.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ logger = logging.getLogger(__name__)
 
 LOOK_INTERVAL = 0.1  # seconds
 CALM = 30.0  # seconds without growth before the pool shrinks
-GROWTH = 2  # factor by which the pool grows when all slots are taken
-HEADROOM = 3.0  # times the square root of the most slots used of late: so many are kept on top, for random variation
-WORTH_IT = 0.8  # shrink to this share of the slots or less: on quorum queues each change is a new consumer
-LAG_LIMIT = 0.25  # seconds; if the loop is later than this, more tasks at once would only make all of them slower
+GROWTH = 2  # factor by which the pool grows when all slots are busy
+HEADROOM = 3.0  # spare slots for random variation, as a multiple of the square root of the recent peak
+SHRINK_THRESHOLD = 0.8  # shrink only to this fraction or less: on quorum queues, every resize creates a new consumer
+LAG_LIMIT = 0.25  # seconds; with more loop lag than this, extra concurrency would only slow every task down
 
 
 class ScalingRule:
-    """Decides how many slots there should be. It has no clock: ``slots_for`` must be called every LOOK_INTERVAL."""
+    """Decides the number of slots. It has no clock, so ``slots_for`` must be called every CHECK_INTERVAL."""
 
     def __init__(self) -> None:
-        self._used: deque[int] = deque(maxlen=round(CALM / LOOK_INTERVAL))  # slots used at each look since it last grew
+        self._used: deque[int] = deque(maxlen=round(CALM / LOOK_INTERVAL))  # samples since the pool last grew
 
     def slots_for(self, slots: int, used: int, lag: float, span: SlotRange) -> int:
-        """The new number of slots, for ``used`` jobs that run or wait and a loop that is ``lag`` seconds late."""
+        """Return the new number of slots, given ``used`` running or queued jobs and a loop lag of ``lag`` seconds."""
         slots = min(max(slots, span.minimum), span.maximum)
         if used >= slots and slots < span.maximum:
             if lag > LAG_LIMIT:
@@ -51,13 +52,13 @@ class ScalingRule:
         self._used.append(used)
         if len(self._used) < (self._used.maxlen or 0):
             return slots
-        most = max(self._used)
-        enough = max(span.minimum, math.ceil(most + HEADROOM * math.sqrt(most)))
-        return enough if enough <= slots * WORTH_IT else slots
+        peak = max(self._used)
+        enough = max(span.minimum, math.ceil(peak + HEADROOM * math.sqrt(peak)))
+        return enough if enough <= slots * SHRINK_THRESHOLD else slots
 
 
 class Autoscaler:
-    """Resizes the pool by the rule, from the timer's greenlet."""
+    """Resizes the pool according to a ScalingRule, from the timer's greenlet."""
 
     def __init__(self, pool: Pool, size: PoolSize, watch: LoopWatch, timer: Timer) -> None:
         self._pool = pool
@@ -68,20 +69,20 @@ class Autoscaler:
         self._ticker: Ticker | None = None
 
     def start(self) -> None:
-        """Begin. Harmless twice."""
+        """Start resizing. Idempotent."""
         if self._ticker is None:
-            self._ticker = Ticker(self._timer, LOOK_INTERVAL, self._look)
+            self._ticker = Ticker(self._timer, LOOK_INTERVAL, self._check)
 
     def stop(self) -> None:
-        """Resize no more. Harmless before ``start``, and twice."""
+        """Stop resizing. Idempotent, and safe before ``start``."""
         ticker, self._ticker = self._ticker, None
         if ticker is not None:
             ticker.stop()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         size, span = self._size, self._size.span
-        assert span is not None  # the step is included only where there is one
-        if size.ceiling is None or size.wanted < size.ceiling:  # else the throttle agent allows no more slots
+        assert span is not None  # the step is included only if a range is set
+        if size.ceiling is None or size.wanted < size.ceiling:  # otherwise the throttle agent is capping the pool
             lag = percentile(self._watch.lag.late(1.0), 0.5)
             slots = self._rule.slots_for(size.wanted, self._pool.busy + self._pool.waiting, lag, span)
             if slots != size.wanted:
@@ -90,7 +91,7 @@ class Autoscaler:
 
 
 class Autoscale(StartStopStep["WorkController"]):
-    """Resizes the pool by its load, with ``--autoscale``."""
+    """Resizes the pool to match its load, with ``--autoscale``."""
 
     name: ClassVar[str] = "autoscale"
     requires: ClassVar[tuple[str, ...]] = ("timer", "pool")

@@ -1,4 +1,4 @@
-"""The Consumer step: makes the consumer and the services it needs, from what the steps before it have made."""
+"""The consumer step: builds the consumer and its services from what the earlier steps created."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Consumer(Step["WorkController"]):
-    """Makes ``worker.consumer``, which has the other blueprint. It runs when all steps here have started."""
+    """Provides ``worker.consumer``, which owns the Consumer blueprint and runs once all worker steps have started."""
 
     name: ClassVar[str] = "consumer"
     requires: ClassVar[tuple[str, ...]] = ("timer", "hub", "queues", "pool", "state_db")
@@ -59,7 +59,7 @@ class Consumer(Step["WorkController"]):
 
 
 def worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
-    """What the consumer may see of the worker."""
+    """Return the parts of the worker that the consumer may use."""
     return WorkerParts(
         app=worker.app,
         settings=worker.settings,

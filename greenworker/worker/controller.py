@@ -1,4 +1,4 @@
-"""The WorkController: puts one worker process together, runs its consumer, and ends it."""
+"""The WorkController, which assembles a worker process, runs its consumer and shuts it down."""
 
 from __future__ import annotations
 
@@ -42,27 +42,31 @@ from greenworker.watchdog.guardian import Guardian
 from greenworker.watchdog.loop_monitor import LoopWatch
 from greenworker.watchdog.preemption import Occupant, preemption
 from greenworker.worker.engine import Engine
-from greenworker.worker.process.restart import Restarts, Try
+from greenworker.worker.process.restart import Restarter, SpawnPreflight
 from greenworker.worker.process.signals import WORK_SIGNALS, End, EndSignals, Hangup, SignalListener
 from greenworker.worker.shutdown import Shutdown
 
 logger = logging.getLogger(__name__)
 
-# The default of [worker] prefetch_bytes, as a share of the memory that is left. A message is here as it came, and
-# decoded: that takes three times its size if it has long texts, and ten times if it has many numbers.
-SHARE, LEAST_BYTES = 12, 1024 * 1024
-SETTLE_TIMEOUT = 1.0  # seconds to connect again and settle what has ended here, or other workers would run it again
-EXIT_TIMEOUT = 5.0  # seconds for the interpreter to exit once all is stopped: it waits for threads that tasks left
+# By default, [worker] prefetch_bytes is the available memory divided by this. A message is held both raw and decoded,
+# which takes three times its size if it contains long strings, and ten times if it contains many numbers.
+PREFETCH_MEMORY_DIVISOR = 12
+MIN_PREFETCH_BYTES = 1024 * 1024
+SETTLE_TIMEOUT = 1.0  # seconds to reconnect and settle finished tasks, so that other workers do not rerun them
+EXIT_TIMEOUT = 5.0  # seconds for the interpreter to exit after shutdown; it waits for threads left by tasks
 
 
 class WorkController:
     """Builds the parts of a worker and runs its consumer in the calling thread.
 
-    Fixed from the start: app, settings, engine, hostname, family, library, capabilities, clock, prefetch_bytes, ledger,
-    measures (None: nobody asks for them). Set by the step of the same name, in its ``create``: timer, hub, queues,
-    pool, consumer. Also set by steps: pool_size and
-    loop_watch (Pool); revocations, paused_queues, changed_limits and logical_clock (StateDB); dispatcher,
-    running, blame and recover (Consumer). Anybody may read them.
+    Any code may read the following attributes. They are set by:
+
+    * the constructor: app, settings, engine, hostname, family, backend, capabilities, clock, prefetch_bytes, ledger,
+      measures (None if no metrics are served);
+    * the step of the same name, in its ``create``: timer, hub, queues, pool, consumer;
+    * the pool step: pool_size, loop_watch;
+    * the state_db step: revocations, paused_queues, changed_at, changed_limits, logical_clock;
+    * the consumer step: dispatcher, running, blame, recover.
     """
 
     timer: Timer
@@ -88,15 +92,15 @@ class WorkController:
         steps: Sequence[type[Step[WorkController]]],
         *,
         on_ready: Callable[[str], None] | None = None,
-        try_anew: Try | None = None,
+        try_anew: SpawnPreflight | None = None,
         family: str | None = None,
     ) -> None:
-        """``family``: what this worker and others have in common that count as one for limits of scope "worker".
+        """Build the worker from ``steps`` (see worker/steps).
 
-        ``steps``: as in worker/steps. ``on_ready`` is called once, with the node's name, when the worker begins to
-        consume. ``try_anew`` as for ``Trial``.
+        ``on_ready`` is called once, with the node name, when the worker starts consuming. ``spawn_preflight`` is passed
+        to ``Preflight``. Workers with the same ``family`` count as one for limits of scope "worker".
         """
-        app.import_tasks()  # does nothing where a command has loaded the app by its name
+        app.import_tasks()  # a no-op if a command has already loaded the app by name
         app.set_current()
         self.app = app
         self.settings = settings
@@ -106,7 +110,9 @@ class WorkController:
         self.library: Library = library(settings.worker.pool)
         self.capabilities = CAPABILITIES[settings.worker.pool]
         self.clock: Clock = SystemClock()
-        prefetch_bytes = settings.worker.prefetch_bytes or max(LEAST_BYTES, bytes_left() // SHARE)
+        prefetch_bytes = settings.worker.prefetch_bytes or max(
+            MIN_PREFETCH_BYTES, bytes_left() // PREFETCH_MEMORY_DIVISOR
+        )
         self.prefetch_bytes = prefetch_bytes // (settings.worker.processes or 1)
         prefetched = math.ceil(settings.worker.slots.maximum * settings.worker.prefetch_multiplier)
         self.ledger = Ledger(
@@ -116,27 +122,27 @@ class WorkController:
         self.hub: Any = None
         self.consumer_steps = user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
         self._announce = on_ready
-        self._was_ready = False  # written by the consumer's loop
-        self._fresh_memory = 0  # resident bytes when the worker began to consume
+        self._was_ready = False  # written by the consumer loop
+        self._fresh_memory = 0  # resident bytes when the worker started consuming
         self._remote_shutdown = False
-        self._gave_way = False  # ended because C code had held the interpreter for too long
-        self.restart_wanted = False  # whether another worker is to be started when this one has ended
+        self._stalled = False  # shutting down because C code held the GIL for too long
+        self.restart_wanted = False  # whether to start another worker once this one has stopped
         self.try_anew = try_anew
-        self._restarts = Restarts(try_anew, self.restart)
+        self._restarter = Restarter(try_anew, self.restart)
         self._hangup = Hangup.now()
-        self._heard = EndSignals(self._hangup)  # of the guardian
-        self._acted_on = EndSignals(self._hangup)  # of the signal listener
+        self._guardian_signals = EndSignals(self._hangup)
+        self._listener_signals = EndSignals(self._hangup)
         self.blueprint: Blueprint[WorkController] = Blueprint(
             "Worker", steps, user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
         )
         self.occupant = Occupant()
-        self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy.on_look
-        self.report_now: Callable[[], None] = lambda: None  # to the supervisor, if there is one
+        self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy
+        self.report_now: Callable[[], None] = lambda: None  # reports to the supervisor, if there is one
         http = settings.http
         self.measures = None if http.listen is None else Measures(texts=http.token is not None)
         worker_init.send(self)
         self.blueprint.apply(self)
-        self.guardian = Guardian(self.library, self._patience)
+        self.guardian = Guardian(self.library, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
             self.running,
@@ -148,18 +154,18 @@ class WorkController:
         )
 
     def run(self) -> int:
-        """Work until a signal ends the worker; returns the exit code. Raises BrokerError if our login is refused."""
-        settle_memory()
+        """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""
+        freeze_and_trim_memory()
         hangup = () if self._hangup is Hangup.IGNORED else (signal.SIGHUP,)
         signals = (*END_SIGNALS, *WORK_SIGNALS, *hangup)
         with preemption(self.is_ending, self.occupant), SignalListener(signals, self._act, self.guardian):
             exit_code = self.work()
-            if not self.restart_wanted:  # with 0, systemd would not replace a process that hangs before its restart
+            if not self.restart_wanted:  # after exit code 0, systemd would not replace a hung restart
                 self.guardian.exit_code = exit_code
         return exit_code
 
     def work(self) -> int:
-        """As ``run``, in any thread and without listening for signals: work until ``shutdown`` is asked to end it."""
+        """Like ``run``, but in any thread and without signal handling: run until ``shutdown`` is requested."""
         self.blueprint.start(self)
         try:
             self.consumer.run()
@@ -168,34 +174,34 @@ class WorkController:
         return self._exit_code()
 
     def restart(self) -> None:
-        """Begin a warm shutdown, and set ``restart_wanted``, so that the caller of ``run`` starts another worker."""
+        """Start a warm shutdown and set ``restart_wanted``, so that the caller of ``run`` starts another worker."""
         if not self.shutdown.begun:
             self.restart_wanted = True
             self._shut_down(End.WARM)
 
     def renew(self) -> None:
-        """As ``restart``, unless a worker with the present code and settings could not start. Does not wait."""
-        self._restarts.ask()
+        """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""
+        self._restarter.request()
 
     def end(self) -> None:
-        """Shut down as after a SIGTERM, together with the supervisor and its other workers, if any. Does not wait."""
+        """Shut down as on SIGTERM, along with the supervisor and its other workers, if any. Does not wait."""
         self._remote_shutdown = True
         self._act(signal.SIGTERM)
 
     @property
     def active_requests(self) -> Sequence[Request]:
-        """What runs now."""
+        """The requests that are currently running."""
         return tuple(self.ledger.at(Stage.RUNNING))
 
     def report(self) -> Report:
-        """What a supervisor, or systemd, wants to know. Any thread may ask."""
+        """Return the status for a supervisor or systemd. Thread-safe."""
         lag = self.loop_watch.lag
         late = max(0.0, self.clock.monotonic() - lag.due, *lag.late(REPORT_INTERVAL))
         running = len(self.ledger.at(Stage.RUNNING))
         return Report(
             ready=self._was_ready and not self.shutdown.begun,
             ending=self.shutdown.begun and not self.restart_wanted,
-            reloading=self.restart_wanted or self._restarts.goes_on,
+            reloading=self.restart_wanted or self._restarter.in_progress,
             running=running,
             started=sum(self.dispatcher.started.values()),
             late=late,
@@ -204,25 +210,25 @@ class WorkController:
         )
 
     def info(self) -> Mapping[str, Any]:
-        """The ``info`` of each boot step, by the step's name."""
+        """Return the ``info`` of each boot step, by step name."""
         return self.blueprint.info(self)
 
     def _stop(self) -> None:
-        """Stop all steps. Does not wait for tasks whose messages were put back."""
-        self._restarts.stop()
+        """Stop all steps, without waiting for tasks whose messages were requeued."""
+        self._restarter.stop()
         if self.shutdown.put_back:
             self.blueprint.terminate(self)
-            logger.warning("Stopped; %d running tasks were put back", self.shutdown.put_back)
+            logger.warning("Stopped; %d running task(s) requeued", self.shutdown.put_back)
         else:
             self.blueprint.stop(self)
             if self.shutdown.begun:
-                logger.info("Stopped; every running task has ended")
+                logger.info("Stopped; all running tasks finished")
         worker_shutdown.send(self)
         if self.guardian.counting:
             self.guardian.end_within(EXIT_TIMEOUT)
 
     def _exit_code(self) -> int:
-        if self.shutdown.put_back or self._gave_way:
+        if self.shutdown.put_back or self._stalled:
             return EXIT_PUT_BACK
         return EXIT_OK if self.shutdown.begun else EXIT_SOFTWARE
 
@@ -235,106 +241,107 @@ class WorkController:
             self.loop_watch.log_stacks()
         elif signum is signal.SIGHUP and self._hangup is Hangup.RESTARTS:
             self.renew()
-        end = self._acted_on.asks_for(signum)
-        if end is not None:
+        mode = self._listener_signals.asks_for(signum)
+        if mode is not None:
             self.restart_wanted = False
-            self._shut_down(end, signum)
+            self._shut_down(mode, signum)
 
-    def _shut_down(self, end: End, signum: signal.Signals = signal.SIGTERM) -> None:
-        """Begin to shut down, and send ``worker_shutting_down``. Waits for neither.
+    def _shut_down(self, mode: End, signum: signal.Signals = signal.SIGTERM) -> None:
+        """Start the shutdown and send ``worker_shutting_down``, without waiting for either.
 
-        Its receivers may wait, so they have a thread of their own: the signal listener must hear the next signal.
+        Receivers may block, so they run in their own thread: the signal listener must stay free for the next signal.
         """
-        self.shutdown.ask(end)
+        self.shutdown.ask(mode)
         if not worker_shutting_down.receivers:
             return
-        exit_code = EXIT_PUT_BACK if end is End.COLD or self._gave_way else EXIT_OK
-        fields = {"sig": signum.name, "how": end.value.title(), "exitcode": exit_code}
+        exit_code = EXIT_PUT_BACK if mode is End.COLD or self._stalled else EXIT_OK
+        fields = {"sig": signum.name, "how": mode.value.title(), "exitcode": exit_code}
         threading.Thread(
             target=worker_shutting_down.send, args=(self.hostname,), kwargs=fields, name="shutting-down", daemon=True
         ).start()
 
-    def _patience(self, signum: signal.Signals) -> float | None:
-        """How many seconds the guardian gives the process after a signal; None if the signal does not end it.
+    def _grace_period(self, signum: signal.Signals) -> float | None:
+        """Return the seconds that the guardian allows the process after ``signum``, or None if it is no shutdown
+        signal.
 
-        The guardian counts signals by itself, because a task may keep the signal listener from running.
+        The guardian counts signals itself, because a task may be blocking the signal listener.
         """
-        end = self._heard.asks_for(signum)
-        return None if end is None else self.shutdown.patience(end)
+        mode = self._guardian_signals.asks_for(signum)
+        return None if mode is None else self.shutdown.patience(mode)
 
     def on_ready(self, consumer: Consumer) -> None:
-        """Called by the consumer whenever it begins to consume, for the first time or after a reconnect."""
+        """Handle the consumer starting to consume, for the first time or after a reconnect."""
         if self._was_ready:
-            logger.info("Connected again, consuming")
+            logger.info("Reconnected; consuming again")
             return
         self._fresh_memory = resident_bytes()
         self._was_ready = True
-        self.report_now()  # before a task can end the process, which the supervisor would take for a failed start
+        self.report_now()  # before a task can crash the process, which would look like a failed start
         worker_ready.send(consumer)
         if self._announce is not None:
             self._announce(self.hostname)
 
-    def end_because_of(self, task_id: str) -> None:
-        """Record that this process ends because one task keeps it from running. Called by a native thread."""
+    def blame_task(self, task_id: str) -> None:
+        """Record that the process is exiting because this task blocks it. Called from a native thread."""
         self.blame(task_id)
 
     def _acked_timeout(self) -> float:
-        """How long a warm shutdown waits for tasks that are lost if they do not end."""
+        """Return how long a warm shutdown waits for early-acked tasks, which are lost if they do not finish."""
         timeout = self.settings.worker.shutdown_timeout
         is_set = not self.settings.origin("worker", "shutdown_timeout").is_default
         return timeout if is_set else max(timeout, self.engine.acked_timeout)
 
     def is_ending(self) -> bool:
-        """Whether the process was told to end, by a signal or by remote control."""
+        """Return True if a signal or remote control has asked the process to shut down."""
         return self.guardian.counting
 
     def keep_alive(self) -> None:
-        """Send the broker a sign of life. Called by a native thread while the loop is blocked."""
+        """Send the broker a heartbeat. Called from a native thread while the loop is blocked."""
         self.consumer.keep_alive()
 
-    def interpreter_was_held(self, seconds: float) -> None:
-        """C code has kept every thread from running, for longer than the broker waits for a heartbeat."""
+    def on_gil_held(self, seconds: float) -> None:
+        """Schedule a recycle, because C code held the GIL for longer than the broker's heartbeat timeout."""
         self.timer.call_later(SETTLE_TIMEOUT, functools.partial(self._give_way, seconds))
 
     def _give_way(self, seconds: float) -> None:
-        """End the process, so that a new one takes its place."""
+        """Shut down, so that a new process replaces this one."""
         if self.shutdown.begun:
             return
         logger.error(
-            "C code held the interpreter for %.0f s, in which nothing else could run: its stack is above. This process "
-            "finishes its tasks and ends with exit code %d, to be replaced.",
+            "C code held the GIL for %.0f s, blocking everything else (its stack is above). This process will finish "
+            "its tasks and exit with code %d so that it is replaced.",
             *(seconds, EXIT_PUT_BACK),
         )
-        self._gave_way = True
+        self._stalled = True
         self._shut_down(End.WARM)
 
     def wake(self) -> None:
-        """End the wait of the consumer's loop."""
+        """Wake the consumer loop."""
         self.consumer.wake()
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """Run ``call`` in the consumer's loop."""
+        """Schedule ``call`` in the consumer loop."""
         self.consumer.call_soon(call)
 
 
-def settle_memory() -> None:
-    """Make what the imports have left cheap, once everything is imported.
+def freeze_and_trim_memory() -> None:
+    """Reduce the cost of everything that the imports left in memory. Call once all imports are done.
 
-    * Objects that exist now stay for good, so full collections skip them. That halves the time of a full collection, in
-      which no task can run.
-    * Memory that only the imports needed is given back to the system, if the C library can do so.
+    * Existing objects are permanent, so they are frozen and full collections skip them. That halves the duration of a
+      full collection, during which no task can run.
+    * Memory that only the imports needed is returned to the OS, if the C library supports it.
     """
     gc.collect()
     gc.freeze()
-    give_back = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc's
-    if give_back is not None:
-        give_back(0)
+    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
+    if malloc_trim is not None:
+        malloc_trim(0)
 
 
 def node_name(template: str, host: str) -> str:
-    """The node's name: in ``template`` ``%h`` is the host's name, ``%n`` its first part, ``%d`` the rest.
+    """Expand a node name template: ``%h`` is the hostname, ``%n`` its first label and ``%d`` the domain.
 
-    If there is no ``@`` in it, ``@`` and the host's name are added.
+    If the result has no ``@``, append ``@`` and the hostname.
     """
     first, _, rest = host.partition(".")
     name = template.replace("%h", host).replace("%n", first).replace("%d", rest).replace("%%", "%")

@@ -1,7 +1,7 @@
-"""The Hub step: kombu's event loop, and how the consumer's loop waits with it.
+"""The hub step: kombu's event loop, and the waiter through which the consumer loop drives it.
 
-It is used only if the pool is not green and the broker's transport is asynchronous. While the consumer waits for its
-socket, the hub takes turns, and serves whatever else was registered with it, such as by a Celery project's boot steps.
+It is used only if the pool is not green and the broker's transport is asynchronous. While the consumer waits on its
+socket, the hub runs and serves anything else that is registered with it, for example by a Celery project's boot steps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def why_no_hub(pool_is_green: bool, broker_url: str) -> str | None:
-    """Why a worker does without a hub, in a few words; None if it has one."""
+    """Return a short reason why the worker has no hub, or None if it has one."""
     if pool_is_green:
         return "the pool is green"
     if not driver_of(broker_url).has_hub:
@@ -31,7 +31,7 @@ def why_no_hub(pool_is_green: bool, broker_url: str) -> str | None:
 
 
 class Hub(Step["WorkController"]):
-    """Makes kombu's event loop, ``worker.hub``, if the pool is not green and the broker can use it."""
+    """Provides kombu's event loop as ``worker.hub``, if the pool is not green and the broker supports it."""
 
     name: ClassVar[str] = "hub"
     requires: ClassVar[tuple[str, ...]] = ("timer",)
@@ -43,7 +43,7 @@ class Hub(Step["WorkController"]):
         from kombu.asynchronous import Hub as KombuHub
 
         parent.hub = KombuHub()  # type: ignore[no-untyped-call]
-        parent.hub.close()  # ``start`` opens it again; until then it must hold no descriptor
+        parent.hub.close()  # ``start`` reopens it; it must hold no descriptors until then
 
     def start(self, parent: WorkController) -> None:
         from kombu.asynchronous import set_event_loop
@@ -58,23 +58,23 @@ class Hub(Step["WorkController"]):
         set_event_loop(None)
 
 
-def waiter_maker(library: Library, hub: Any) -> Callable[[], LoopWaiter]:
-    """What makes the waiter of each connection's loop. ``hub`` is None where there is none."""
-    return library.make_waiter if hub is None else partial(KombuWaiter, hub)
+def waiter_maker(backend: Library, hub: Any) -> Callable[[], LoopWaiter]:
+    """Return the factory for each connection's LoopWaiter. ``hub`` is None if the worker has no hub."""
+    return backend.make_waiter if hub is None else partial(KombuWaiter, hub)
 
 
 class KombuWaiter:
-    """Implements green/base.LoopWaiter by turns of kombu's Hub. For ``_rung`` see green/waiting.py."""
+    """A LoopWaiter that waits by running kombu's Hub. See green/waiting.py for ``_notified``."""
 
     def __init__(self, hub: Any) -> None:
         self._hub = hub
-        self._rung = self._readable = self._served = False
-        self._planned_at = 0.0  # monotonic time of the hub's timer that ends its wait
-        self._fd = -1  # what the hub watches for us, from wait to wait
-        # ``ring`` must not write to the descriptor's number after it was closed and given to another file.
+        self._notified = self._readable = self._hub_ran = False
+        self._timer_deadline = 0.0  # monotonic deadline of the hub timer that interrupts the wait
+        self._fd = -1  # the descriptor registered with the hub, kept between waits
+        # ``notify`` must not write to the descriptor after it has been closed and reused.
         self._closing = threading.Lock()
-        self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        hub.add_reader(self._bell, self._on_ring)
+        self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        hub.add_reader(self._wakeup_fd, self._on_wakeup)
 
     def wait(self, fd: int, timeout: float) -> bool:
         if fd != self._fd:
@@ -82,35 +82,35 @@ class KombuWaiter:
         deadline = time.monotonic() + timeout
         self._readable = False
         while True:
-            self._turn(deadline)
-            if self._readable or self._rung:
+            self._run_once(deadline)
+            if self._readable or self._notified:
                 break
             if time.monotonic() >= deadline:
-                self._watch(-1)  # a new socket may have got the number of a closed one, which the hub does not notice
+                self._watch(-1)  # the hub would not notice if a new socket reused a closed one's descriptor
                 break
-        self._served = True
-        self._rung = False
+        self._hub_ran = True
+        self._notified = False
         return self._readable
 
     def give_way(self) -> None:
-        """Give the hub a turn if it had none since the last call. The system lets threads take turns."""
-        if not self._served:
-            self._turn(0.0)
-            self._rung = False
-        self._served = False
+        """Run the hub once if it has not run since the last call. Threads need no explicit yield."""
+        if not self._hub_ran:
+            self._run_once(0.0)
+            self._notified = False
+        self._hub_ran = False
 
     def ring(self) -> None:
-        if not self._rung:
-            self._rung = True
+        if not self._notified:
+            self._notified = True
             self._write()
 
     def close(self) -> None:
         self._watch(-1)
         with self._closing:
-            bell, self._bell = self._bell, -1
-            if bell >= 0:
-                self._hub.remove(bell)
-                os.close(bell)
+            wakeup_fd, self._wakeup_fd = self._wakeup_fd, -1
+            if wakeup_fd >= 0:
+                self._hub.remove(wakeup_fd)
+                os.close(wakeup_fd)
 
     def _watch(self, fd: int) -> None:
         if self._fd >= 0:
@@ -119,28 +119,28 @@ class KombuWaiter:
             self._hub.add_reader(fd, self._on_readable)
         self._fd = fd
 
-    def _turn(self, deadline: float) -> None:
-        """One turn of the hub, which ends at the monotonic ``deadline`` at the latest, or when the bell rings.
+    def _run_once(self, deadline: float) -> None:
+        """Run one hub iteration, which returns on a wakeup or by the monotonic ``deadline``.
 
-        The hub waits until its next timer is due, or for a second. It calls timers that are due before it waits, so our
-        timer has to ring: else the hub would then wait for the next one.
+        The hub waits until its next timer, or for one second. It runs due timers before it waits, so our timer must
+        write to the wakeup descriptor, or the hub would go on to wait for the following one.
         """
         now = time.monotonic()
         if deadline <= now:
-            if not self._rung:  # else it has rung
+            if not self._notified:  # otherwise the wakeup is already written
                 self._write()
-        elif not now < self._planned_at <= deadline:
-            self._planned_at = deadline
+        elif not now < self._timer_deadline <= deadline:
+            self._timer_deadline = deadline
             self._hub.call_later(deadline - now, self._write)
         self._hub.run_once()
 
     def _write(self) -> None:
         with self._closing:
-            if self._bell >= 0:
-                os.eventfd_write(self._bell, 1)
+            if self._wakeup_fd >= 0:
+                os.eventfd_write(self._wakeup_fd, 1)
 
     def _on_readable(self) -> None:
         self._readable = True
 
-    def _on_ring(self) -> None:
-        os.eventfd_read(self._bell)
+    def _on_wakeup(self) -> None:
+        os.eventfd_read(self._wakeup_fd)

@@ -1,7 +1,7 @@
-"""The Pool step: makes the pool that ``[worker] pool`` names, and watches the loop that it runs in.
+"""The pool step: creates the pool named by ``[worker] pool``, and monitors the event loop that it runs in.
 
-The pools are in ``pool_slots`` (gevent, eventlet, threads) and ``pool_solo``. What they have in common is
-described in ``pool/base``.
+The pools are in ``pool/slots`` (gevent, eventlet, threads) and ``pool/solo``. ``pool/base`` describes their common
+interface.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ from greenworker.watchdog.loop_monitor import LoopWatch
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
 
-HEARTBEAT = 30.0  # seconds that are assumed where heartbeats are off
+DEFAULT_HEARTBEAT = 30.0  # seconds; assumed when heartbeats are disabled
 
 
 def make_pool(
     name: str,
-    library: Library,
+    backend: Library,
     size: int,
     *,
     reuse: bool = True,
     wake: Callable[[], None],
     keep_alive: Callable[[], None] = lambda: None,
 ) -> PoolProtocol:
-    """The pool called ``name`` (gevent, eventlet, threads, solo) with ``size`` slots, in the calling thread's hub.
+    """Create the pool ``name`` (gevent, eventlet, threads, solo) with ``size`` slots, in the calling thread's hub.
 
-    ``reuse``: run one job after the other in the same greenlet. Without it each job gets a new one, for code that
-    relies on ``threading.local``. The last two are for solo alone: ``wake`` makes the loop call ``run_waiting`` soon,
-    ``keep_alive`` sends the broker a sign of life.
+    With ``reuse``, a greenlet runs one job after another. Without it each job gets a new greenlet, for code that relies
+    on ``threading.local``. The last two arguments are for the solo pool only: ``wake`` makes the loop call
+    ``run_waiting`` soon, and ``keep_alive`` sends the broker a heartbeat.
     """
     capabilities = CAPABILITIES[name]
     if name == "solo":
         return SoloPool(capabilities, wake, keep_alive)
-    kind = SlotPool if capabilities.green else ThreadPool
-    return kind(library.make_runner(), size, capabilities, reuse=reuse)
+    pool_class = SlotPool if capabilities.green else ThreadPool
+    return pool_class(backend.make_runner(), size, capabilities, reuse=reuse)
 
 
 class Pool(Step["WorkController"]):
-    """Has the slots that tasks run in: ``worker.pool``, ``worker.pool_size`` and ``worker.loop_watch``."""
+    """Provides the slots that tasks run in: ``worker.pool``, ``worker.pool_size`` and ``worker.loop_watch``."""
 
     name: ClassVar[str] = "pool"
     requires: ClassVar[tuple[str, ...]] = ("timer",)
@@ -70,11 +70,11 @@ class Pool(Step["WorkController"]):
         )
         parent.pool_size = PoolSize(parent.pool, worker.autoscale, parent.wake)
         hang_after = parent.settings.guardian.hang_after
-        hangs = HangWatch(parent.library, hang_after, parent.occupant, parent.end_because_of)
+        hangs = HangWatch(parent.library, hang_after, parent.occupant, parent.blame_task)
 
-        def look(thread: int, now: float, due: float) -> None:
+        def on_check(thread: int, now: float, due: float) -> None:
             parent.on_block(thread, now, due)
-            hangs.look(thread, now, due)  # may end the process
+            hangs.look(thread, now, due)  # may terminate the process
 
         def expire(request: Request | None) -> bool:
             expired = parent.shutdown.expire(request)
@@ -85,9 +85,10 @@ class Pool(Step["WorkController"]):
             block_after=parent.settings.guardian.block_after,
             expire=expire,
             keep_alive=parent.keep_alive,
-            held_limit=2 * (parent.settings.broker.heartbeat or HEARTBEAT),  # by then the broker has closed on us
-            on_held=parent.interpreter_was_held,
-            on_look=look,
+            held_limit=2
+            * (parent.settings.broker.heartbeat or DEFAULT_HEARTBEAT),  # the broker has disconnected us by then
+            on_held=parent.on_gil_held,
+            on_look=on_check,
         )
         parent.loop_watch = LoopWatch(parent.library, parent.ledger, parent.timer, parent.clock, block_policy)
 

@@ -1,7 +1,7 @@
-"""Cleans up after worker processes of this app that have died, from the in-flight files that they left.
+"""Cleans up after dead worker processes of this app, using the in-flight files that they left behind.
 
-Their unacked messages are released without waiting for the lease. Each early-acked task fails with WorkerLostError,
-unless it is certain that it never started: then its message is published again.
+Their unacked messages are released without waiting for the lease to expire. Each early-acked task fails with
+WorkerLostError, unless it certainly never started, in which case its message is republished.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ class DeadChannel:
     closed = True
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
-        """Never called, since they are all acked."""
+        """Never called, since these deliveries are all acked."""
 
 
 def inflight_key(worker: WorkController) -> str:
-    """What the workers have in common that may recover each other's tasks. Node names change with each recycle."""
+    """Return the key shared by workers that may recover each other's tasks. Node names change on every recycle."""
     app, broker = worker.app, worker.settings.broker
     parts = (
         os.geteuid(),
@@ -60,7 +60,7 @@ def inflight_key(worker: WorkController) -> str:
 
 
 class Recovery:
-    """``run`` is called in the consumer's loop: after each connect, and when the supervisor has seen a worker exit."""
+    """Recovers orphaned tasks. The consumer loop calls ``run`` after each connect and when another worker exits."""
 
     def __init__(
         self, worker: WorkController, executor: TaskExecutor, results: ResultStore, replacer: Replacer
@@ -71,7 +71,7 @@ class Recovery:
         self._replacer = replacer
 
     def run(self, source: Source) -> None:
-        """Handle all orphaned files. Raises ConnectionLostError."""
+        """Process all orphaned files. May raise ConnectionLostError."""
         sessions = []
         for file in InflightFile.orphans(state_directory(self._worker.settings), inflight_key(self._worker)):
             for entry, state, value in file.entries():
@@ -88,7 +88,7 @@ class Recovery:
                     else:
                         logger.error("Task %s[%s] is lost: it was acked early, and its process died", name, task_id)
                         self._fail(delivery, entry, attempts=max(0, state - STARTED))
-                except Exception as exc:  # the app or its settings may have changed since; the others are still handled
+                except Exception as exc:  # the app or its settings may have changed since; carry on with the others
                     logger.error("Task %s[%s]: its failure cannot be stored: %r", name, task_id, exc)
                     entry.remove()
             file.close()
@@ -96,13 +96,13 @@ class Recovery:
             source.release(session)
 
     def _requeue(self, delivery: Delivery, entry: Entry) -> None:
-        entry.mark(STARTED)  # after another crash it may be on its queue already
+        entry.mark(STARTED)  # after another crash, it may already be back on its queue
         outgoing = Outgoing(as_sent(delivery.envelope), delivery.queue)
         self._replacer.put(Replacement(delivery, outgoing), lambda fate: entry.remove())
 
     def _fail(self, delivery: Delivery, entry: Entry, attempts: int) -> None:
         if attempts >= MAX_REPORTS:
-            raise WorkerLostError(f"{attempts} more processes have died while trying")
+            raise WorkerLostError(f"{attempts} more processes died while trying")
         worker, settings = self._worker, self._worker.settings
         message = decode_task(delivery.envelope, settings.broker.accept, Limits.of(settings.worker))
         task = worker.app.tasks[message.task]
@@ -110,11 +110,11 @@ class Recovery:
         request: Request = request_class(message, task, delivery, worker.clock.monotonic(), False)
         request.inflight, request.hostname = entry, worker.hostname
         request.stopping = Failed(WorkerLostError("Worker exited prematurely: its process died."), "")
-        worker.ledger.add(request)  # so that a redelivery, should the ack have been lost, does not run here
+        worker.ledger.add(request)  # so that a redelivery after a lost ack does not run here
         worker.pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
 
     def _report(self, run: Run, state: int) -> None:
-        """In a slot: settle the request like any other that fails without running."""
+        """Settle the request like any other that fails without running. Runs in a slot."""
         request: Request = run.subject
         assert request.inflight is not None
         request.inflight.mark(state)
@@ -122,7 +122,7 @@ class Recovery:
         try:
             if not request.ignore_result and is_final(self._results.get(request.id)):
                 logger.warning(
-                    "Task %s is not lost after all: its stored result is kept. Check that its links or chord went on",
+                    "Task %s was not lost after all: keeping its stored result. Check that its links or chord ran",
                     request,
                 )
                 request.stopping = Ignored()
@@ -133,7 +133,7 @@ class Recovery:
 
 
 def _delivery(source: Source, queue: str, exchange: str, routing_key: str, message: Any) -> Delivery:
-    """The acked delivery of an entry that ``EarlyAcks`` has written."""
+    """Rebuild the acked delivery from an entry written by ``EarlyAcks``."""
     is_raw = isinstance(message, tuple)
     envelope = source.decode(*message) if is_raw else envelope_of(decode_message(message[0]), message[1])
     return Delivery("", queue, envelope, exchange, routing_key, False, DeadChannel(), ACK)

@@ -1,10 +1,10 @@
-"""Shutdown: close, drain, put back, stop, in this order. Each part has a time limit, so that a shutdown always ends.
+"""The shutdown sequence: close, drain, requeue, stop. Every phase has a timeout, so a shutdown always completes.
 
-Consuming stops first, so that other workers get the prefetched messages at once. The connection stays open until the
-last settlement is written, and only then does the loop end. If even that hangs, the guardian ends the process.
+Consuming stops first, so that other workers get the prefetched messages immediately. The connection stays open until
+the last settlement is written, and only then does the loop exit. If even that hangs, the guardian kills the process.
 
-Timeouts count from the signal, which a native thread receives. A CPU-bound task may keep the shutdown's own thread from
-running until then; the watchdog thread interrupts it when its time is up (``expire``).
+Timeouts are measured from the signal, which a native thread receives. A CPU-bound task may prevent the shutdown thread
+from running at all; the watchdog thread interrupts such a task when its time is up (``expire``).
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from greenworker.worker.process.signals import End
 logger = logging.getLogger(__name__)
 
 # All in seconds
-INTERRUPT_TIMEOUT = 0.3  # for interrupted tasks to clean up: the process should end a second after its timeout
+INTERRUPT_TIMEOUT = 0.3  # for interrupted tasks to clean up; the process should exit within 1 s of its timeout
 SETTLE_TIMEOUT = 3.0  # for the settlements of abandoned tasks to be written
-HANG_TIMEOUT = 25.0  # for everything after ``shutdown_timeout``; then the guardian ends the process
-TURN = 0.25  # so soon does a warm shutdown notice that a cold one was asked for
+HANG_TIMEOUT = 25.0  # for everything after ``shutdown_timeout``; then the guardian kills the process
+POLL_INTERVAL = 0.25  # how often a warm shutdown checks whether a cold one was requested
 
 
 class Shutdown:
-    """Ends a worker, once.
+    """Shuts a worker down, once.
 
-    ``put_back`` is how many tasks could not be finished; the exit code depends on it.
+    ``requeued`` counts the tasks that could not finish. The exit code depends on it.
     """
 
     def __init__(
@@ -48,8 +48,9 @@ class Shutdown:
         end_within: Callable[[float], None],
         close_steps: Callable[[], None],
     ) -> None:
-        """``acked_timeout``: as ``timeout``, for tasks whose messages were acked when they started, which are lost if
-        they do not end. ``end_within`` is Guardian.end_within. ``close_steps`` closes the worker's blueprint.
+        """``acked_timeout`` replaces ``timeout`` for early-acked tasks, which are lost if they do not finish.
+
+        ``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint.
         """
         self.put_back = 0
         self._consumer = consumer
@@ -57,35 +58,37 @@ class Shutdown:
         self._ledger = ledger
         self._timeout = timeout
         self._acked_timeout = acked_timeout
-        self._end_within = end_within
+        self._exit_within = end_within
         self._close_steps = close_steps
         self._lock = threading.Lock()
         self._begun = False
         self._cold = threading.Event()
-        # Monotonic; when each kind of shutdown was first asked for. Written by the guardian's thread, too.
-        self._asked_at: dict[End, float] = {}
+        # When each mode was first requested (monotonic). Also written by the guardian's thread.
+        self._requested_at: dict[End, float] = {}
 
     @property
     def begun(self) -> bool:
-        """Whether any shutdown was asked for, even if a CPU-bound task keeps it from starting."""
-        return bool(self._asked_at)
+        """Whether a shutdown was requested, even if a CPU-bound task is preventing it from starting."""
+        return bool(self._requested_at)
 
-    def patience(self, end: End) -> float:
-        """Start the timeouts for ``end``; returns how many seconds the process may still take. Takes no lock."""
-        self._asked_at.setdefault(end, time.monotonic())
+    def patience(self, mode: End) -> float:
+        """Start the timeouts for ``mode``, and return the seconds that the process has left. Takes no lock."""
+        self._requested_at.setdefault(mode, time.monotonic())
         self._running.drain()  # the consumer needs several loop iterations to close, and each could start a task
-        timeout = self._acked_timeout if self._acked() else self._timeout
-        return HANG_TIMEOUT + (timeout if end is End.WARM else 0.0)
+        timeout = self._acked_timeout if self._count_acked() else self._timeout
+        return HANG_TIMEOUT + (timeout if mode is End.WARM else 0.0)
 
     def expire(self, request: Request | None) -> bool:
-        """Whether the time is up for ``request``, which blocks the loop; with None, whether it is up for all tasks.
+        """Return True if time is up for ``request``, which is blocking the loop, or for all tasks if it is None.
 
-        If so, the request is marked for the signal handler to interrupt it. Called by the watchdog: takes no lock.
+        If so, mark the request for the signal handler to interrupt. Called by the watchdog, so it takes no lock.
         """
         now = time.monotonic()
         if now < self._deadline(acked=False):
             return False
-        if now < self._deadline(acked=self._acked() > 0 if request is None else request.delivery.settled is not None):
+        if now < self._deadline(
+            acked=self._count_acked() > 0 if request is None else request.delivery.settled is not None
+        ):
             return False
         if request is not None and not isinstance(request.stopping, PutBack):
             request.stopping = PutBack()
@@ -93,38 +96,38 @@ class Shutdown:
         return True
 
     def _deadline(self, *, acked: bool) -> float:
-        """When tasks are interrupted whose messages were acked when they started, or the others."""
-        warm = self._asked_at.get(End.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
-        return min(warm, self._asked_at.get(End.COLD, math.inf))
+        """Return when to interrupt early-acked tasks (``acked``), or the other tasks."""
+        warm = self._requested_at.get(End.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
+        return min(warm, self._requested_at.get(End.COLD, math.inf))
 
-    def _acked(self) -> int:
-        """How many tasks would be lost: they run, or their results are not stored yet."""
+    def _count_acked(self) -> int:
+        """Return the number of early-acked tasks that would be lost: running, or with their result not yet stored."""
         unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)
         return sum(request.delivery.settled is not None for request in unsettled)
 
-    def ask(self, end: End) -> None:
-        """Begin to shut down; does not wait.
+    def ask(self, mode: End) -> None:
+        """Start shutting down, without waiting.
 
-        Warm: take no new work, wait for running tasks, and put back those that run longer than the timeout. Cold: put
-        running tasks back now, also if a warm shutdown has begun.
+        Warm: stop consuming, wait for running tasks, and requeue those that exceed the timeout. Cold: requeue running
+        tasks immediately, even if a warm shutdown is in progress.
         """
-        self._end_within(self.patience(end))
-        if end is End.COLD:
+        self._exit_within(self.patience(mode))
+        if mode is End.COLD:
             self._cold.set()
-            self._begin("Cold shutdown: putting running tasks back")
+            self._begin("Cold shutdown: requeuing running tasks")
         else:
-            running = len(self._ledger.at(Stage.RUNNING, Stage.FINISHED))  # the latter wait for their results' store
+            running = len(self._ledger.at(Stage.RUNNING, Stage.FINISHED))  # FINISHED: storing the result
             wait = (
-                f", waiting up to {self._timeout:g} s for running tasks ({running}). A second Ctrl-C, or SIGQUIT, puts "
-                "them back at once"
+                f", waiting up to {self._timeout:g} s for running tasks ({running}). Press Ctrl-C again or send "
+                "SIGQUIT to requeue them immediately"
             )
-            acked = self._acked() if self._acked_timeout > self._timeout else 0
+            acked = self._count_acked() if self._acked_timeout > self._timeout else 0
             if acked:
                 wait += (
-                    f". {acked} of them would be lost, for their messages were acked when they started: they get up to "
+                    f". {acked} of them would be lost because they were acked early, so they get up to "
                     f"{self._acked_timeout:g} s"
                 )
-            self._begin(f"Warm shutdown: taking no new work{wait if running else ''}")
+            self._begin(f"Warm shutdown: accepting no new tasks{wait if running else ''}")
 
     def _begin(self, message: str) -> None:
         with self._lock:
@@ -138,50 +141,50 @@ class Shutdown:
         self._consumer.close()  # not left to its step, which may not have started yet
         try:
             self._close_steps()
-            drained = self._drained(self._deadline(acked=False))
-            if not drained and self._acked_timeout > self._timeout and self._acked() and not self._cold.is_set():
-                self._put_back(acked=False)
-                drained = self._drained(self._deadline(acked=True))
+            drained = self._drain(self._deadline(acked=False))
+            if not drained and self._acked_timeout > self._timeout and self._count_acked() and not self._cold.is_set():
+                self._requeue(acked=False)
+                drained = self._drain(self._deadline(acked=True))
             if not drained:
-                self._put_back(acked=True)
-            self._let_the_loop_close()
+                self._requeue(acked=True)
+            self._wait_for_loop()
         finally:
             self._consumer.stop()
 
-    def _drained(self, deadline: float) -> bool:
-        """Wait for running tasks; False if some still run at ``deadline``, or when a cold shutdown is asked for.
+    def _drain(self, deadline: float) -> bool:
+        """Wait for running tasks. Return False if any remain at ``deadline``, or if a cold shutdown is requested.
 
-        Also waits for the consumer's loop to close: see ``_let_the_loop_close``.
+        Also wait for the consumer loop to close: see ``_wait_for_loop``.
         """
         closed = self._consumer.closed
-        while not self._cold.is_set() and (left := deadline - time.monotonic()) > 0:
-            turn = min(left, TURN)
-            if closed.wait(turn) and self._ledger.wait_empty(turn):
+        while not self._cold.is_set() and (remaining := deadline - time.monotonic()) > 0:
+            interval = min(remaining, POLL_INTERVAL)
+            if closed.wait(interval) and self._ledger.wait_empty(interval):
                 return True
-        closed.wait(INTERRUPT_TIMEOUT)  # not for longer, since a task may be keeping the loop from running
+        closed.wait(INTERRUPT_TIMEOUT)  # no longer, since a task may be blocking the loop
         return self._ledger.wait_empty(0.0)
 
-    def _let_the_loop_close(self) -> None:
-        """Give the consumer's loop, and the messages that it has taken last, some time before the connection ends.
+    def _wait_for_loop(self) -> None:
+        """Give the consumer loop, and the last messages it received, some time before the connection closes.
 
-        Such a message may have to move to another queue. If the connection ended in the middle of that, the message
-        would be there twice. The loop can be late because a task has kept it from running, or it has many messages.
+        Such a message may have to be moved to another queue, and closing the connection halfway through would duplicate
+        it. The loop may be late because a task blocked it, or because it has many messages.
         """
         closed = self._consumer.closed
         if not closed.is_set() and closed.wait(SETTLE_TIMEOUT):
             self._ledger.wait_empty(SETTLE_TIMEOUT)
 
-    def _put_back(self, *, acked: bool) -> None:
-        """Put running tasks back; with ``acked`` also end those that are lost then."""
+    def _requeue(self, *, acked: bool) -> None:
+        """Requeue running tasks. With ``acked``, also terminate early-acked ones, which are then lost."""
         count = self._running.put_back(acked=acked)
         self.put_back += count
         if count or acked:
-            logger.warning("Putting %d running tasks back on their queues", count)
+            logger.warning("Requeuing %d running task(s)", count)
         if self._ledger.wait_empty(INTERRUPT_TIMEOUT):
             return
         abandoned = self._running.abandon(acked=acked)
         if abandoned:
-            logger.warning("%d tasks do not end; their messages go back all the same", abandoned)
+            logger.warning("%d task(s) did not stop; requeuing their messages anyway", abandoned)
         if acked and not self._ledger.wait_empty(SETTLE_TIMEOUT):
             self.put_back = max(self.put_back, len(self._ledger))
-            logger.error("%d tasks could not be settled; the broker delivers them again", len(self._ledger))
+            logger.error("%d task(s) could not be settled; the broker will redeliver them", len(self._ledger))

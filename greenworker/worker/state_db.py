@@ -1,11 +1,11 @@
-"""The StateDB step: keeps on disk what operators told this node while it ran, so that it survives restarts and SIGKILL.
+"""The StateDB step, which persists the node's remote-control state so that it survives restarts and SIGKILL.
 
-There is one SQLite file per node name, in the state folder. The rules this file keeps:
+There is one SQLite file per node name, in the state folder. Rules:
 
-* When the call that makes a change returns, the change is on disk. It is written in the caller's greenlet: a row takes
-  50 us, less than handing it to another thread would. Writes of thousands of rows let other greenlets run in between.
-* A fault of the file never stops a task. It is logged once, everything goes on in memory, and the file is completed as
-  soon as it can be written again.
+* A change is on disk by the time the call that makes it returns. It is written in the caller's greenlet, because a row
+  takes 50 us, less than handing it to another thread. Writes of thousands of rows yield between chunks.
+* A file error never stops a task. It is logged once, the worker continues in memory, and the file catches up as soon as
+  it is writable again.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 STATE_FILE = Purpose("state of this node", "[worker] state_directory")
-LOCK_TIMEOUT = 1.0  # seconds; short, since only another worker of the same name could hold the lock
+LOCK_TIMEOUT = 1.0  # seconds; short, since only another worker with the same name could hold the lock
 CHUNK = 200  # rows per transaction
-SAVE_INTERVAL = 10.0  # seconds between two times that the logical clock is saved
-# Added to the clock when it is saved: more than it can move until the next time, so that a crash never sets it back.
+SAVE_INTERVAL = 10.0  # seconds between saves of the logical clock
+# Added to the clock when it is saved. It exceeds any advance between saves, so a crash never sets the clock back.
 CLOCK_AHEAD = 1_000_000
 
 FILE_ERRORS = (StateFolderError, sqlite3.Error, OSError, ValueError)
@@ -62,43 +62,43 @@ SCHEMA = Schema(
 
 
 def state_file(folder: Path, hostname: str) -> Path:
-    """The file with the state of the node ``hostname``."""
+    """Return the path of the state file for the node ``hostname``."""
     return folder / f"{quote(hostname, safe='@')}.state.db"
 
 
 class StateFile:
-    """The file, and the StateTables that are kept in it. Any greenlet or thread may change the tables."""
+    """The state file and the StateTables stored in it. Any greenlet or thread may change the tables."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._tables: dict[str, StateTable] = {}
-        self._database: Database | None = None  # None: not open, or it cannot be opened
-        self._behind = False  # the file lacks some changes
+        self._database: Database | None = None  # None if it is closed or cannot be opened
+        self._stale = False  # the file is missing some changes
 
     def table(self, name: str) -> StateTable:
-        """Make the table called ``name``; ``open`` restores its entries."""
+        """Create the table called ``name``. ``open`` restores its entries."""
         self._tables[name] = StateTable(name, self._write)
         return self._tables[name]
 
     def open(self) -> None:
-        """Open the file, create it if it is missing, and restore the tables.
+        """Open the file, creating it if necessary, and restore the tables.
 
-        A damaged file is renamed, and a new one begun. If there can be no file, the tables are kept in memory only.
+        A corrupt file is renamed and replaced with a new one. If no file can be used, the tables exist only in memory.
         """
         try:
             self._load()
         except FILE_ERRORS as exc:
-            if not _is_damage(exc):
-                self._go_on_without(exc)
+            if not _is_corruption(exc):
+                self._fall_back_to_memory(exc)
                 return
-            self._put_aside(exc)
+            self._move_aside(exc)
             try:
                 self._load()
             except FILE_ERRORS as again:
-                self._go_on_without(again)
+                self._fall_back_to_memory(again)
 
     def close(self) -> None:
-        """Harmless twice."""
+        """Close the file. Idempotent."""
         database, self._database = self._database, None
         if database is not None:
             database.close()
@@ -120,40 +120,42 @@ class StateFile:
             table.restore(entries[name])
         self._database = database
 
-    def _put_aside(self, exc: Exception) -> None:
+    def _move_aside(self, exc: Exception) -> None:
         aside = self.path.with_name(f"{self.path.stem}.damaged.db")
         for suffix in ("", "-wal", "-shm"):
             file = self.path.with_name(self.path.name + suffix)
             if file.exists():
                 file.replace(aside.with_name(aside.name + suffix))
         logger.error(
-            "The state of this node, %s, is damaged (%s). It is kept as %s, and a new one is begun: what was revoked, "
-            "paused or limited by remote control is forgotten",
+            "This node's state file %s is damaged (%s). It was moved to %s and replaced with an empty one: revokes, "
+            "paused queues and limits set by remote control are lost",
             *(self.path, " ".join(str(exc.__cause__ or exc).split()), aside),
         )
 
-    def _go_on_without(self, exc: Exception) -> None:
-        logger.error("What remote control revokes, pauses and limits will be forgotten when this worker ends: %s", exc)
+    def _fall_back_to_memory(self, exc: Exception) -> None:
+        logger.error("Revokes, pauses and limits set by remote control will be lost when this worker exits: %s", exc)
 
     def _write(self, name: str, put: Mapping[str, Any], removed: Iterable[str]) -> None:
         if self._database is None:
             return
         try:
-            if self._behind:
+            if self._stale:
                 self._write_all(self._database)
             else:
                 _change(self._database, [(name, key) for key in removed], _rows(name, put))
         except FILE_ERRORS as exc:
-            if not self._behind:
-                logger.error("A change by remote control holds, but will be forgotten if this worker ends now: %s", exc)
-            self._behind = True
+            if not self._stale:
+                logger.error(
+                    "A remote-control change was applied but not saved; it is lost if this worker exits: %s", exc
+                )
+            self._stale = True
         else:
-            if self._behind:
-                logger.warning("The state of this node can be written again, and is complete: %s", self.path)
-            self._behind = False
+            if self._stale:
+                logger.warning("This node's state file is writable again and up to date: %s", self.path)
+            self._stale = False
 
     def _write_all(self, database: Database) -> None:
-        """Write all entries again, and only then delete the old rows, so that a kill in between loses nothing."""
+        """Rewrite all entries, and only then delete the old rows, so that a kill in between loses nothing."""
         (before,) = database.read("SELECT coalesce(max(position), 0) FROM kept")[0]
         for name, table in self._tables.items():
             _change(database, (), _rows(name, dict(table.entries)))
@@ -161,10 +163,10 @@ class StateFile:
             connection.execute("DELETE FROM kept WHERE position <= ?", (before,))
 
 
-def _is_damage(exc: Exception) -> bool:
-    """Whether an error is about the file's content, and not about a folder, a disk or a newer version."""
+def _is_corruption(exc: Exception) -> bool:
+    """Return True if the error means corrupt content, rather than a folder, disk or version problem."""
     error = exc if isinstance(exc, sqlite3.Error) else exc.__cause__
-    # 0 is no code of SQLite's: the sqlite3 module raises it for text that is not UTF-8
+    # 0 is not an SQLite code: the sqlite3 module reports it for text that is not UTF-8.
     return isinstance(exc, ValueError) or (isinstance(error, sqlite3.Error) and primary_code(error) in {0, *DAMAGED})
 
 
@@ -173,7 +175,7 @@ def _rows(name: str, entries: Mapping[str, Any]) -> Iterator[tuple[str, str, str
 
 
 def _change(database: Database, removed: Sequence[tuple[str, str]], put: Iterator[tuple[str, str, str]]) -> None:
-    """Write in transactions of CHUNK rows; other greenlets may run after each."""
+    """Write the changes in transactions of CHUNK rows, yielding after each."""
     if removed:
         with database.transaction() as connection:
             connection.executemany("DELETE FROM kept WHERE name = ? AND key = ?", removed)
@@ -185,7 +187,7 @@ def _change(database: Database, removed: Sequence[tuple[str, str]], put: Iterato
 
 
 class StateDB(Step["WorkController"]):
-    """Keeps over restarts what this node was told: revoked tasks, paused queues, changed limits, the logical clock.
+    """Persists the node's control state across restarts: revokes, paused queues, changed limits, the logical clock.
 
     These are ``worker.revocations``, ``worker.paused_queues``, ``worker.changed_limits`` and ``worker.logical_clock``.
     """

@@ -1,4 +1,4 @@
-"""The steps of the worker, in boot order. They are started once. Each is in the file of its name, but for two."""
+"""The worker's boot steps, in order. Each starts once. All but the two defined here have a file of their own."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ logger = logging.getLogger(__name__)
 
 
 def consumed_queues(app: App, settings: Settings) -> dict[str, QueueSpec]:
-    """The queues of ``[worker] queues`` without the excluded ones, in order. Raises SettingsError if none is left."""
+    """Return ``[worker] queues`` minus the excluded ones, in order. Raise SettingsError if none remain."""
     wanted = settings.worker.taken_queues
     if not wanted:
         raise SettingsError(
             [
                 f"[worker] queues: expected at least one queue, got {', '.join(settings.worker.queues) or 'none'} "
-                f"without {', '.join(settings.worker.exclude_queues) or 'nothing'}"
+                f"excluding {', '.join(settings.worker.exclude_queues) or 'nothing'}"
             ]
         )
     return {name: app.queue_spec(name) for name in wanted}
 
 
 class Queues(Step[WorkController]):
-    """Looks up the queues to consume: ``worker.queues``."""
+    """Resolves the queues to consume, as ``worker.queues``."""
 
     name: ClassVar[str] = "queues"
 
@@ -55,7 +55,7 @@ class Queues(Step[WorkController]):
 
 
 class Beat(StartStopStep[WorkController]):
-    """Sends periodic tasks, with ``-B`` or ``[beat] enabled``, unless the project has a scheduler of its own."""
+    """Sends periodic tasks when ``-B`` or ``[beat] enabled`` is set, unless the project has its own scheduler."""
 
     name: ClassVar[str] = "beat"
     service: Scheduler
@@ -64,7 +64,7 @@ class Beat(StartStopStep[WorkController]):
         return parent.settings.beat.enabled and _can_send(parent.app)
 
     def make(self, parent: WorkController) -> Scheduler:
-        from greenworker.beat.scheduler import Scheduler, beat_store  # here, for few workers take part
+        from greenworker.beat.scheduler import Scheduler, beat_store  # lazy: few workers run beat
 
         return Scheduler(parent.app, beat_store(parent.app, create=True), parent.clock)
 
@@ -73,32 +73,32 @@ class Beat(StartStopStep[WorkController]):
 
 
 def _can_send(app: App) -> bool:
-    """Whether beat can send the periodic tasks of ``app``. Logs why not."""
+    """Return True if beat can send the periodic tasks of ``app``. Otherwise log the reason."""
     try:
         list(app.periodic_tasks)
     except OtherSchedulerError as exc:
-        logger.error("This worker sends no periodic tasks, although it has -B: %s", exc)
+        logger.error("This worker will not send periodic tasks despite -B: %s", exc)
         return False
     return True
 
 
 def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, Iterable[Any]] | None = None) -> None:
-    """Look at the users' steps as a start does, and make none. Raises SettingsError with all that is wrong.
+    """Validate the user-defined steps without instantiating them. Raise SettingsError listing every problem.
 
-    ``more``: what ``app`` has besides its ``steps``, by the name of the blueprint's section.
+    ``more`` maps a blueprint's section name to the steps that ``app`` has in addition to its ``steps``.
     """
     problems: list[str] = []
     blueprints = (("worker", settings.worker.steps, STEPS), ("consumer", settings.consumer.steps, CONSUMER_STEPS))
-    for section, named, own in blueprints:
+    for section, named, builtin in blueprints:
         in_code = () if app is None else app.steps[section]
         try:
-            in_order(section.title(), own, user_steps(section, (*named, *in_code, *(more or {}).get(section, ()))))
+            in_order(section.title(), builtin, user_steps(section, (*named, *in_code, *(more or {}).get(section, ()))))
         except SettingsError as exc:
             problems += exc.problems
     if problems:
         raise SettingsError(problems)
 
 
-# Each step uses what the steps before it have made. The consumer, which takes the tasks, starts last and so ends first:
-# everything that tasks need outlives them.
+# Each step uses what the earlier ones created. The consumer starts last and therefore stops first, so everything that
+# tasks need outlives them.
 STEPS = (Timer, Hub, Queues, Pool, StateDB, Autoreload, Beat, Autoscale, Consumer)

@@ -1,8 +1,8 @@
-"""The Timer step: a heap of calls that are due later, and one thread (green when patched) that makes them.
+"""The timer step: a heap of scheduled calls, and one thread (green when patched) that runs them.
 
-Cancelling an entry only marks it. It stays in the heap until it is due, or until more than half of the heap is
-cancelled entries; then they are all removed. So cancelling is cheap, and the heap stays bounded. A call that raises is
-logged, and the others go on.
+Cancelling an entry only marks it. It stays in the heap until it is due, or until more than half of the entries are
+cancelled, at which point they are all purged. This keeps cancellation cheap and the heap bounded. An exception from one
+call is logged and does not affect the others.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-IDLE_INTERVAL = 60.0  # seconds between two looks at the heap when nothing is due
-CALLS_A_TURN = 200  # then other greenlets get a turn: 100,000 entries due at once must not block the loop
-PURGE_FLOOR = 64  # so few cancelled entries are never worth a purge
+IDLE_INTERVAL = 60.0  # seconds between checks of the heap when nothing is due
+BATCH_SIZE = 200  # calls between yields; 100,000 entries due at once must not block the loop
+PURGE_FLOOR = 64  # never purge for this many cancelled entries or fewer
 STOP_TIMEOUT = 5.0  # seconds that `stop` waits for a running call
 
 
 class HeapEntry:
-    """Implements clock.TimerEntry. ``call`` is None once it was made or cancelled; the timer's lock guards it."""
+    """A clock.TimerEntry. ``call`` is None once it has run or been cancelled, and is guarded by the timer's lock."""
 
     __slots__ = ("_timer", "call")
 
@@ -44,8 +44,9 @@ class HeapEntry:
 
 
 class UserCall:
-    """A call that a boot step or a receiver of the user's wants made later, in a (green) thread of its own: unlike the
-    worker's calls, it may wait.
+    """A call scheduled by a user's boot step or signal receiver.
+
+    It runs in its own (green) thread, so unlike the worker's own timer calls it may block.
     """
 
     def __init__(self, seconds: float, call: Callable[[], Any], *, repeated: bool) -> None:
@@ -53,69 +54,69 @@ class UserCall:
         self._call = call
         self._repeated = repeated
         self._cancelled = threading.Event()
-        threading.Thread(target=self._run, name="user's timer", daemon=True).start()
+        threading.Thread(target=self._run, name="user-timer", daemon=True).start()
 
     @property
     def canceled(self) -> bool:
-        """Whether no more calls are made; the spelling is kombu's."""
+        """Whether the call is finished or cancelled. The spelling is kombu's."""
         return self._cancelled.is_set()
 
     def cancel(self) -> None:
-        """Make no more calls. Harmless twice."""
+        """Cancel all further calls. Idempotent."""
         self._cancelled.set()
 
     def _run(self) -> None:
         while not self._cancelled.wait(self._seconds):
             try:
                 self._call()
-            except Exception:  # the next call may succeed, as with Celery's timer
-                logger.exception("A call of the worker's timer failed: %r", self._call)
+            except Exception:  # keep repeating, as Celery's timer does
+                logger.exception("Timer callback %r failed", self._call)
             if not self._repeated:
                 self.cancel()
 
 
 class UserTimer:
-    """The methods of kombu's Timer that boot steps and receivers use. Times are seconds."""
+    """The part of kombu's Timer API that boot steps and signal receivers use. Times are in seconds."""
 
     def call_after(
         self, secs: float, fun: Callable[..., Any], args: Sequence[Any] = (), kwargs: Any = None, priority: int = 0
     ) -> UserCall:
-        """Call ``fun`` once."""
+        """Call ``fun`` once, after ``secs`` seconds."""
         return UserCall(secs, functools.partial(fun, *args, **(kwargs or {})), repeated=False)
 
     def call_repeatedly(
         self, secs: float, fun: Callable[..., Any], args: Sequence[Any] = (), kwargs: Any = None, priority: int = 0
     ) -> UserCall:
-        """Call ``fun`` every ``secs`` seconds, for the first time after the first of these intervals."""
+        """Call ``fun`` every ``secs`` seconds, starting after one interval."""
         return UserCall(secs, functools.partial(fun, *args, **(kwargs or {})), repeated=True)
 
     def cancel(self, tref: Any) -> None:
-        """Make no more of these calls."""
+        """Cancel a scheduled call."""
         tref.cancel()
 
 
 class HeapTimer(UserTimer):
-    """Implements clock.Timer, for any number of greenlets and threads.
+    """A clock.Timer that any number of greenlets and threads can share.
 
-    Tests do not ``start`` it: they move the clock by hand and call ``run_due``. An entry takes about 180 bytes, besides
-    the function that it calls.
+    Tests do not ``start`` it: they advance a fake clock and call ``run_due``. An entry takes about 180 bytes, not
+    counting its function.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # Under the lock: the heap, its count of cancelled entries, and the flags.
+        # Guards the heap, its count of cancelled entries, and the flags.
         self._lock = threading.Lock()
-        # Released to end the thread's wait. Not a Condition: notifying one lets other greenlets run first.
-        self._bell = threading.Lock()
-        self._bell.acquire()
+        # Released to wake the thread. Not a Condition, because notifying one yields to other greenlets.
+        self._wakeup = threading.Lock()
+        self._wakeup.acquire()
         self._heap: list[tuple[float, int, HeapEntry]] = []
         self._cancelled = 0
-        self._numbers = itertools.count()  # entries due at the same time are called in the order they were made
+        self._numbers = itertools.count()  # tie-breaker: entries with equal deadlines run in creation order
         self._running = False
         self._thread: threading.Thread | None = None
 
     def __len__(self) -> int:
-        """How many calls are to come."""
+        """Return the number of pending calls."""
         return len(self._heap) - self._cancelled
 
     def call_at(self, deadline: float, call: Callable[[], None]) -> HeapEntry:
@@ -123,15 +124,15 @@ class HeapTimer(UserTimer):
         with self._lock:
             item = (deadline, next(self._numbers), entry)
             heapq.heappush(self._heap, item)
-            if self._heap[0] is item:  # due before everything the thread may be waiting for
-                self._ring()
+            if self._heap[0] is item:  # earlier than whatever the thread is waiting for
+                self._notify()
         return entry
 
     def call_later(self, delay: float, call: Callable[[], None]) -> HeapEntry:
         return self.call_at(self._clock.monotonic() + delay, call)
 
     def start(self) -> None:
-        """Begin to make calls. Harmless twice."""
+        """Start running calls. Idempotent."""
         with self._lock:
             if self._running:
                 return
@@ -142,7 +143,7 @@ class HeapTimer(UserTimer):
         self._thread.start()
 
     def stop(self) -> None:
-        """Make no more calls, and wait for the one that runs. Entries that were not due yet are dropped."""
+        """Stop, wait for the running call, and drop all pending entries."""
         with self._lock:
             thread, self._thread = self._thread, None
             self._running = False
@@ -150,25 +151,25 @@ class HeapTimer(UserTimer):
                 item[2].call = None
             self._heap.clear()
             self._cancelled = 0
-            self._ring()
+            self._notify()
         if thread is not None and thread is not threading.current_thread():
             thread.join(STOP_TIMEOUT)
             if thread.is_alive():
-                logger.warning("a call made by the timer has not ended after %g s; going on without it", STOP_TIMEOUT)
+                logger.warning("A timer callback is still running after %g s; not waiting for it", STOP_TIMEOUT)
 
-    def run_due(self, at_most: int = CALLS_A_TURN) -> int:
-        """Make up to ``at_most`` of the calls that are due now, in order; returns how many were made."""
-        made = 0
-        while made < at_most and (call := self._take_due()) is not None:
-            made += 1
+    def run_due(self, at_most: int = BATCH_SIZE) -> int:
+        """Run up to ``at_most`` due calls in order, and return how many ran."""
+        count = 0
+        while count < at_most and (call := self._take_due()) is not None:
+            count += 1
             try:
                 call()
-            except BaseException:  # also SystemExit and GreenletExit: other calls still have to be made
-                logger.exception("a call made by the timer failed")
-        return made
+            except BaseException:  # including SystemExit and GreenletExit: the other calls must still run
+                logger.exception("A timer callback failed")
+        return count
 
     def drop(self, entry: HeapEntry) -> None:
-        """See HeapEntry.cancel."""
+        """Cancel ``entry``."""
         with self._lock:
             if entry.call is None:
                 return
@@ -181,11 +182,11 @@ class HeapTimer(UserTimer):
 
     def _run(self) -> None:
         while self._wait():
-            if self.run_due() == CALLS_A_TURN:
+            if self.run_due() == BATCH_SIZE:
                 let_others_run()
 
     def _wait(self) -> bool:
-        """Wait until something is due. False: the timer was stopped."""
+        """Wait until a call is due. Return False if the timer was stopped."""
         while True:
             with self._lock:
                 if not self._running:
@@ -193,12 +194,12 @@ class HeapTimer(UserTimer):
                 delay = self._heap[0][0] - self._clock.monotonic() if self._heap else IDLE_INTERVAL
             if delay <= 0:
                 return True
-            self._bell.acquire(timeout=min(delay, IDLE_INTERVAL))
+            self._wakeup.acquire(timeout=min(delay, IDLE_INTERVAL))
 
-    def _ring(self) -> None:
-        """End the thread's wait, or its next one. Called under the lock."""
-        if self._bell.locked():
-            self._bell.release()
+    def _notify(self) -> None:
+        """Interrupt the thread's current wait, or its next one. The caller must hold the lock."""
+        if self._wakeup.locked():
+            self._wakeup.release()
 
     def _take_due(self) -> Callable[[], None] | None:
         with self._lock:
@@ -212,7 +213,7 @@ class HeapTimer(UserTimer):
 
 
 class Timer(Step["WorkController"]):
-    """Makes calls when they are due: ``worker.timer``."""
+    """Provides ``worker.timer``, which runs scheduled calls."""
 
     name: ClassVar[str] = "timer"
 

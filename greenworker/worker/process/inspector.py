@@ -1,7 +1,7 @@
-"""What a worker tells a supervisor that answers over HTTP: numbers each second, and answers to questions.
+"""The data that a worker provides to a supervisor that serves HTTP: metrics every second, and answers to queries.
 
-Whatever concerns this worker alone is answered from its own state. What concerns all (pausing a queue, revoking a task)
-goes over the broker to every node, as ``greenworker control`` sends it.
+Queries about this worker alone are answered from its own state. Cluster-wide actions (pausing a queue, revoking a task)
+are broadcast to every node through the broker, as ``greenworker control`` does.
 """
 
 from __future__ import annotations
@@ -32,40 +32,40 @@ if TYPE_CHECKING:
     from greenworker.middleware.metrics import Measures
     from greenworker.worker.controller import WorkController
 
-LONGEST_ARGUMENTS = 500  # characters that are shown of a task's arguments
-MOST_READ = 10_000  # dead letters that are looked through for those that somebody has chosen
-REPLY_TIMEOUT = 1.0  # seconds for the other nodes to answer
-MOST_QUEUES = 500
-SAMPLE = 50  # messages of each queue whose age is looked at
+MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
+MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
+REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
+MAX_QUEUES = 500
+SAMPLE_SIZE = 50  # messages per queue whose age is sampled
 
 
 class WorkerInspector:
-    """Implements place.Inspector."""
+    """The worker's implementation of ipc.Inspector."""
 
     def __init__(self, worker: WorkController, measures: Measures) -> None:
         self._worker = worker
         self._measures = measures
-        # What was told of numbers that only grow. A worker that starts again in its process has computed before.
+        # Counter values as last reported. A worker that restarted in the same process has already used CPU time.
         self._counted: Counter[str] = Counter({"cpu_seconds": time.process_time()})
-        self._backlog = _Backlog(worker.consumer)
+        self._backlog = _BacklogProbe(worker.consumer)
 
-    # --- each second ------------------------------------------------------------------------------------------------
+    # --- metrics ----------------------------------------------------------------------------------------------------
 
     def measures(self) -> dict[str, Any]:
-        """See place.Inspector.measures. Numbers that only grow are under ``added``."""
+        """Return the current metrics. Counter increments since the last call are under ``added``."""
         worker = self._worker
         running = worker.ledger.at(Stage.RUNNING)
         by_task = Counter(request.message.task for request in running)
         paused = worker.consumer.queues.paused
         return {
             "node": worker.hostname,
-            "idle_because": self._why_idle(),
+            "idle_because": self._idle_reason(),
             "slots": worker.pool.size,
             "prefetched": len(worker.ledger) - len(running),
             "results_waiting": worker.consumer.parts.results.waiting,
             "lag": max(worker.loop_watch.lag.late(), default=0.0),
             "running": dict(by_task.most_common(MOST_SERIES)),
-            "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MOST_QUEUES]},
+            "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
             "added": self._added(),
             **self._measures.take(),
         }
@@ -77,63 +77,66 @@ class WorkerInspector:
         added, self._counted = now - self._counted, now
         return dict(added)
 
-    def _why_idle(self) -> str:
-        """Why it takes no tasks; empty if it does."""
+    def _idle_reason(self) -> str:
+        """Return why the worker is not consuming, or an empty string if it is."""
         consumer = self._worker.consumer
         source = consumer.source
         if consumer.closing.is_set():
-            return "it ends"
+            return "it is shutting down"
         if source is None or source.away:
             return "it has no connection to the broker"
         if consumer.queues.quiet:
-            return "it was told to take no new work (SIGTSTP)"
+            return "it was paused by SIGTSTP"
         if consumer.parts.results.full:
-            return "too many results wait to be stored"
+            return "too many results are waiting to be stored"
         if not any(map(consumer.queues.consumes, consumer.queues.names)):
             return "all its queues are paused"
         return ""
 
     def block(self, thread: int) -> dict[str, Any]:
-        """See place.Inspector.block."""
+        """Describe the code that is blocking ``thread``: see ipc.Inspector.block."""
         stack = stack_of(thread)
         found = body_on(stack)
         if found is None:
             return {"id": "", "name": "", "queue": "", "age": 0.0, "stack": text_of(stack)}
         own = list(itertools.takewhile(lambda frame: frame.f_code.co_filename not in AROUND_BODIES, stack))
-        return {**_described(found[0], time.monotonic(), False), "stack": text_of(own)}
+        return {**_describe(found[0], time.monotonic(), False), "stack": text_of(own)}
 
-    # --- questions --------------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------------
 
-    def answer(self, question: str, arguments: Mapping[str, Any]) -> Any:
-        """See place.Inspector.answer."""
+    def answer(self, query: str, arguments: Mapping[str, Any]) -> Any:
+        """Answer a query from the supervisor."""
         answers: Mapping[str, Callable[..., Any]] = {
             "running": self._running,
             "stack": self._stack,
-            "backlog": self._backlog.look,
+            "backlog": self._backlog.measure,
             "dead": self._dead,
             "dead_retry": self._retry,
             "dead_drop": self._drop,
             "broadcast": self._broadcast,
         }
-        return answers[question](**arguments)
+        return answers[query](**arguments)
 
     def _running(self, limit: int, task: str | None, detailed: bool) -> dict[str, Any]:
-        """The tasks that have run for the longest time."""
+        """Return the longest-running tasks."""
         now = time.monotonic()
         running = [each for each in self._worker.ledger.at(Stage.RUNNING) if task in (None, each.name)]
         oldest = heapq.nsmallest(limit, running, key=lambda request: request.started_at)
-        return {"total": len(running), "running": [_described(request, now, detailed) for request in oldest]}
+        return {"total": len(running), "running": [_describe(request, now, detailed) for request in oldest]}
 
     def _stack(self, id: str) -> dict[str, Any] | None:
-        """Where a task is; None if it does not run here."""
+        """Return a task's details and stack, or None if it is not running here."""
         request = next((each for each in self._worker.ledger.at(Stage.RUNNING) if each.id == id), None)
         if request is None:
             return None
         stack = self._worker.loop_watch.stack_of(request)
-        return {**_described(request, time.monotonic(), False), "stack": stack or "It has just ended, or goes on."}
+        return {
+            **_describe(request, time.monotonic(), False),
+            "stack": stack or "No stack: the task has just finished or resumed.",
+        }
 
     def _broadcast(self, command: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Send a remote-control command to all nodes; returns what each has answered."""
+        """Send a remote-control command to all nodes, and return their replies by node name."""
         control = self._worker.app.control
         replies = control.broadcast(command, arguments, reply=True, timeout=REPLY_TIMEOUT) or []
         return {node: answer for reply in replies for node, answer in reply.items()}
@@ -141,8 +144,8 @@ class WorkerInspector:
     # --- dead letters -----------------------------------------------------------------------------------------------
 
     def _dead(self, queue: str, limit: int) -> dict[str, Any]:
-        with contextlib.ExitStack() as leaving:
-            found = list(itertools.islice(find_letters(self._worker.app, [queue], leaving), limit))
+        with contextlib.ExitStack() as cleanup:
+            found = list(itertools.islice(find_letters(self._worker.app, [queue], cleanup), limit))
         letters = [
             {
                 "id": each.buried.id,
@@ -157,9 +160,9 @@ class WorkerInspector:
 
     def _retry(self, queue: str, ids: Sequence[str]) -> dict[str, Any]:
         def retry(group: Sequence[Found]) -> int:
-            cut = next((each.buried.id for each in group if not has_body(each.letter.envelope)), None)
-            if cut is not None:
-                raise GreenworkerError(f"{cut} cannot be sent again: its body was too large to be kept")
+            truncated = next((each.buried.id for each in group if not has_body(each.letter.envelope)), None)
+            if truncated is not None:
+                raise GreenworkerError(f"{truncated} cannot be requeued: its body was too large to be kept")
             return send_again(self._worker.app, group[0].queue, group)
 
         return {"count": self._each_chunk(queue, ids, retry)}
@@ -169,15 +172,15 @@ class WorkerInspector:
             "count": self._each_chunk(queue, ids, lambda group: group[0].queue.drop([each.letter for each in group]))
         }
 
-    def _each_chunk(self, queue: str, ids: Sequence[str], do: Callable[[Sequence[Found]], int]) -> int:
-        with contextlib.ExitStack() as leaving:
-            letters = itertools.islice(find_letters(self._worker.app, [queue], leaving), MOST_READ)
-            chosen = list(_chosen(letters, ids))
-            return sum(do(chosen[start : start + CHUNK]) for start in range(0, len(chosen), CHUNK))
+    def _each_chunk(self, queue: str, ids: Sequence[str], action: Callable[[Sequence[Found]], int]) -> int:
+        with contextlib.ExitStack() as cleanup:
+            letters = itertools.islice(find_letters(self._worker.app, [queue], cleanup), MAX_SCANNED)
+            selected = list(_select(letters, ids))
+            return sum(action(selected[start : start + CHUNK]) for start in range(0, len(selected), CHUNK))
 
 
-def _chosen(letters: Iterator[Found], ids: Sequence[str]) -> Iterator[Found]:
-    """Those with one of ``ids``. No more are read than it takes to find one for each."""
+def _select(letters: Iterator[Found], ids: Sequence[str]) -> Iterator[Found]:
+    """Yield the dead letters with one of ``ids``, stopping as soon as each id has been seen."""
     missing = set(ids)
     for each in letters:
         if each.buried.id in ids:
@@ -187,9 +190,9 @@ def _chosen(letters: Iterator[Found], ids: Sequence[str]) -> Iterator[Found]:
                 return
 
 
-def _described(request: Request, now: float, detailed: bool) -> dict[str, Any]:
+def _describe(request: Request, now: float, detailed: bool) -> dict[str, Any]:
     message = request.message
-    described = {
+    details = {
         "id": request.id,
         "name": request.name,
         "queue": request.delivery.queue,
@@ -198,33 +201,33 @@ def _described(request: Request, now: float, detailed: bool) -> dict[str, Any]:
     if detailed:
         args = message.argsrepr or bounded_repr(message.args)
         kwargs = message.kwargsrepr or bounded_repr(message.kwargs)
-        described["args"] = bounded_text(f"{args} {kwargs}", LONGEST_ARGUMENTS)
-    return described
+        details["args"] = bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS)
+    return details
 
 
-class _Backlog(Backlog):
-    """How much waits in the queues. The supervisor asks one of its workers every few seconds."""
+class _BacklogProbe(Backlog):
+    """Measures the queue backlog. The supervisor asks one of its workers for it every few seconds."""
 
     def __init__(self, consumer: Consumer) -> None:
         super().__init__(consumer)
-        self._looking = threading.Lock()
+        self._lock = threading.Lock()
 
-    def look(self) -> dict[str, Any]:
-        """Depth and age of each queue, and how many dead letters it has."""
-        if not self._looking.acquire(blocking=False):
-            raise GreenworkerError("the broker has not answered the question before this one yet")
+    def measure(self) -> dict[str, Any]:
+        """Return each queue's depth, age and number of dead letters."""
+        if not self._lock.acquire(blocking=False):
+            raise GreenworkerError("the previous backlog query is still waiting for the broker")
         try:
             self.act()
             assert self.gauges is not None
             dead = {name: queue_depth(self._connection, dead_name(name)) or 0 for name in self.gauges.depths}
             return {"depths": dict(self.gauges.depths), "ages": dict(self.gauges.ages), "dead": dead}
         finally:
-            self._looking.release()
+            self._lock.release()
 
     def _recent(self) -> Iterator[Request]:
-        """Those that came first have waited longest. To decode them all would take 1% of a busy worker's time."""
+        """Yield only the first requests per queue, which waited longest. Decoding all costs a busy worker 1% CPU."""
         counts: Counter[str] = Counter()
         for request in super()._recent():
             counts[request.delivery.queue] += 1
-            if counts[request.delivery.queue] <= SAMPLE:
+            if counts[request.delivery.queue] <= SAMPLE_SIZE:
                 yield request

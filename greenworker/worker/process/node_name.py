@@ -1,14 +1,14 @@
-"""Chooses this node's name where no setting gives one, so that several workers can run on one host.
+"""Chooses a node name when none is configured, so that several workers can run on one host.
 
 The first is ``greenworker@HOST``, the next ``greenworker-2@HOST``. An instance of a systemd template is
-``INSTANCE@HOST``. The rules this file keeps:
+``INSTANCE@HOST``. Rules:
 
-* Workers that share a state folder tell each other by locks on files there which names they have. The kernel releases
-  a lock when its process ends, in whatever way.
-* The broker has the last word: it also knows nodes of other users, folders, containers and hosts. If one of those has
-  the name (consumer/control.py), this worker takes the next one, and starts anew with it.
-* A name that has state in the folder comes before one that has none, and whoever has to take another name takes the
-  state along. So the next start finds the same name at once.
+* Workers that share a state folder claim names by locking files in it. The kernel releases a lock when its process
+  exits, however that happens.
+* The broker has the final say, since it also knows the nodes of other users, folders, containers and hosts. If one of
+  them has the name (consumer/control.py), this worker restarts with the next one.
+* Names that have state in the folder are preferred, and a worker that has to change its name moves its state along. The
+  next start therefore picks the same name straight away.
 """
 
 from __future__ import annotations
@@ -35,115 +35,117 @@ from greenworker.worker.state_db import STATE_FILE, state_file
 
 logger = logging.getLogger(__name__)
 
-HANDED_ON = "_GREENWORKER_NAME"  # in the environment of a process that replaces itself: pid, lock, refusals, name
-UNNAMED = "greenworker"
-NUMBERS = 1_000  # workers that can share a state folder and need no names from their operator
-REFUSALS = 12  # names that the broker may refuse, one after another, before we give up
+HANDED_ON = "_GREENWORKER_NAME"  # environment variable passed across exec: pid, lock, conflicts, name
+DEFAULT_NAME = "greenworker"
+MAX_NUMBER = 1_000  # automatically named workers per state folder
+REFUSALS = 12  # consecutive name conflicts on the broker before giving up
 
 
 class OwnName:
-    """The name of this process' node. It is this worker's until the process ends."""
+    """This process's node name, which it holds until it exits."""
 
-    def __init__(self, name: str, *, settings: Settings, lock: int | None = None, refusals: int | None = None) -> None:
-        """``lock``: the descriptor that locks the name, if it could be locked. ``refusals``: how many names the broker
-        has refused; None if the operator gave this one, which is never changed.
+    def __init__(self, name: str, *, settings: Settings, lock: int | None = None, conflicts: int | None = None) -> None:
+        """``lock`` is the descriptor that locks the name, if locking was possible.
+
+        ``conflicts`` counts the names that the broker has refused. It is None for a configured name, which never
+        changes.
         """
         self.name = name
         self._settings = settings
         self._lock = lock
-        self._refusals = refusals
+        self._conflicts = conflicts
 
     @classmethod
     def choose(cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False) -> OwnName:
-        """The name that the operator gives, or else one that no other worker on this host has, as far as we see.
+        """Return the configured name, or else one that no other worker on this host appears to have.
 
-        With ``numbered``, several workers have the operator's name, and each but the first adds a number.
+        With ``numbered``, several workers share the configured name, and all but the first append a number.
         """
         given = not settings.origin("worker", "name").is_default
         if given and not numbered:
             return cls(node_name(settings.worker.name, socket.gethostname()), settings=settings)
-        pid, lock, refusals, name = environ.get(HANDED_ON, "0 -1 0 -").split(" ", 3)
-        if int(pid) == os.getpid():  # else it is a worker that a task has started
+        pid, lock, conflicts, name = environ.get(HANDED_ON, "0 -1 0 -").split(" ", 3)
+        if int(pid) == os.getpid():  # otherwise this worker was started by a task and merely inherited the variable
             if int(lock) >= 0:
                 os.set_inheritable(int(lock), False)
-            return cls(name, settings=settings, lock=int(lock) if int(lock) >= 0 else None, refusals=int(refusals))
+            return cls(name, settings=settings, lock=int(lock) if int(lock) >= 0 else None, conflicts=int(conflicts))
         folder = state_directory(settings, environ)
         names = list(_names(settings, folder, environ))
-        free = next(_locked(folder, names), (names[0], None))
-        return cls(free[0], settings=settings, lock=free[1], refusals=0)
+        free = next(_lock_free_names(folder, names), (names[0], None))
+        return cls(free[0], settings=settings, lock=free[1], conflicts=0)
 
     @property
     def settings(self) -> Settings:
-        """The settings, with this name."""
+        """The settings with this name filled in."""
         return replace(self._settings, worker=replace(self._settings.worker, name=self.name))
 
     def handed_on(self) -> dict[str, str]:
-        """What to add to the environment of the program that replaces this one, so that it keeps name and lock."""
-        if self._refusals is None:
+        """Return the environment variables that preserve the name and its lock across an exec."""
+        if self._conflicts is None:
             return {}
         if self._lock is not None:
             os.set_inheritable(self._lock, True)
         lock = -1 if self._lock is None else self._lock
-        return {HANDED_ON: f"{os.getpid()} {lock} {self._refusals} {self.name}"}
+        return {HANDED_ON: f"{os.getpid()} {lock} {self._conflicts} {self.name}"}
 
     def after(self, refusal: NameTakenError, environ: Mapping[str, str]) -> OwnName:
-        """Another name, since the broker refuses this one. Call it when the worker's state is closed.
+        """Return another name, because the broker refused this one. Call after the worker's state file is closed.
 
-        Raises ``refusal`` if the operator gave the name, or if the broker has refused too many.
+        Raise ``refusal`` if the name was configured, or if there have been too many conflicts.
         """
-        if self._refusals is None or self._refusals >= REFUSALS:
+        if self._conflicts is None or self._conflicts >= REFUSALS:
             raise refusal
         folder = state_directory(self._settings, environ)
         names = _names(self._settings, folder, environ)
         free = [name for name in names if name != self.name and name not in refusal.nodes]
-        # Many that start at the same moment would go on to want the same name, so they choose among more each time.
-        first = free[: 2 ** min(self._refusals, 6)]
+        # Workers that start together would keep colliding, so each retry picks at random from a larger set.
+        first = free[: 2 ** min(self._conflicts, 6)]
         random.shuffle(first)
-        name, lock = next(_locked(folder, [*first, *free]), (first[0], None))
+        name, lock = next(_lock_free_names(folder, [*first, *free]), (first[0], None))
         if self._lock is not None and lock is not None:
             _move_state(state_file(folder, self.name), state_file(folder, name))
-        logger.warning("%s. No setting gives this one's name, so it goes on as %s", refusal.reason, name)
-        return OwnName(name, settings=self._settings, lock=lock, refusals=self._refusals + 1)
+        logger.warning("%s. This worker has no configured name, so it continues as %s", refusal.reason, name)
+        return OwnName(name, settings=self._settings, lock=lock, conflicts=self._conflicts + 1)
 
 
 def _names(settings: Settings, folder: Path, environ: Mapping[str, str]) -> Iterator[str]:
-    """The names that a worker may choose, the best first."""
+    """Return the candidate names, best first."""
     host = socket.gethostname()
     if not settings.origin("worker", "name").is_default:
         given, _, host = node_name(settings.worker.name, host).partition("@")
         return iter(_numbered(given, host))
     with_state = _with_state(folder)
-    names = _numbered(environ.get(INSTANCE_VARIABLE, "").replace("@", "-") or UNNAMED, host)
+    names = _numbered(environ.get(INSTANCE_VARIABLE, "").replace("@", "-") or DEFAULT_NAME, host)
     known = [name for name in names if name in with_state]
-    if not known:  # an instance may have run before its unit said how it is called
-        known = [name for name in _numbered(UNNAMED, host) if name in with_state]
+    if not known:  # the instance may have run before its unit passed it a name
+        known = [name for name in _numbered(DEFAULT_NAME, host) if name in with_state]
     return iter(dict.fromkeys(chain(known, names)))
 
 
 def _numbered(name: str, host: str) -> list[str]:
-    return [f"{name}@{host}", *(f"{name}-{number}@{host}" for number in range(2, NUMBERS + 1))]
+    return [f"{name}@{host}", *(f"{name}-{number}@{host}" for number in range(2, MAX_NUMBER + 1))]
 
 
 def _with_state(folder: Path) -> Collection[str]:
-    """The names that have state in ``folder``."""
+    """Return the names that have state in ``folder``."""
     suffix = state_file(folder, "").name
     try:
         return {unquote(file.name.removesuffix(suffix)) for file in folder.iterdir() if file.name.endswith(suffix)}
-    except OSError:  # there is no folder yet, or we may not read it
+    except OSError:  # the folder does not exist yet, or is not readable
         return ()
 
 
-def _locked(folder: Path, names: Collection[str]) -> Iterator[tuple[str, int]]:
-    """Each of ``names`` that is free, locked. Ends early if the folder takes no locks."""
+def _lock_free_names(folder: Path, names: Collection[str]) -> Iterator[tuple[str, int]]:
+    """Lock and yield each free name with its descriptor. Stop early if the folder does not support locks."""
     for name in names:
         path = folder / f"{quote(name, safe='@')}.lock"
         try:
             create_files(path, STATE_FILE, None)
         except StateFolderError:
-            return  # the StateDB step tells why
+            return  # the StateDB step reports the reason
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        except OSError:  # another user's
+        except OSError:  # it belongs to another user
             continue
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -159,12 +161,12 @@ def _locked(folder: Path, names: Collection[str]) -> Iterator[tuple[str, int]]:
 def _move_state(old: Path, new: Path) -> None:
     if new.exists():
         return
-    for suffix in ("-wal", "-shm", ""):  # the first two are there only if it could not be closed
+    for suffix in ("-wal", "-shm", ""):  # the first two exist only after an unclean shutdown
         file = old.with_name(old.name + suffix)
         try:
             file.rename(new.with_name(new.name + suffix))
         except FileNotFoundError:
             continue
         except OSError as exc:
-            logger.error("The state of %s stays with that name, and this node begins without: %s", old, exc)
+            logger.error("Cannot move the state file %s to the new node name; starting with empty state: %s", old, exc)
             return

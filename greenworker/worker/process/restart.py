@@ -1,6 +1,6 @@
-"""Starts the worker anew, with code and settings as they are then: for a HUP, remote control, or ``--reload``.
+"""Restarts the worker with fresh code and settings, on HUP, a remote-control command or ``--reload``.
 
-They are first tried by a process of its own. As long as that finds a fault, the worker goes on as it was.
+A separate process tries them out first (the preflight check). While that fails, the worker keeps running unchanged.
 """
 
 from __future__ import annotations
@@ -16,80 +16,83 @@ from greenworker.service.ipc import SHORTEST_RELOAD
 
 logger = logging.getLogger(__name__)
 
-TRIAL_TIMEOUT = 60.0  # seconds for settings to be read and the app to be imported
+PREFLIGHT_TIMEOUT = 60.0  # seconds to read the settings and import the app
 STOP_TIMEOUT = 5.0
-NO_RESTART = "No restart, for the present code and settings cannot be used:\n%s"
+NO_RESTART = "Not restarting, because the current code or settings failed to load:\n%s"
 
-Try = Callable[[], "subprocess.Popen[str]"]
+SpawnPreflight = Callable[[], "subprocess.Popen[str]"]
 
 
 class Trial:
-    """Finds out whether a worker that is started now could work. One caller at a time."""
+    """Checks whether a newly started worker would come up. Not for concurrent use."""
 
-    def __init__(self, begin: Try | None) -> None:
-        """``begin`` starts a process that ends with 0 if it could, and else says on standard error why not. None: that
-        is not known, so no fault is found.
+    def __init__(self, spawn: SpawnPreflight | None) -> None:
+        """``spawn`` starts a process that exits with 0 on success, and otherwise explains the problem on stderr.
+
+        If it is None, the check always passes.
         """
-        self._begin = begin
+        self._spawn = spawn
         self._process: subprocess.Popen[str] | None = None
 
     def fault(self) -> str | None:
-        """What is wrong with the code or the settings, or None. Waits for the process."""
-        if self._begin is None:
+        """Run the check and wait for it. Return the problem with the code or settings, or None."""
+        if self._spawn is None:
             return None
         try:
-            self._process = trial = self._begin()
+            self._process = process = self._spawn()
         except OSError as exc:
-            return f"no process can be started to try them: {exc}"
+            return f"cannot start a process to check them: {exc}"
         try:
-            said = trial.communicate(timeout=TRIAL_TIMEOUT)[1]
-            return said.rstrip() or f"it ended the process ({trial.returncode})" if trial.returncode else None
+            stderr = process.communicate(timeout=PREFLIGHT_TIMEOUT)[1]
+            return (
+                stderr.rstrip() or f"the process exited with code {process.returncode}" if process.returncode else None
+            )
         except subprocess.TimeoutExpired:
-            trial.kill()
-            trial.wait(STOP_TIMEOUT)  # not communicate(): a process that the app has started may hold the pipe open
-            return f"reading the settings and importing the app takes more than {TRIAL_TIMEOUT:g} s"
+            process.kill()
+            process.wait(STOP_TIMEOUT)  # not communicate(): a subprocess of the app may hold the pipe open
+            return f"reading the settings and importing the app took more than {PREFLIGHT_TIMEOUT:g} s"
         finally:
             self._process = None
 
     def stop(self) -> None:
-        """End the process, if there is one. Any thread may call it."""
-        trial = self._process
-        if trial is not None:
-            trial.kill()
+        """Kill the check's process, if there is one. Thread-safe."""
+        process = self._process
+        if process is not None:
+            process.kill()
 
 
-class Restarts:
-    """Restarts the worker when it is asked to, if the trial finds no fault."""
+class Restarter:
+    """Restarts the worker on request, provided that the preflight check passes."""
 
-    def __init__(self, begin: Try | None, restart: Callable[[], None]) -> None:
-        """``begin`` as for Trial. ``restart`` begins the restart itself; it does not wait."""
+    def __init__(self, spawn: SpawnPreflight | None, restart: Callable[[], None]) -> None:
+        """``spawn`` is as for Preflight. ``restart`` initiates the restart, without waiting."""
         self._restart = restart
-        self._trial = Trial(begin)
+        self._preflight = Trial(spawn)
         self._thread = LoopThread("restart", self._serve)
-        self._asked_at = -math.inf  # monotonic
+        self._requested_at = -math.inf  # monotonic
 
     @property
-    def goes_on(self) -> bool:
-        """Whether it is being tried, or was asked for a moment ago. Any thread may ask."""
-        return self._thread.running or time.monotonic() - self._asked_at < SHORTEST_RELOAD
+    def in_progress(self) -> bool:
+        """Whether a check is running, or a restart was requested just now. Thread-safe."""
+        return self._thread.running or time.monotonic() - self._requested_at < SHORTEST_RELOAD
 
-    def ask(self) -> None:
-        """Does not wait. If a trial is running, there will be another: it may have read what was changed since."""
-        self._asked_at = time.monotonic()
+    def request(self) -> None:
+        """Request a restart, without waiting. A running check is repeated, since it may have read outdated files."""
+        self._requested_at = time.monotonic()
         self._thread.start()
 
     def stop(self) -> None:
-        """Forget what was asked for. Harmless twice."""
+        """Cancel any pending request. Idempotent."""
         self._thread.stop(0.0)
-        self._trial.stop()
+        self._preflight.stop()
         self._thread.stop(STOP_TIMEOUT)
 
     def _serve(self) -> None:
-        fault = self._trial.fault()
+        problem = self._preflight.fault()
         if self._thread.stopping:
             return
-        if fault is not None:
-            logger.error(NO_RESTART, fault)
+        if problem is not None:
+            logger.error(NO_RESTART, problem)
             return
-        logger.warning("Starting again, with the present code and settings, when the running tasks are done")
+        logger.warning("Restarting with the current code and settings once running tasks have finished")
         self._restart()
