@@ -171,7 +171,7 @@ def test_two_functions_of_one_name_are_an_error(app: App) -> None:
     app.task(lambda: 1, name="shop.add")
     with pytest.raises(AppError) as caught:
         app.task(lambda: 2, name="shop.add")
-    assert str(caught.value).count("test_app_task.py:") == 2
+    assert str(caught.value).count("test_task.py:") == 2
 
 
 def test_the_same_function_again_takes_its_place(app: App) -> None:

@@ -1,4 +1,4 @@
-"""What tests of executing bodies share."""
+"""Fixtures shared by the unit tests."""
 
 from __future__ import annotations
 
