@@ -6,15 +6,15 @@ import functools
 import json
 import logging
 import os
+import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from greenworker.green.base import Library
 from greenworker.protocol.display import shortened
 from greenworker.protocol.tracebacks import traceback_text
-from greenworker.service.journal import Journal, leads_to_journal
 from greenworker.settings.model import LogSettings
 
 COLORS = {logging.WARNING: "\033[33m", logging.ERROR: "\033[31m", logging.CRITICAL: "\033[1;31m"}
@@ -22,6 +22,80 @@ OWN_LOGGERS = ("greenworker", "celery")  # including their children
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
 CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
+
+JOURNAL_ADDRESS = "/run/systemd/journal/socket"
+JOURNAL_STREAM_VARIABLE = "JOURNAL_STREAM"  # device and inode of the stream connected to the journal
+JOURNAL_PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}  # syslog's; default 7
+
+
+def leads_to_journal(stream: TextIO, environ: Mapping[str, str]) -> bool:
+    """Return True if ``stream`` is connected to the journal."""
+    try:
+        found = os.fstat(stream.fileno())
+    except (OSError, ValueError):  # closed, or not a real file
+        return False
+    return environ.get(JOURNAL_STREAM_VARIABLE) == f"{found.st_dev}:{found.st_ino}"
+
+
+class Journal:
+    """Writes log records to the systemd journal with structured fields, so that ``journalctl TASK_ID=...`` works.
+
+    The format is described at systemd.io/JOURNAL_NATIVE_PROTOCOL. The journal's socket buffers only about ten unread
+    lines before it blocks the writer. This class never blocks: lines that do not fit are dropped, and their count is
+    logged later. It takes no lock, so if two threads drop lines at the same moment, the count may be one short.
+    """
+
+    def __init__(self, make_socket: Callable[..., Any], address: str = JOURNAL_ADDRESS) -> None:
+        """``make_socket`` is the unpatched ``socket.socket``, because native threads log too."""
+        self._address = address
+        self._socket = make_socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.setblocking(False)
+        self._lost = 0
+
+    def take(
+        self, text: str, record: logging.LogRecord, task: tuple[str, str] | None, *, may_lose: bool = True
+    ) -> bool:
+        """Write ``text``, the formatted ``record``. Return False if the caller must write it elsewhere.
+
+        With ``may_lose``, a line that does not fit into the journal's socket is dropped and counted instead.
+        """
+        name, task_id = task or ("", "")
+        try:
+            if self._lost:
+                self._send(
+                    {"MESSAGE": f"{self._lost} log line(s) dropped: the journal was not keeping up", "PRIORITY": 4}
+                )
+                self._lost = 0
+            self._send(
+                {
+                    "MESSAGE": text,
+                    "PRIORITY": JOURNAL_PRIORITIES.get(record.levelno, 7),
+                    "SYSLOG_IDENTIFIER": "greenworker",
+                    "LOGGER": record.name,
+                    "CODE_FILE": record.pathname,
+                    "CODE_LINE": record.lineno,
+                    "TASK_NAME": name,
+                    "TASK_ID": task_id,
+                }
+            )
+        except BlockingIOError:
+            if not may_lose:
+                return False
+            self._lost += 1
+        except OSError:  # there is no journal, or the line is too long for it
+            return False
+        return True
+
+    def _send(self, fields: Mapping[str, object]) -> None:
+        self._socket.sendto(
+            b"".join(_journal_field(name, value) for name, value in fields.items() if value), self._address
+        )
+
+
+def _journal_field(name: str, value: object) -> bytes:
+    """Encode a field in the length-prefixed form, which allows arbitrary bytes in the value."""
+    content = str(value).encode(errors="backslashreplace")
+    return name.encode() + b"\n" + len(content).to_bytes(8, "little") + content + b"\n"
 
 
 class Handler(logging.StreamHandler[TextIO]):

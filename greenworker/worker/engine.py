@@ -1,4 +1,4 @@
-"""Engine: the classes that run the tasks of an app and see to what follows."""
+"""Engine: the classes that run an app's tasks and handle their outcomes."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from greenworker.results.store import ResultStore
 
 
 def own_results(app: App) -> ResultStore:
-    """The store of ``[results] url``, for a worker."""
+    """Open the store at ``[results] url`` for a worker."""
     return results_store(app.settings, lambda: app.publisher, create=True)
 
 
 @record
 class Engine:
-    """The defaults are those for an App. An app with other needs has an engine of its own (``App.engine``)."""
+    """The defaults suit a plain App. An app with other needs supplies its own engine (``App.engine``)."""
 
     executor: type[TaskExecutor] = TaskExecutor
     settler: type[Settler] = Settler
     links: type[Links] = Links
     task_log: type[TaskLog] = TaskLog
     results: Callable[[Any], ResultStore] = own_results
-    releases_django: bool = True  # after every task, without being told (middleware/release.py)
-    acked_timeout: float = 0.0  # seconds that a shutdown waits at least for tasks whose messages were acked early
+    releases_django: bool = True  # release Django's connections after every task by default (middleware/release.py)
+    acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks

@@ -1,4 +1,4 @@
-"""Log lines in systemd's journal (service/journal.py), for which a socket of the test's stands."""
+"""Log lines in systemd's journal (service/logs.py), for which a socket of the test's stands."""
 
 import io
 import logging
@@ -7,8 +7,7 @@ import threading
 
 import pytest
 
-from greenworker.service.journal import Journal, leads_to_journal
-from greenworker.service.logs import Handler, TextFormatter
+from greenworker.service.logs import Handler, Journal, TextFormatter, leads_to_journal
 
 
 @pytest.fixture
