@@ -87,9 +87,8 @@ class Journal:
         return True
 
     def _send(self, fields: Mapping[str, object]) -> None:
-        self._socket.sendto(
-            b"".join(_journal_field(name, value) for name, value in fields.items() if value), self._address
-        )
+        datagram = b"".join(_journal_field(name, value) for name, value in fields.items() if value)
+        self._socket.sendto(datagram, self._address)
 
 
 def _journal_field(name: str, value: object) -> bytes:

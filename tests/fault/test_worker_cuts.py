@@ -18,7 +18,7 @@ from tests.support.worker import Worker, wait_until
 CUTS = 5
 LOAD = 600  # tasks sent before each cut: more than run until the next, so that none comes when all is done
 CONCURRENCY = 50
-AGAIN = "Connected again"
+AGAIN = "Reconnected; consuming again"
 LOST = "Connection to the broker lost"
 full = pytest.mark.full
 

@@ -170,7 +170,7 @@ def test_a_boot_step_that_needs_celerys_own_worker_is_named(redis_url: str, tmp_
     worker = Worker(tmp_path, app=PROJECT, environ=environ)
     worker.launch()
     assert worker.wait() == EXIT_CONFIG
-    assert re.search(r"step \S+NeedsCelery .*could not start in line .*AttributeError: .*'autoscaler'", worker.output)
+    assert re.search(r"step \S+NeedsCelery .*could not start at line .*AttributeError: .*'autoscaler'", worker.output)
     assert "Traceback" not in worker.output
 
 
@@ -185,4 +185,4 @@ def test_tasks_cannot_keep_the_worker_from_ending(record: Record) -> None:
     """One has replaced the handler of SIGTERM, twice; the worker has ended on TERM all the same, and said it once."""
     assert record.of("worker_shutdown")
     if "greenworker" in record.log:
-        assert len(re.findall(r"Task \S+catches_signals wants to handle SIGTERM", record.log)) == 1
+        assert len(re.findall(r"Task \S+catches_signals tried to handle SIGTERM", record.log)) == 1

@@ -87,7 +87,7 @@ def test_a_name_taken_by_a_worker_of_another_folder_is_left_to_it(scene: Scene, 
     for worker in (theirs, second, ours):
         worker.start()
     assert names(theirs, second) == [PLAIN, SECOND]
-    ours.wait_for_line(rf"there is a node '{PLAIN}' already \(process {theirs.pid}, .* goes on as {THIRD}")
+    ours.wait_for_line(rf"there is a node '{PLAIN}' already \(process {theirs.pid}, .* continues as {THIRD}")
     ours.wait_for_line(rf"^{THIRD} ready")
     assert paused(scene, THIRD)  # it took its state along
 

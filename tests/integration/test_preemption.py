@@ -84,4 +84,4 @@ def test_a_shutdown_ends_on_time_with_many_tasks_that_never_yield(
         assert worker.stop(signum) == EXIT_PUT_BACK
         assert timeout <= time.monotonic() - began < timeout + 8.0
     assert scene.waiting() == 22
-    assert "Stopped; 22 running tasks were put back" in worker.output
+    assert "Stopped; 22 running task(s) requeued" in worker.output

@@ -67,12 +67,12 @@ def test_hup_restarts_with_new_code_and_settings_after_the_running_tasks(shop: S
 
         shop.words.write_text("WORD = 'unfinished")
         worker.send(signal.SIGHUP)
-        worker.wait_for_line("No restart", 20.0)
+        worker.wait_for_line("Not restarting", 20.0)
         worker.wait_for_line(r"shop/words.py:1: WORD")
         shop.words.write_text("WORD = 'new'")
         ini.write_text(right.replace("concurrency = 50", "concurency = 51"))
         worker.send(signal.SIGHUP)
-        worker.wait_for_line("No restart", 20.0, count=2)
+        worker.wait_for_line("Not restarting", 20.0, count=2)
         worker.wait_for_line("concurency.*did you mean")
         assert shop.run("say") == ["old", worker.pid]
 
@@ -81,7 +81,7 @@ def test_hup_restarts_with_new_code_and_settings_after_the_running_tasks(shop: S
         running = shop.call("wait", str(gate))
         worker.wait_for_line(rf"{running.id}\] received")
         worker.send(signal.SIGHUP)
-        worker.wait_for_line("Starting again, with the present code and settings", 20.0)
+        worker.wait_for_line("Restarting with the current code and settings", 20.0)
         gate.touch()
         assert running.get(timeout=20) == "old"
         for _ in range(3):  # while the new process starts, which must not cost it anything
@@ -150,7 +150,7 @@ def test_usr1_logs_where_all_tasks_are_and_the_others_do_no_harm(shop: Shop) -> 
             worker.wait_for_line(rf"{each.id}\] received")
         for signum in (signal.SIGUSR2, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPOLL):
             worker.send(signum)
-            worker.wait_for_line(f"Received {signum.name}, for which nobody has a handler: ignored")
+            worker.wait_for_line(f"Ignoring {signum.name}, which has no handler")
         worker.send(signal.SIGUSR1)
         worker.wait_for_line("Running tasks: 3")
         worker.wait_for_line(r'shop/tasks.py", line \d+, in wait')
@@ -177,19 +177,17 @@ def test_alarms_reach_the_task_that_has_set_them_and_nobody_else(shop: Shop) -> 
         assert shop.run("alarmed", True) == "Late"
         assert shop.run("alarmed", False, "setitimer", "KeyboardInterrupt") == "KeyboardInterrupt"
         assert shop.run("alarmed", True, "setitimer", "SystemExit") == "SystemExit"
-        worker.wait_for_line(
-            r"The handler that task shop.alarmed\[.* has installed for SIGALRM raised Late. .*soft_time"
-        )
+        worker.wait_for_line(r"The handler that task shop.alarmed\[.* installed for SIGALRM raised Late. .*soft_time")
         worker.wait_for_line(r"^shop.tasks.Late")
 
         shop.run("left")
-        worker.wait_for_line(r"shop.left\[.*raised Late. Nothing else comes of it")
+        worker.wait_for_line(r"shop.left\[.*raised Late. The exception is ignored")
 
         shop.run("careless")
-        worker.wait_for_line("Received SIGALRM, for which nobody has a handler: ignored")
-        worker.wait_for_line("shop.careless wants to handle SIGTERM")
-        worker.wait_for_line("shop.careless wants to handle SIGHUP")
-        worker.wait_for_line("shop.careless wants to end the process")
+        worker.wait_for_line("Ignoring SIGALRM, which has no handler")
+        worker.wait_for_line("shop.careless tried to handle SIGTERM")
+        worker.wait_for_line("shop.careless tried to handle SIGHUP")
+        worker.wait_for_line("shop.careless asked faulthandler to exit the process")
         gate.touch()
         assert [each.get(timeout=20) for each in neighbours] == ["old"] * 10
         assert worker.stop() == EXIT_OK
@@ -206,7 +204,7 @@ def test_hup_restarts_beat(shop: Shop) -> None:
         beat.wait_for_line("Beat: this node sends", 20.0)
         shop.words.write_text("WORD = 'unfinished")
         beat.send(signal.SIGHUP)
-        beat.wait_for_line("No restart", 20.0)
+        beat.wait_for_line("Not restarting", 20.0)
         shop.words.write_text("WORD = 'new'")
         beat.send(signal.SIGUSR2)
         beat.send(signal.SIGHUP)

@@ -64,7 +64,7 @@ def test_steps_written_for_celery(scene: Scene) -> None:
     """A server that is away at the start, and again later; a handler that fails; a shutdown."""
     with worker_of(scene, scene.url) as worker:
         assert noted(scene, "start", "number").count(2) == 1, "it has started again"
-        worker.wait_for_line("Shaky.*could not start in line .*ConnectionResetError: the server is away")
+        worker.wait_for_line("Shaky.*could not start at line .*ConnectionResetError: the server is away")
         assert set(wait_noted(scene, "alive", 2, "host")) == {node("worker")}
         post(scene, "parcels", "first", "bad", "last")
         post(scene, "letters", "dear")

@@ -38,9 +38,9 @@ def greenworker(folder: Path, *arguments: str) -> subprocess.CompletedProcess[st
 MISTAKES = {
     "requires = ('pol',)": (
         EXIT_CONFIG,
-        r"Alive \(\S*shop/alive\.py:4\) names 'pol' .* no such step.* are: timer, hub",
+        r"Alive \(\S*shop/alive\.py:4\) refers to unknown step 'pol' .* are: timer, hub",
     ),
-    "requires = ('shop.alive:Alive',)": (EXIT_CONFIG, r"steps wait for one another.*Alive"),
+    "requires = ('shop.alive:Alive',)": (EXIT_CONFIG, r"circular dependency.*Alive"),
     "requires = 'no', 1 / 0": (
         EXIT_CONFIG,
         r"\[worker\] steps: shop\.alive:Alive: expected module:Class .*ZeroDivision",
@@ -74,4 +74,4 @@ def test_a_step_that_fails_is_named(project: Path, fault: str, exit_code: int, t
     )
     ended = greenworker(project, "worker", "-A", "shop.tasks")
     assert ended.returncode == exit_code
-    assert re.search(rf"step shop\.alive:Alive \(\S*shop/alive\.py:4\) could not start in line 8: {text}", ended.stderr)
+    assert re.search(rf"step shop\.alive:Alive \(\S*shop/alive\.py:4\) could not start at line 8: {text}", ended.stderr)

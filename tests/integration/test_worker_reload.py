@@ -33,12 +33,12 @@ def test_reload(tmp_path: Path) -> None:
         assert old[:2] == ["old", "old"]
 
         words.write_text("WORD = 'unfinished")
-        worker.wait_for_line(r"shop/words.py changed, but cannot be used", 20.0)
+        worker.wait_for_line(r"shop/words.py changed but failed to load", 20.0)
         worker.wait_for_line(r"SyntaxError: .*shop/words.py:1: WORD = 'unfinished")
         running = say(after=tmp_path / "end")
         worker.wait_for_line(rf"{running.id}\] received")
         words.write_text("WORD = 'brand new'")
-        worker.wait_for_line(r"shop/words.py changed: starting again when the running tasks are done", 20.0)
+        worker.wait_for_line(r"shop/words.py changed: restarting once running tasks have finished", 20.0)
         words.write_text("WORD = 'brand new")
         (tmp_path / "end").touch()
         assert running.get(timeout=15)[:3] == old[:3]
@@ -88,8 +88,8 @@ def test_new_module_with_a_fault_is_tried_again_when_it_changes(tmp_path: Path) 
     with Worker(tmp_path, app="shop.tasks:app", files=files, arguments=["--reload"]) as worker:
         (shop / "new.py").write_text("WORD = 'unfinished")
         (shop / "tasks.py").write_text(f"{tasks}import shop.new\n")
-        worker.wait_for_line(r"shop/tasks.py changed, but cannot be used", 20.0)
+        worker.wait_for_line(r"shop/tasks.py changed but failed to load", 20.0)
         (shop / "new.py").write_text("WORD = 'finished'")
-        worker.wait_for_line(r"shop/new.py changed: starting again", 20.0)
+        worker.wait_for_line(r"shop/new.py changed: restarting", 20.0)
         worker.wait_for_line(r"\bready\b", 20.0, count=2)
         assert worker.stop() == EXIT_OK

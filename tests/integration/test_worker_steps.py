@@ -23,7 +23,7 @@ def test_steps_of_the_users_own(open_scene: OpenScene) -> None:
         assert_boot_order(worker)
         for restarts in (1, 2):
             proxy.cut()
-            worker.wait_for_line("Connected again", count=restarts)
+            worker.wait_for_line("Reconnected; consuming again", count=restarts)
         assert worker.stop() == 0
     events = [(line["event"], line["step"], line.get("restarts")) for line in scene.journal.lines() if "step" in line]
     up = [[("start", "after_tasks", number), ("start", "last", number)] for number in range(3)]

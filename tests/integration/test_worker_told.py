@@ -20,7 +20,7 @@ def test_what_a_worker_is_told_holds(scene: Scene) -> None:
     with scene.worker() as worker:
         scene.tell("consumer.add_queue", "extra")
         scene.call("lose_connection")
-        worker.wait_for_line("Connected again")
+        worker.wait_for_line("Reconnected; consuming again")
         assert scene.run("tidy", queue="extra") == 0
         scene.tell("consumer.pause_queue", "celery")
         scene.tell("consumer.cancel_queue", "extra")
@@ -79,4 +79,6 @@ def test_a_thousand_changes_under_load(scene: Scene) -> None:
         wait_until(lambda: len(scene.journal.lines()) >= count, 60.0, "all have run")
         assert worker.stop() == 0
     assert sorted(line["id"] for line in scene.journal.lines()) == sorted(ids)
-    assert not any(word in worker.output for word in ("Connected again", "Traceback", "ERROR")), worker.output
+    assert not any(word in worker.output for word in ("Reconnected; consuming again", "Traceback", "ERROR")), (
+        worker.output
+    )

@@ -72,7 +72,7 @@ def test_text_is_read_due_told_and_written_back(text: str, due: str, words: str)
         ("crontab(hours=3)", "crontab takes minute=, hour="),
         ("crontab(3)", "crontab takes minute=, hour="),
         ("crontab(hour=[])", "hour: expected a number"),
-        ("crontab(hour=__import__('os').getpid())", "numbers and quoted text"),
+        ("crontab(hour=__import__('os').getpid())", "numbers or quoted strings"),
     ],
 )
 def test_text_that_is_no_schedule_is_told_why(text: str, reason: str) -> None:

@@ -10,4 +10,4 @@ async def body():
 
 
 wakeup = signal.set_wakeup_fd(-1)
-assert "meant for the worker" in asyncio.run(body()) and signal.set_wakeup_fd(wakeup) == wakeup
+assert "reserved for the worker" in asyncio.run(body()) and signal.set_wakeup_fd(wakeup) == wakeup

@@ -15,6 +15,6 @@ async def start():
 
 
 calls.close()
-assert "the worker has ended" in runner.run(start())
+assert "the worker has shut down" in runner.run(start())
 runner.stop()
 print("passed")

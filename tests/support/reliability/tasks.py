@@ -115,7 +115,7 @@ def held_interpreter(trial: Trial) -> Figures:
         worker.wait_for_line(r'hard_tasks.py", line \d+ in compute_in_c')
         assert scene.ids("end") == [], "it was named when all was over"
         assert worker.wait(held + 30.0) == EXIT_PUT_BACK
-    assert f"C code held the interpreter for {held:.0f} s" in worker.output
+    assert f"C code held the GIL for {held:.0f} s" in worker.output
     assert sorted(scene.ids("end")) == sorted(scene.ids("begin"))
     assert len(scene.ids("end")) == 21
     trial.nothing_left()

@@ -23,7 +23,7 @@ Figures = Mapping[str, float]  # what a trial has measured: its name, with the u
 Size = TypeVar("Size")
 UNPROVEN = 0.1  # seconds before a fault in which a task may have ended whose ack was not written yet
 LOST = "Connection to the broker lost|The connection to .* broke"
-AGAIN = "Connected again|Connected to .* again"
+AGAIN = "Reconnected; consuming again|Connected to .* again"
 
 
 class Tally:

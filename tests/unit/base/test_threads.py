@@ -111,7 +111,7 @@ def test_an_error_drops_the_jobs_and_not_the_thread(work: Work, caplog: pytest.L
     put(queue, [0, 1])
     wait_until(lambda: work.done == [1], TIMEOUT)
     queue.stop(TIMEOUT)
-    assert "could not do 1 jobs, and drops them" in caplog.text
+    assert "failed to process 1 job(s) and dropped them" in caplog.text
 
 
 def test_a_loop_that_fails_begins_anew(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:

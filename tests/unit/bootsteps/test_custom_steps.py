@@ -128,11 +128,11 @@ def test_a_step_names_itself() -> None:
 @pytest.mark.parametrize(
     ("users", "text"),
     [
-        ([step("extra", requires=("tow",))], r"Extra.* names 'tow'.* no such step.* are: one, two, three"),
+        ([step("extra", requires=("tow",))], r"Extra.* refers to unknown step 'tow'.* are: one, two, three"),
         ([step("extra", before="tow")], r"Extra.* names 'tow'"),
-        ([step("extra", before="two", after="one")], r"has a before and an after: give one"),
-        ([step("extra", before="one", requires=("two",))], r"wait for one another.*Change .* of step .*Extra"),
-        ([step("a", requires=("b",)), step("b", requires=("a",))], r"wait for one another.*step .*step "),
+        ([step("extra", before="two", after="one")], r"has both before and after: set only one"),
+        ([step("extra", before="one", requires=("two",))], r"circular dependency.*Change .* of step .*Extra"),
+        ([step("a", requires=("b",)), step("b", requires=("a",))], r"circular dependency.*step .*step "),
         ([step("one")], r"two steps are named 'one'"),
     ],
 )
@@ -157,7 +157,7 @@ def test_a_step_that_takes_messages_belongs_to_the_consumer() -> None:
         def get_consumers(self, channel: Any) -> list[Any]:
             return []
 
-    with pytest.raises(SettingsError, match=r"Taking.*name it in \[consumer\] steps"):
+    with pytest.raises(SettingsError, match=r"Taking.*list it in \[consumer\] steps"):
         user_steps("worker", [Taking])
     assert user_steps("consumer", [Taking]) == [Taking]
 
@@ -234,7 +234,7 @@ def test_a_step_that_fails_is_named(error: Exception, exit_code: int, is_connect
         raise error
 
     blueprint, journal = blueprint_of(One, users=(step("failing", start=fail),))
-    with pytest.raises(StepError, match=r"step .*:Failing could not start in line \d+: ") as raised:
+    with pytest.raises(StepError, match=r"step .*:Failing could not start at line \d+: ") as raised:
         blueprint.start(journal)
     assert (raised.value.exit_code, raised.value.is_connection_error) == (exit_code, is_connection_error)
     assert raised.value.cause is error

@@ -45,7 +45,7 @@ def test_early_modules_that_keep_unpatched_things_are_named(pool: str, tmp_path:
 @green_pools
 def test_a_thread_started_before_patching_is_named(pool: str) -> None:
     out = run_python(load_program("green_patching/early_thread"), pool)
-    assert "the thread 'sampler' was started before patching" in out
+    assert "thread 'sampler' was started before patching" in out
 
 
 def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
@@ -83,7 +83,7 @@ def test_pools_without_green_threads_patch_nothing(pool: str) -> None:
 
 
 def test_an_unknown_pool_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(ValueError, match="no pool is called 'gevnt'; there are: gevent, eventlet, threads, solo"):
+    with pytest.raises(ValueError, match="unknown pool 'gevnt'; expected one of: gevent, eventlet, threads, solo"):
         patch("gevnt")
 
 

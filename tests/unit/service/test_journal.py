@@ -66,7 +66,10 @@ def test_a_journal_that_does_not_read_keeps_nobody_waiting(journal):
             journal.recv(65_536)
             taken += 1
     handler.handle(record("later"))
-    assert fields(journal.recv(65_536))["MESSAGE"] == f"{2_000 - taken} log lines are lost: the journal took no more"
+    assert (
+        fields(journal.recv(65_536))["MESSAGE"]
+        == f"{2_000 - taken} log line(s) dropped: the journal was not keeping up"
+    )
     assert fields(journal.recv(65_536))["MESSAGE"].endswith("later")
 
 

@@ -23,7 +23,7 @@ def test_systemd_is_told_of_each_change(tmp_path):
             assert said.pop("WATCHDOG", None) == ("1" if alive else None)
             return said
 
-        assert told() == {"STATUS": "waits for the broker"}
+        assert told() == {"STATUS": "waiting for the broker"}
         first = told(ready=True, running=1_204, started=500, late=0.002)
         assert first == {"STATUS": "1,204 running, 500/s, lag 2 ms", "READY": "1"}
         assert "READY" not in told(ready=True)

@@ -69,4 +69,4 @@ def test_a_context_for_each_request_is_named_as_such(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(ssl.SSLContext, "load_default_certs", look)
     ssl.create_default_context()
     [text] = [remedy(place) for place in places if remedy(place)]
-    assert "share one web client between tasks" in text
+    assert "share one HTTP client between tasks" in text

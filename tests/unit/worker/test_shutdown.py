@@ -111,7 +111,7 @@ def test_it_says_for_how_many_tasks_it_waits_and_how_not_to(caplog: pytest.LogCa
     requests = [bench.receive("one"), bench.receive("two"), bench.receive("three")]
     requests[0].stage = requests[1].stage = Stage.RUNNING
     bench.shutdown.ask(End.WARM)
-    assert "waiting up to 30 s for running tasks (2). A second Ctrl-C, or SIGQUIT, puts them back" in caplog.text
+    assert "waiting up to 30 s for running tasks (2). Press Ctrl-C again or send SIGQUIT" in caplog.text
     for request in requests:
         bench.ledger.remove(request)
     bench.wait()
@@ -219,7 +219,7 @@ def test_what_swallows_its_interruption_is_abandoned(caplog: pytest.LogCaptureFi
     bench.on_abandon = lambda: bench.ledger.remove(request)
     bench.shutdown.ask(End.WARM)
     assert bench.wait() == ["close", "put back", "abandon", "stop"]
-    assert "1 tasks do not end" in caplog.text
+    assert "1 task(s) did not stop" in caplog.text
 
 
 def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixture) -> None:
@@ -229,7 +229,7 @@ def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixt
     bench.shutdown.ask(End.WARM)
     assert bench.wait() == ["close", "put back", "abandon", "stop"]
     assert bench.shutdown.put_back == 2
-    assert "2 tasks could not be settled" in caplog.text
+    assert "2 task(s) could not be settled" in caplog.text
 
 
 def test_cold_waits_for_nothing() -> None:

@@ -147,8 +147,8 @@ def test_a_damaged_file_is_kept_aside_and_said(
     assert written(path, "revoked") == ["new"]
     assert (path.parent / "shop@host.state.damaged.db").exists()
     (record,) = caplog.records
-    assert f"{path}, is damaged (" in record.getMessage()
-    assert "shop@host.state.damaged.db, and a new one is begun" in record.getMessage()
+    assert f"{path} is damaged (" in record.getMessage()
+    assert "shop@host.state.damaged.db and replaced with an empty one" in record.getMessage()
 
 
 def test_a_folder_that_cannot_be_is_said_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -161,7 +161,7 @@ def test_a_folder_that_cannot_be_is_said_once(tmp_path: Path, caplog: pytest.Log
     assert list(revoked.entries) == ["0", "1", "2"]
     file.close()
     (record,) = caplog.records
-    assert "will be forgotten when this worker ends: state of this node: cannot open" in record.getMessage()
+    assert "will be lost when this worker exits: state of this node: cannot open" in record.getMessage()
 
 
 def test_a_full_disk_is_said_once_and_caught_up_with(path: Path) -> None:
@@ -171,6 +171,6 @@ def test_a_full_disk_is_said_once_and_caught_up_with(path: Path) -> None:
         str(path),
     ).splitlines()
     assert [line.split()[0] for line in said] == ["ERROR", "WARNING"], said
-    assert "will be forgotten if this worker ends now" in said[0]
+    assert "is lost if this worker exits" in said[0]
     assert written(path, "revoked") == ["before", "meanwhile 0", "meanwhile 1", "meanwhile 2", "after"]
     assert written(path, "paused") == ["mail"]

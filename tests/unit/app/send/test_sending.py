@@ -220,10 +220,10 @@ def test_the_broker_keeps_what_is_due_much_later(app: App, publisher: RecordingP
         (
             {"eta": 1.8e9},
             ValueError,
-            "looks like a Unix time: give a date instead, datetime.fromtimestamp(1800000000.0",
+            "looks like a Unix timestamp: pass a datetime instead, datetime.fromtimestamp(1800000000.0",
         ),
         ({"expires": 1_800_000_000}, ValueError, "looks like a Unix time"),
-        ({"eta": datetime.max.replace(tzinfo=timezone(timedelta(hours=-5)))}, ValueError, "a date that the calendar"),
+        ({"eta": datetime.max.replace(tzinfo=timezone(timedelta(hours=-5)))}, ValueError, "within range in UTC"),
         ({"retries": -1}, ValueError, "retries: expected a whole number from 0 to"),
         ({"ignore_result": 1}, ValueError, "ignore_result: expected true or false, got 1"),
         ({"shadow": 5}, ValueError, "shadow: expected text, got 5"),

@@ -104,7 +104,7 @@ def test_many_that_are_refused_at_once_soon_want_different_names(workers: Worker
     def names(refusals: int) -> Collection[str]:
         chosen = set()
         for _ in range(50):
-            worker = OwnName(PLAIN, settings=load_settings(environ=workers.environ), refusals=refusals)
+            worker = OwnName(PLAIN, settings=load_settings(environ=workers.environ), conflicts=refusals)
             workers.folder.unlink(missing_ok=True)
             workers.folder.write_text("no folder")
             chosen.add(workers.refuse(worker, PLAIN).name)
