@@ -20,8 +20,8 @@ pytest.register_assert_rewrite("tests.support.both_ways_cases")  # what its chec
 
 from tests.support import either_tasks
 from tests.support.both_ways_cases import CASES, Case, Seen
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 CELERY, GREENWORKER = "celery", "greenworker"
 WAIT = 25.0  # seconds for one result, on a machine that other tests share

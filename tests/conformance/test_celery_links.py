@@ -13,8 +13,8 @@ import celery
 import pytest
 
 from tests.support.either_tasks import ShopError
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 OURS, THEIRS = "to-ours", "to-theirs"  # the queue of each worker
 

@@ -26,7 +26,8 @@ from tests.conftest import skip_or_fail
 from tests.support import rabbitmq, redis_server
 from tests.support.celery_client import celery_client
 from tests.support.celery_worker import CeleryWorker
-from tests.support.worker import REPOSITORY, Worker, imported_ini, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import REPOSITORY, Worker, imported_ini
 
 HOOKS = ("before_start", "on_success", "on_retry", "on_failure", "after_return")
 PROJECT = "tests.support.projects.everything"

@@ -5,7 +5,6 @@ Else the project's clients and workers would meet a PRECONDITION_FAILED on Rabbi
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
@@ -28,9 +27,9 @@ from greenworker.execution.ledger import Ledger
 from greenworker.green.backends import library
 from greenworker.settings import load_settings
 from tests.support.dead_letters import dead_letters
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import RedisServer
-from tests.support.worker import wait_until
 
 MEDIA = Exchange("media", type="topic")
 QUEUES = (
@@ -163,7 +162,4 @@ def burying(url: str, app: CeleryApp) -> Iterator[DeadLetters]:
 
 
 def pump_until(source: Source, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline, "it never came true"
-        source.pump(0.1)
+    wait_until(condition, step=lambda: source.pump(0.1))

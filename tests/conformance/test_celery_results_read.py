@@ -17,8 +17,8 @@ import pytest
 
 from greenworker.errors import ResultTimeoutError
 from tests.support.either_tasks import ShopError
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 WAIT = 20.0  # seconds for one result, on a machine that other tests share
 

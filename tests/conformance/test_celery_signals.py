@@ -13,8 +13,8 @@ import kombu
 import pytest
 
 from tests.support.either_tasks import OF_MESSAGES, OF_TASKS, OF_WORKERS, SIGNALS
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 PAST = datetime.now(UTC) - timedelta(hours=1)
 REJECTION = ("shop.asks", ["task_prerun", "task_failure", "task_postrun"])

@@ -17,9 +17,10 @@ import pytest
 
 from greenworker import App
 from greenworker.settings import load_settings
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.rabbitmq import free_port
-from tests.support.worker import Worker, environment, wait_until
+from tests.support.worker import Worker, environment
 
 START_TIMEOUT = 20.0
 NODE = "shop@lab"

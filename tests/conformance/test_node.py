@@ -20,8 +20,8 @@ import pytest
 
 from greenworker.control.mailbox import LIMIT
 from tests.support.leftovers import leftovers
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 PEER = "peer@lab"
 OURS = "ours@lab"

@@ -30,10 +30,10 @@ from greenworker.errors import BrokerError
 from greenworker.settings import load_settings
 from tests.support.greenproc import run_patched
 from tests.support.leftovers import leftovers
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.proxy import Proxy
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 NODE = "peer@lab"
 LONG = 20.0  # seconds; nothing that is answered may take so long

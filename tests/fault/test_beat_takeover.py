@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.beat import BROKERS, LEADS, STANDS_BY, BeatNode, broker_url, is_whole, take_ids
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 LEASE = 1.5  # seconds
 INI = {

@@ -14,9 +14,10 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import driver_at
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.protocol.message import TaskMessage, encode_task
+from tests.support.polling import wait_until
 from tests.support.queue_file import Consumer
 from tests.support.scene import sqlite_url, waiting_on
-from tests.support.worker import environment, wait_until, write_ini
+from tests.support.worker import environment, write_ini
 
 LETTERS = 5_000
 MAIL = QueueSpec("mail")

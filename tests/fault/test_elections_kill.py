@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from greenworker.control.elections import CLAIM, ELECT
+from tests.support.polling import wait_until
 from tests.support.scene import NODES, OpenScene, Scene, node
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 NAMES = ("one", "two", "three")
 TAKEN_OVER = 12.0  # seconds; it takes 1.5 to 4, while heartbeats are 15 apart

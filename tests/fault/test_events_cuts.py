@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.event_receiver import EventReceiver
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import OpenScene, Scene, amqp_channel
-from tests.support.worker import wait_until
 
 TOLD = {"events": {"tasks": "yes"}}
 

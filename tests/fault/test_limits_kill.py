@@ -10,8 +10,8 @@ import pytest
 from tests.support import rabbitmq
 from tests.support.dead_letters import wait_dead_letters
 from tests.support.limits import LimitScene, most_at_once, open_limit_scene
+from tests.support.polling import wait_until
 from tests.support.redis_server import RedisServer
-from tests.support.worker import wait_until
 
 LEASE = 3.0  # seconds
 SLACK = 1.0  # for a machine that is busy

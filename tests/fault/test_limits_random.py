@@ -12,7 +12,7 @@ import pytest
 
 from greenworker.limits.store import Claim
 from tests.support.limits import LimitScene, Line, most_at_once, open_limit_scene
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 TASK = "limits.troubled"
 TENANTS = ("large", "small")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, counted
-from tests.support.worker import wait_until
 
 TASKS = 300
 KILLS = 2

@@ -12,11 +12,11 @@ from greenworker.errors import EXIT_PUT_BACK
 from greenworker.protocol.results import SUCCESS
 from tests.conftest import skip_or_fail
 from tests.support import redis_server
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import RedisServer, client
 from tests.support.scene import OpenScene, counted
-from tests.support.worker import wait_until
 
 full = pytest.mark.full
 PAUSED, GOES_ON = "no new tasks are taken", "new tasks are taken"

@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.scene import QUEUE, OpenScene, amqp_channel
-from tests.support.worker import wait_until
 
 DELIVERY_LIMIT = 20  # RabbitMQ 4's default for quorum queues; older ones have none by themselves
 

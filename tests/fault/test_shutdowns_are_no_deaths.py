@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from greenworker.errors import EXIT_PUT_BACK
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 
 @pytest.mark.full

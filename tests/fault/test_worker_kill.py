@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from greenworker.settings.urls import database_path
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, counted
-from tests.support.worker import wait_until
 
 TASKS = 1_000
 CONCURRENCY = 40

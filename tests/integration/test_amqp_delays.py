@@ -15,9 +15,9 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.amqp_process import run
 from tests.support.greenproc import in_full_each_pool
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ
-from tests.support.worker import wait_until
 
 
 def park(url: str, *queues: QueueSpec, delay: float = 1.0) -> None:

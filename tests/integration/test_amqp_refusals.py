@@ -21,9 +21,9 @@ from greenworker.execution.ledger import Ledger
 from greenworker.protocol.dead_letters import has_body, read_buried
 from tests.support.amqp_scenes import envelope, open_publisher
 from tests.support.execution import RecordingSource, make_delivery
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import amqp_channel, waiting_on
-from tests.support.worker import wait_until
 
 LIMIT = 2_000_000
 QUEUE = QueueSpec("q")

@@ -12,9 +12,10 @@ from greenworker import App
 from greenworker.settings import load_settings
 from tests.support.bulk_bench import measure
 from tests.support.journal import Journal
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.proxy import Proxy
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 SENDERS = 30
 CONNECTIONS = 3

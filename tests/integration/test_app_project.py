@@ -16,8 +16,9 @@ import pytest
 from greenworker import App
 from greenworker.settings import load_settings
 from tests.support.celery_worker import CeleryWorker
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, wait_until, write_ini
+from tests.support.worker import Worker, write_ini
 
 PROJECT = {
     "proj/__init__.py": "",

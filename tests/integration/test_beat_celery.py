@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
-from tests.support.worker import Worker, run, wait_until
+from tests.support.worker import Worker, run
 
 PROJECT = load_program("beat_celery/project")
 FILE = {"task": "project.note", "schedule": "every 1s", "args": '["file"]'}

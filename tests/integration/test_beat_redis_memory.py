@@ -12,8 +12,8 @@ from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
 from tests.support.beat import take_ids
 from tests.support.clocks import FakeClock
+from tests.support.polling import wait_until
 from tests.support.redis_server import client
-from tests.support.worker import wait_until
 
 LEASE, PROGRESS = "greenworker:beat:shop:lease", "greenworker:beat:shop:progress"
 

@@ -15,8 +15,8 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError, PublishError
 from greenworker.protocol.redelivery import SENT_AGAIN
 from tests.support.beat import BROKERS, broker_url, take_headers, take_ids
+from tests.support.polling import wait_until
 from tests.support.queue_file import QUEUE, envelope
-from tests.support.worker import wait_until
 
 SCHEDULE = "0 3 * * * Europe/Berlin"
 MakeStore = Callable[..., BeatStore]

@@ -12,8 +12,9 @@ from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.settings import load_settings
 from tests.support.beat import BROKERS, BeatNode, broker_url, is_whole
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, environment, run, wait_until
+from tests.support.worker import Worker, environment, run
 
 SHOP = load_program("beat_worker/shop")
 FILE = {"task": "shop.note", "schedule": "every 1s", "args": '["of the file"]'}

@@ -22,9 +22,9 @@ import zstandard
 
 from greenworker import App
 from greenworker.protocol.results import FAILURE, PENDING, REVOKED, SUCCESS
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.tasks import plain
-from tests.support.worker import wait_until
 
 QUEUES = ("celery", "other")
 COMPRESSIONS = (None, "gzip", "zlib", "bzip2", "zstd", "lzma")

@@ -7,8 +7,8 @@ import random
 import kombu
 from celery import group
 
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 QUEUE = "urgent"
 

@@ -6,8 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, environment, wait_until
+from tests.support.worker import Worker, environment
 
 PROJECT = load_program("celery_project_brokers/project")
 SEND = """

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from celery import Celery
 
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, run, wait_until
+from tests.support.worker import Worker, run
 
 PROJECT = """
 import os

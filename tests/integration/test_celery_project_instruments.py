@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from tests.support.worker import Worker, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import Worker
 
 COUNT = 5  # tasks at once
 

@@ -10,10 +10,11 @@ from celery import Celery
 
 from tests.conftest import skip_or_fail
 from tests.support import postgres, redis_server
+from tests.support.polling import wait_until
 from tests.support.postgres import Postgres
 from tests.support.programs import load_program
 from tests.support.redis_server import RedisServer, client
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 CONNECTIONS = 10  # what [results] connections is by default
 QUEUE = "shop"

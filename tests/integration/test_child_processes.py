@@ -11,8 +11,9 @@ import pytest
 from greenworker.app.app import App
 from greenworker.errors import EXIT_OK
 from greenworker.settings import load_settings
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, wait_until, write_ini
+from tests.support.worker import Worker, write_ini
 
 TASKS = load_program("child_processes/tasks")
 EXPECTED = {

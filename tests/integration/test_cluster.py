@@ -8,8 +8,8 @@ import re
 import pytest
 
 from greenworker.errors import EXIT_UNAVAILABLE
+from tests.support.polling import wait_until
 from tests.support.scene import NODES, OpenScene, Scene, node
-from tests.support.worker import wait_until
 
 CELERY_NODE = "celery@lab"
 

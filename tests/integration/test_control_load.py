@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from greenworker.app.remote.control import Control
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, LIGHT, OpenScene
-from tests.support.worker import wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
 

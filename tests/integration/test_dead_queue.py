@@ -18,10 +18,10 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import PublishError, UsageError
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task
+from tests.support.polling import wait_until
 from tests.support.queue_file import Consumer
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import amqp_channel, sqlite_url, waiting_on
-from tests.support.worker import wait_until
 
 QUEUES = {
     "classic": QueueSpec("mail"),

@@ -13,10 +13,11 @@ from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates
 from tests.support import rabbitmq as rabbitmq_support
 from tests.support.amqp_certificates import make_certificates
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ, free_port
 from tests.support.reliability.trial import block_all
 from tests.support.scene import Scene, sqlite_url
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 LIMIT = 0.5  # seconds
 full = pytest.mark.full

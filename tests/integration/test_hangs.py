@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 STUCK = load_program("hangs/stuck")
 

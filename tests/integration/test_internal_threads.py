@@ -8,8 +8,8 @@ import pytest
 
 from greenworker.errors import EXIT_OK, TimeLimitExceeded
 from tests.support.greenproc import green_pools
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 TASKS = ["-I", "tests.support.watchdog_tasks"]
 

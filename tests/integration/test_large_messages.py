@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.greenproc import run_patched
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.stretches import STRETCHES, shares
-from tests.support.worker import wait_until
 
 SIZE = 200_000
 FIT = 5  # of them are a megabyte

@@ -12,7 +12,7 @@ import pytest
 from greenworker import App
 from greenworker.protocol.message import DEFAULT_LIMITS
 from tests.support.limits import open_limit_scene
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 
 def test_a_task_that_is_held_after_its_time_limit_has_no_place(request: pytest.FixtureRequest, tmp_path: Path) -> None:

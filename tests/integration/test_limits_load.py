@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.limited_tasks import RATE
 from tests.support.limits import LimitScene, open_limit_scene
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS
-from tests.support.worker import wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 

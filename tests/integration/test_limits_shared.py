@@ -13,9 +13,9 @@ from greenworker.base import units
 from greenworker.broker.redis.limits import SIDE_QUEUES
 from tests.support.limited_tasks import RATE
 from tests.support.limits import LimitScene, most_at_once, open_limit_scene
+from tests.support.polling import wait_until
 from tests.support.redis_server import client
 from tests.support.scene import BROKERS
-from tests.support.worker import wait_until
 
 
 @pytest.fixture(params=BROKERS)

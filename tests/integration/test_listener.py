@@ -17,9 +17,9 @@ from greenworker.app.remote.broadcast import Broadcast, make_mailbox, tell
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any, open_connection
 from greenworker.broker.listener import Listener, Subscription
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitMQ
-from tests.support.worker import wait_until
 
 HEARTBEAT = 1.0
 NODE = "ears@lab"

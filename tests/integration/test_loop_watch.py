@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 BLOCK = 0.6  # seconds
 

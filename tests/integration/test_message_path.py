@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
-from tests.support.worker import REPOSITORY, wait_until
+from tests.support.worker import REPOSITORY
 
 MESSAGES = 12
 MOST_FILES = 12

@@ -16,9 +16,10 @@ import httpx
 import pytest
 
 from greenworker.errors import EXIT_OK
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene, node
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 TOKEN = "0123456789abcdef"
 GATED = load_program("monitoring/gated")

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.worker import REPOSITORY, Worker, environment, imported_ini, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import REPOSITORY, Worker, environment, imported_ini
 
 TUTORIAL = REPOSITORY / "tests" / "support" / "tutorial"
 CHANGES = {

@@ -14,8 +14,9 @@ from greenworker.app.remote.broadcast import Broadcast, tell
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
 from greenworker.settings.urls import database_path
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, node
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 UNWANTED = [f"unwanted-{number}" for number in range(20)]
 SECTIONS = {

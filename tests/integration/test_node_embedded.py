@@ -7,8 +7,9 @@ from pathlib import Path
 
 from greenworker import App
 from greenworker.settings import load_settings
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, run, wait_until
+from tests.support.worker import Worker, run
 
 NODE = "plain@lab"
 SHOP = load_program("node_embedded/shop")

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from greenworker import App
 from greenworker.settings import load_settings
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, environment, wait_until
+from tests.support.worker import Worker, environment
 
 SHOP = load_program("overridden_sending/shop")
 

@@ -19,7 +19,7 @@ from greenworker.consumer.control import NameTakenError
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 LEFTOVER_LIMIT = 1.5  # seconds; it is 0.5, and two busy cores
 

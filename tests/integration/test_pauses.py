@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
-from tests.support.worker import wait_until
 
 
 def test_a_pause_holds_for_nodes_that_start_later(open_scene: OpenScene) -> None:

@@ -12,10 +12,11 @@ import pytest
 from celery import chord
 
 from greenworker.broker.replacer import MAX_ACKED
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import RedisServer
 from tests.support.scene import OpenScene, Scene, amqp_channel
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 full = pytest.mark.full
 OUTAGE = 1.5  # seconds; kombu's producer gives up after less than one

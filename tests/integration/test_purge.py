@@ -24,8 +24,9 @@ from greenworker.limits.store import LimitStoreOptions, SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.conftest import new_broker_url
 from tests.support.limits import open_limit_scene
+from tests.support.polling import wait_until
 from tests.support.redis_server import client
-from tests.support.worker import wait_until, write_ini
+from tests.support.worker import write_ini
 
 SENT = 40
 TOLD = re.compile(r"(?P<place>.+): (?P<count>\d+) messages? deleted")

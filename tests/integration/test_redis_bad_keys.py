@@ -6,8 +6,8 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.redis.keys import PARKED, SESSIONS, UNACKED, UNACKED_INDEX
+from tests.support.polling import wait_until
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
-from tests.support.worker import wait_until
 
 
 def test_the_bell_rings_for_a_queue_that_cannot_be_bound(redis_url: str) -> None:

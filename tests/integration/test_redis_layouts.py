@@ -8,10 +8,11 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import driver_at
 from greenworker.broker.publisher import PublisherOptions
 from tests.support.greenproc import run_python
+from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
 from tests.support.redis_server import client
 from tests.support.scene import OpenScene
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 OPTIONS = {"global_keyprefix": "shop:", "sep": ":", "priority_steps": list(range(10))}
 SAME = {"global_keyprefix": "shop:", "sep": ":", "priority_steps": "0, 1, 2, 3, 4, 5, 6, 7, 8, 9"}

@@ -16,10 +16,10 @@ from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.redis.publisher import RedisPublisher
 from greenworker.errors import EncodeError, PublishError
 from tests.support.amqp_scenes import envelope, number_of
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.redis_server import RedisServer
-from tests.support.worker import wait_until
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import UNACKED, UNACKED_INDEX
 from greenworker.errors import BrokerError
 from tests.support.greenproc import POOLS, run_patched
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
-from tests.support.worker import wait_until
 
 
 def test_a_message_arrives_as_it_was_sent_and_its_ack_counts(redis_url: str) -> None:

@@ -11,8 +11,8 @@ from kombu import Consumer, Producer, Queue
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.redis import kombu as redis_kombu
+from tests.support.polling import wait_until
 from tests.support.redis_server import client as client_of
-from tests.support.worker import wait_until
 
 
 def taken(connection: Any, count: int, timeout: float = 10.0) -> list[Any]:

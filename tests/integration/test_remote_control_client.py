@@ -10,8 +10,9 @@ from pathlib import Path
 from greenworker import App
 from greenworker.app.services import revoke_store
 from greenworker.settings import load_settings
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker, run, wait_until
+from tests.support.worker import Worker, run
 
 TASKS = load_program("remote_control_client/tasks")
 

@@ -15,8 +15,8 @@ from celery import Celery
 from greenworker.errors import ResultTimeoutError
 from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
 from greenworker.results import writer as writer_module
+from tests.support.polling import wait_until
 from tests.support.redis_results import Make, making, meta, stored
-from tests.support.worker import wait_until
 
 
 @pytest.fixture

@@ -20,11 +20,11 @@ from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates, redis_server
 from tests.support.amqp_certificates import make_certificates
 from tests.support.greenproc import run_patched
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.proxy import Proxy
 from tests.support.redis_results import Make, making, meta, stored
 from tests.support.redis_server import RedisServer
-from tests.support.worker import wait_until
 
 
 @pytest.fixture

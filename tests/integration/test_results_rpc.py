@@ -22,10 +22,11 @@ from greenworker.errors import BrokerError, ResultsError, ResultTimeoutError, Se
 from greenworker.protocol.results import FAILURE, PENDING, STARTED, SUCCESS, ResultMeta, encode_meta
 from greenworker.settings import load_settings
 from tests.support.greenproc import run_patched, run_python
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import client
-from tests.support.worker import Worker, wait_until, write_ini
+from tests.support.worker import Worker, write_ini
 
 NOW = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
 BROKERS = ("rabbitmq", "redis")

@@ -15,9 +15,10 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec
 from tests.support.celery_worker import CeleryWorker
+from tests.support.polling import wait_until
 from tests.support.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 KINDS = ("celery", "greenworker")
 SUPPLY = 100  # tasks that wait at least, while workers are watched at their work

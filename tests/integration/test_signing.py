@@ -17,8 +17,9 @@ from greenworker import App
 from greenworker.protocol.signing import SIGNATURE_HEADER, sign_before_publish
 from greenworker.settings.model import SecuritySettings
 from tests.support.dead_letters import wait_dead_letters
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import run, wait_until
+from tests.support.worker import run
 
 OLD, NEW, OTHER = "old-" * 8, "new-" * 8, "other-" * 8
 

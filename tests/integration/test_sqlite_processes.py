@@ -17,9 +17,9 @@ from kombu.pidbox import Mailbox
 import greenworker.broker.sqlite  # noqa: F401 - registers the transport
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
-from tests.support.worker import wait_until
 
 PATCH = {
     "gevent": "import gevent.monkey; gevent.monkey.patch_all()",

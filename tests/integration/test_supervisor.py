@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, EXIT_SOFTWARE
+from tests.support.polling import wait_until
 from tests.support.scene import TASKS, OpenScene, Scene
-from tests.support.worker import Worker, run, wait_until
+from tests.support.worker import Worker, run
 
 READY = "all 2 worker processes are ready"
 

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 import pytest
 
 from greenworker.errors import EXIT_OK
+from tests.support.polling import wait_until
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
-from tests.support.worker import wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 BACKLOG = 3_000  # tasks that tell how many two workers can do in a second

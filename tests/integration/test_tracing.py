@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 # Looked for and not imported: Sentry imports gevent, which other tests of this process expect not to be there.
 pytestmark = pytest.mark.skipif(

@@ -21,8 +21,8 @@ import redis
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.results import FAILURE
 from tests.support.dead_letters import Letter, wait_dead_letters
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 JSON = "application/json"
 MEGABYTE = 1_000_000

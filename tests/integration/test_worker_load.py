@@ -15,9 +15,9 @@ import pytest
 
 from greenworker.errors import EXIT_PUT_BACK
 from tests.support.greenproc import run_patched
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
-from tests.support.worker import wait_until
 
 MEGABYTE = 1_000_000
 # What a worker has here and not where greenworker alone was installed: packages for the tests, which kombu imports when

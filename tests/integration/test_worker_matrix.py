@@ -11,8 +11,8 @@ from dataclasses import fields
 import pytest
 
 from greenworker.pool.base import CAPABILITIES
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 POOLS = ("gevent", "eventlet", "threads", "solo")
 SERVERS = ("rabbitmq", "redis")

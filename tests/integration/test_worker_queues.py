@@ -13,8 +13,8 @@ from itertools import accumulate
 import psutil
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, LIGHT, Marks, OpenScene, Scene
-from tests.support.worker import wait_until
 
 POOLS = ("gevent", "eventlet", "threads", "solo")
 SLOTS, MULTIPLIER = 10, 2

@@ -14,9 +14,10 @@ from greenworker.settings import load_settings
 from tests.conftest import skip_or_fail
 from tests.support import postgres as postgres_support
 from tests.support.journal import Journal
+from tests.support.polling import wait_until
 from tests.support.postgres import Postgres
 from tests.support.programs import load_program
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 CONNECTIONS = 10
 APP = "tests.support.projects.database:app"

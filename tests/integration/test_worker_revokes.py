@@ -6,8 +6,8 @@ import pytest
 
 from greenworker.app.result import AsyncResult
 from greenworker.errors import TaskRevokedError
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, ORDERS, OpenScene, Scene
-from tests.support.worker import wait_until
 
 
 @pytest.fixture(params=BROKERS)

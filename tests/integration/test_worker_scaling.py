@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from greenworker.watchdog.lag import percentile
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 from tests.support.worker_parts import WATCH
 
 AGENT = "tests.support.worker_parts:QuickBacklog"

@@ -13,9 +13,10 @@ import pytest
 from greenworker.broker.amqp.source import STOP_TIMEOUT
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
 from greenworker.worker.shutdown import HANG_TIMEOUT
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import free_port
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 full = pytest.mark.full
 CELLS = [

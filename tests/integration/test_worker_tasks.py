@@ -20,10 +20,10 @@ from greenworker import MaxRetriesExceededError, Reject
 from greenworker.errors import TaskRevokedError, UnstorableResultError
 from greenworker.protocol.results import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS
 from tests.support import tasks
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import OpenScene, Scene
 from tests.support.tasks import PLACES, ShopError
-from tests.support.worker import wait_until
 
 PROMPT = 0.1  # seconds that a limit may be late for code that yields
 OF_ALL_NOTES = ("id", "task", "retries", "at")

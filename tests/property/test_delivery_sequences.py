@@ -36,7 +36,7 @@ from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import make_executor
-from tests.support.settling import Bench
+from tests.support.settling import SettlerBench
 
 QUEUE = "celery"
 LATE, EARLY = "tests.add", "tests.early"
@@ -193,7 +193,7 @@ class Sequence:
         self.broker = Broker(self.clock, in_one_step)
         self.replacer = Replacer(self.broker)  # type: ignore[arg-type]
         self.line = self.replacer._thread = Line()  # type: ignore[assignment]
-        self.bench = Bench(self.replacer, self.clock)
+        self.bench = SettlerBench(self.replacer, self.clock)
         self.bench.app.task(name=EARLY, acks_late=False)(lambda: None)
         self.connection = Connection()
         self.slots = Slots()

@@ -14,8 +14,8 @@ from greenworker.broker.publisher import Replacement
 from greenworker.broker.redis.consumer.session import Wanted
 from greenworker.broker.redis.keys import SESSIONS
 from tests.support.amqp_scenes import number_of
+from tests.support.polling import wait_until
 from tests.support.redis_scenes import Consumer, Keys, open_publisher, outgoing
-from tests.support.worker import wait_until
 
 PREFETCH = 4
 PRIORITIES = st.sampled_from([0, 3, 9])

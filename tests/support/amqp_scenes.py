@@ -17,6 +17,7 @@ from greenworker.broker.drivers import make_source, open_connection
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.source import SourceOptions
 from greenworker.green.backends import library
+from tests.support.polling import wait_until
 
 DEADLINE = 30.0
 
@@ -65,19 +66,9 @@ def open_source(
     return made
 
 
-def wait_until(
-    condition: Callable[[], bool], turn: Callable[[], None] = lambda: time.sleep(0.01), timeout: float = DEADLINE
-) -> None:
-    """Call ``turn`` (a short wait) until ``condition`` holds. Raises AssertionError after ``timeout`` seconds."""
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline, f"did not come true within {timeout} s"
-        turn()
-
-
 def pump_until(source: AmqpSource, condition: Callable[[], bool], timeout: float = DEADLINE) -> None:
     """Pump ``source`` until ``condition`` holds."""
-    wait_until(condition, lambda: source.pump(0.2), timeout)
+    wait_until(condition, timeout, step=lambda: source.pump(0.2))
 
 
 def pump_quiet(source: AmqpSource, seconds: float) -> None:

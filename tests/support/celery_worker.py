@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-from tests.support.worker import REPOSITORY, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import REPOSITORY
 
 START_TIMEOUT = 30.0
 

@@ -9,7 +9,7 @@ from typing import Any
 import kombu
 
 import greenworker.broker.sqlite  # noqa: F401 - registers the embedded broker's transport with kombu
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 
 @dataclass(frozen=True)

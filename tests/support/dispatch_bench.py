@@ -112,7 +112,7 @@ class Bodies(TaskExecutor):
         return self.outcome(request)
 
 
-class Bench:
+class DispatcherBench:
     """A dispatcher and an executor between a held pool and a settler that notes what it gets."""
 
     def __init__(

@@ -17,7 +17,8 @@ from typing import Any
 import kombu
 
 from tests.support.journal import VARIABLE, Journal, note
-from tests.support.worker import Ini, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import Ini
 
 HELD = 30.0  # seconds for which a task that is held waits to be let go
 # Seconds that a repeated try takes at least. Celery sends a retry first and stores RETRY then: over the result of that

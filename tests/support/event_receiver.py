@@ -9,7 +9,7 @@ from typing import Any, Self
 import celery
 from celery.events.state import State
 
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 START_TIMEOUT = STOP_TIMEOUT = 10.0
 PROBE = "probe-sent"

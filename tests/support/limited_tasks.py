@@ -11,7 +11,7 @@ from typing import Any
 
 from greenworker import App, Reject
 from tests.support.journal import VARIABLE, note
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 app = App("limits")
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable
 
 from greenworker.green.backends import library
 from greenworker.pool.base import Pool
@@ -16,14 +14,6 @@ def started_pool(name: str, size: int, *, reuse: bool = True) -> Pool:
     pool = make_pool(name, library(name), size, reuse=reuse, wake=lambda: None)
     pool.start()
     return pool
-
-
-def until(condition: Callable[[], object], timeout: float = 10.0) -> None:
-    """Let others run until ``condition()`` is true. Raises AssertionError after ``timeout`` seconds."""
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
-        time.sleep(0.001)
 
 
 class Gate:

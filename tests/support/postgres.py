@@ -64,11 +64,6 @@ class Postgres:
         finally:
             connection.close()
 
-    def in_use(self) -> int:
-        """Connections that the user ``shop`` has now."""
-        [(count,)] = self.execute(f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{USER}'")
-        return int(count)
-
     def __enter__(self) -> Self:
         try:
             self._start()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.source import SqliteSource
 from greenworker.green.native import NativeWaiter
+from tests.support.polling import wait_until
 
 QUEUE = QueueSpec("celery")
 
@@ -48,11 +48,7 @@ class Consumer:
 
     def pump_until(self, condition: Callable[[], bool], timeout: float = 10.0) -> None:
         """Pump until ``condition`` holds; fails after ``timeout`` seconds."""
-        deadline = time.monotonic() + timeout
-        while not condition():
-            left = deadline - time.monotonic()
-            assert left > 0, f"nothing came of it within {timeout} s; delivered so far: {len(self.got)}"
-            self.source.pump(min(left, 0.2))
+        wait_until(condition, timeout, state=lambda: f"{len(self.got)} delivered", step=lambda: self.source.pump(0.2))
 
     def take(self, count: int, timeout: float = 10.0) -> list[Delivery]:
         """The next ``count`` deliveries."""

@@ -19,6 +19,7 @@ from greenworker.broker.redis.publisher import RedisPublisher
 from greenworker.broker.source import SourceOptions
 from greenworker.green.native import NativeWaiter
 from tests.support.amqp_scenes import envelope, number_of
+from tests.support.polling import wait_until
 from tests.support.redis_server import client
 
 QUEUE = QueueSpec("q")
@@ -50,11 +51,7 @@ class Consumer:
 
     def pump_until(self, condition: Callable[[], object], timeout: float = DEADLINE) -> None:
         """Pump until ``condition`` holds; fails after ``timeout`` seconds."""
-        deadline = time.monotonic() + timeout
-        while not condition():
-            left = deadline - time.monotonic()
-            assert left > 0, f"nothing came of it within {timeout} s; delivered so far: {len(self.got)}"
-            self.source.pump(min(left, 0.2))
+        wait_until(condition, timeout, state=lambda: f"{len(self.got)} delivered", step=lambda: self.source.pump(0.2))
 
     def pump_for(self, seconds: float) -> None:
         """Pump for a while: nothing more should come, or something must go on meanwhile."""

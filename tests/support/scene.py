@@ -37,9 +37,10 @@ from tests.support.celery_client import celery_client
 from tests.support.celery_worker import CeleryWorker
 from tests.support.dead_letters import Letter, dead_letters, wait_dead_letters
 from tests.support.journal import Journal
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.redis_scenes import Keys
-from tests.support.worker import READY, Worker, wait_until, write_ini
+from tests.support.worker import READY, Worker, write_ini
 
 TASKS = "tests.support.tasks:app"
 LIGHT = "tests.support.light_tasks:app"  # for tests that measure memory or run tens of thousands of tasks

@@ -45,7 +45,7 @@ class InstantReplacer:
         """Nothing is ever queued."""
 
 
-class Bench:
+class SettlerBench:
     """A settler with everything around it; ``replacer`` and ``clock`` may be others."""
 
     def __init__(self, replacer: Any = None, clock: FakeClock | None = None) -> None:

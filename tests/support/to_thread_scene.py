@@ -10,7 +10,7 @@ import threading
 
 from greenworker.green.aio.loops import MAX_THREADS
 from greenworker.green.backends import library
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 LOOPS, CALLS = 4, 25
 LEFT = contextvars.ContextVar("left", default=False)

@@ -17,7 +17,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
@@ -46,22 +46,6 @@ def environment(folder: Path, extra: Mapping[str, str]) -> dict[str, str]:
         "STATE_DIRECTORY": str(folder / "state"),
         **extra,
     }
-
-
-def wait_until(
-    condition: Callable[[], object], timeout: float = 10.0, what: str = "", state: Callable[[], object] | None = None
-) -> None:
-    """Poll until ``condition()`` is true. Raises AssertionError, naming ``what``, after ``timeout`` seconds.
-
-    ``state`` says what is the case instead. The longer it takes, the less often it looks: many tests share two cores.
-    """
-    began = time.monotonic()
-    while not condition():
-        waited = time.monotonic() - began
-        if waited > timeout:
-            instead = f"; instead: {state()}" if state is not None else ""
-            raise AssertionError(f"not within {timeout:g} s: {what or condition}{instead}")
-        time.sleep(min(max(0.01, waited / 20), 0.05))
 
 
 def run(folder: Path, *arguments: str, timeout: float = 30.0) -> subprocess.CompletedProcess[str]:

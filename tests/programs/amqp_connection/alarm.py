@@ -4,8 +4,9 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, publish, pump_until, wait_until
+from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, publish, pump_until
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 queue = QueueSpec("q")
 publish(URL, queue, range(10))
@@ -40,7 +41,7 @@ def turn():
     handed_out = len(got)
 
 
-wait_until(lambda: len(got) >= 11, turn)  # acks go through: nothing was published over this connection
+wait_until(lambda: len(got) >= 11, 30.0, step=turn)  # acks go through: nothing was published over this connection
 print("clear", flush=True)
 sys.stdin.readline()
 publisher.publish([Outgoing(envelope(12), "q", queue=queue)])

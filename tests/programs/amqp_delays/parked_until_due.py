@@ -3,8 +3,9 @@ import time
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, failure, got, outgoing, queue
-from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, pump_until, wait_until
+from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, pump_until
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 publisher = open_publisher(URL)
 other = QueueSpec("other")
@@ -31,7 +32,7 @@ def turn():
         arrived[number_of(delivery)] = (time.monotonic() - began, delivery)
 
 
-wait_until(lambda: len(arrived) == 3, turn)
+wait_until(lambda: len(arrived) == 3, 30.0, step=turn)
 assert arrived[2][0] < 1.0, arrived
 assert 1.9 <= arrived[1][0] < 3.0, arrived
 assert 2.9 <= arrived[3][0] < 4.0, arrived

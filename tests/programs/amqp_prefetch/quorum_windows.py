@@ -1,7 +1,8 @@
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import number_of, open_source, publish, pump_quiet, wait_until
+from tests.support.amqp_scenes import number_of, open_source, publish, pump_quiet
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 queues = [QueueSpec("a", type="quorum"), QueueSpec("b", type="quorum")]
 for number, queue in enumerate(queues):
@@ -30,7 +31,7 @@ def turn():
         got.pop().ack()
 
 
-wait_until(lambda: len(seen) >= 800, turn)
+wait_until(lambda: len(seen) >= 800, 30.0, step=turn)
 pump_quiet(source, 0.3)
 assert changes == 50, changes
 assert sorted(seen) == sorted([*range(400), *range(10_000, 10_400)]), "lost, or delivered twice"

@@ -2,8 +2,9 @@ import time
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, publish, wait_until
+from tests.support.amqp_scenes import open_source, publish
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 queues = [QueueSpec("a", weight=3), QueueSpec("b", weight=1)]
 for queue in queues:
@@ -31,7 +32,7 @@ def turn():
     del got[:8]
 
 
-wait_until(lambda: len(started) >= 1000, turn)
+wait_until(lambda: len(started) >= 1000, 30.0, step=turn)
 first = started[:1000].count("a")
 assert abs(first - 750) <= 40, first
 assert most <= 40, most

@@ -5,7 +5,8 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Replacer
 from tests.programs.amqp_common import URL, fetch, queue
-from tests.support.amqp_scenes import envelope, open_publisher, wait_until
+from tests.support.amqp_scenes import envelope, open_publisher
+from tests.support.polling import wait_until
 
 greenworker.broker.amqp.connection.USER_TIMEOUT_MS = 1_000
 
@@ -25,7 +26,7 @@ for number, kind in enumerate([Addition, *[Replacement] * 999]):
     delivery = Delivery(number, "q", large, "", "q", False, Ours())
     replacer.put(kind(delivery, Outgoing(large, "q", queue=queue)), told.append)
 replacer.start()
-wait_until(lambda: len(told) == 1000)
+wait_until(lambda: len(told) == 1000, 30.0)
 assert fetch(URL, 1000) == list(range(1000))
 replacer.stop()
 publisher.close()

@@ -3,7 +3,8 @@ import time
 
 from tests.programs.amqp_common import URL, fetch, outgoing
 from tests.programs.amqp_publisher_connections.common import kill, spawn
-from tests.support.amqp_scenes import open_publisher, wait_until
+from tests.support.amqp_scenes import open_publisher
+from tests.support.polling import wait_until
 
 random.seed(1)
 publisher = open_publisher(URL)
@@ -23,7 +24,7 @@ for turn in range(1, 31):
     time.sleep(random.random() * 0.006)
     for greenlet in victims:
         kill(greenlet)
-    wait_until(lambda: len(done) == turn * 40)
+    wait_until(lambda: len(done) == turn * 40, 30.0)
 others = [number for number in fetch(URL, len(done)) if number]
 assert others == sorted(done), f"{len(others)} copies of {len(done)} messages"
 publisher.close()

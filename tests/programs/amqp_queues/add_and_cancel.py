@@ -1,7 +1,8 @@
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import open_source, publish, pump_quiet, pump_until, wait_until
+from tests.support.amqp_scenes import open_source, publish, pump_quiet, pump_until
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 classic, quorum = QueueSpec("classic"), QueueSpec("quorum", type="quorum")
 publish(URL, classic, range(2000))
@@ -22,7 +23,7 @@ def turn():
         delivery.ack()
 
 
-wait_until(lambda: sum(delivery.queue == "quorum" for delivery in got) == 100, turn)
+wait_until(lambda: sum(delivery.queue == "quorum" for delivery in got) == 100, 30.0, step=turn)
 late = [delivery for delivery in got[handed_out:] if delivery.queue == "classic"]
 assert not late, len(late)
 source.close()

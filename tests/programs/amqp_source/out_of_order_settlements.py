@@ -2,8 +2,9 @@ import random
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL
-from tests.support.amqp_scenes import number_of, open_source, publish, pump_quiet, wait_until
+from tests.support.amqp_scenes import number_of, open_source, publish, pump_quiet
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 random.seed(4)
 queue = QueueSpec("q")
@@ -31,7 +32,7 @@ def turn():
     settle_some()
 
 
-wait_until(lambda: len(acked) == 980, turn)
+wait_until(lambda: len(acked) == 980, 30.0, step=turn)
 for delivery in held:
     acked.append(number_of(delivery))
     delivery.ack()

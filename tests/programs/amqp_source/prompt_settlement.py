@@ -4,8 +4,9 @@ import time
 
 from greenworker.broker.delivery import QueueSpec
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import in_background, open_source, publish, pump_until, wait_until
+from tests.support.amqp_scenes import in_background, open_source, publish, pump_until
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 queue = QueueSpec("q")
 publish(URL, queue, range(600))
@@ -33,6 +34,6 @@ source = open_source(POOL, URL, on_delivery)
 source.start([queue], 1)
 pump_until(source, lambda: len(got) >= 100)
 began = time.monotonic()
-wait_until(lambda: len(got) >= 600, lambda: source.pump(5.0))
+wait_until(lambda: len(got) >= 600, 30.0, step=lambda: source.pump(5.0))
 print(json.dumps(time.monotonic() - began))
 source.close()

@@ -6,7 +6,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_connection
 from greenworker.broker.listener import Listener
 from tests.programs.amqp_common import URL
-from tests.support.amqp_scenes import wait_until
+from tests.support.polling import wait_until
 
 errors = []
 threading.excepthook = lambda args: errors.append(args.exc_value)
@@ -14,6 +14,6 @@ told = logging.handlers.BufferingHandler(100)
 logging.getLogger().addHandler(told)
 listener = Listener(lambda: open_connection(URL, ConnectionOptions(tls_ca=sys.argv[2])))
 listener.start()
-wait_until(lambda: listener.listening)
+wait_until(lambda: listener.listening, 30.0)
 listener.stop()
 assert errors == [] == told.buffer, (errors, told.buffer)

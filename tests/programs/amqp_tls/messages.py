@@ -4,8 +4,9 @@ import sys
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from tests.programs.amqp_common import URL, got
-from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source, wait_until
+from tests.support.amqp_scenes import envelope, number_of, open_publisher, open_source
 from tests.support.patched import POOL
+from tests.support.polling import wait_until
 
 queue = QueueSpec("q")
 publisher = open_publisher(URL, tls_ca=sys.argv[2])
@@ -25,7 +26,7 @@ def turn():
         settled += 1
 
 
-wait_until(lambda: len(got) == 1000, turn)
+wait_until(lambda: len(got) == 1000, 30.0, step=turn)
 source.flush()
 assert sorted(map(number_of, got)) == list(range(1000)) and source.unsettled == 0
 assert max(len(delivery.envelope.body) for delivery in got) == 3_000_000

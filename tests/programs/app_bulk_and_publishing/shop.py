@@ -3,7 +3,7 @@ from pathlib import Path
 
 from greenworker import App
 from tests.support.journal import note
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 app = App("shop")
 

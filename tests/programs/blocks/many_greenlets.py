@@ -9,7 +9,7 @@ from greenworker.watchdog.blocking import LOOK_INTERVAL, BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
 from tests.support.patched import POOL
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 logging.basicConfig()
 green, clock, alive = library(POOL), SystemClock(), []

@@ -5,7 +5,7 @@ import threading
 from greenworker.app.context import TaskContext, running
 from greenworker.execution.coroutines import CoroutineRunner
 from tests.programs.coroutines.common import LIB
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 
 class Timer:
@@ -29,7 +29,7 @@ runner = CoroutineRunner(LIB, Timer(), 0.1)
 
 
 def fetch():
-    until(lambda: len(lines) > 0)
+    wait_until(lambda: len(lines) > 0)
 
 
 async def forgets_to_await():
@@ -45,7 +45,7 @@ def go():
 thread = threading.Thread(target=go)
 thread.start()
 thread.join(10)
-until(lambda: len(lines) == 2)
+wait_until(lambda: len(lines) == 2)
 assert lines[0].startswith("No async task has run for 0."), lines
 assert ": task shop.fetch[7] is at <string>:" in lines[0] and "(forgets_to_await), in " in lines[0], lines
 assert lines[1].startswith("Async tasks run again, after "), lines

@@ -2,7 +2,7 @@ import asyncio
 
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
 from tests.programs.coroutines.common import in_pool, never
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 begun, caught = [], []
 
@@ -17,7 +17,7 @@ async def body():
 
 
 pool, runs, outcome = in_pool(body)
-until(lambda: begun)
+wait_until(lambda: begun)
 for limit in SoftTimeLimitExceeded(3), StopTask():
     assert runs[0].throw(limit)
 assert pool.join(5) and outcome == [limit] and caught == [asyncio.CancelledError], (outcome, caught)

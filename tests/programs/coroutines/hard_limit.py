@@ -2,7 +2,7 @@ import asyncio
 
 from greenworker.errors import StopTask
 from tests.programs.coroutines.common import in_pool, never, runner
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 begun, steps, goes_on = [], [], asyncio.Event()
 
@@ -24,9 +24,9 @@ async def go_on():
 
 limit = StopTask()
 pool, runs, outcome = in_pool(body)
-until(lambda: begun)
+wait_until(lambda: begun)
 assert runs[0].throw(limit)
-until(lambda: steps)
+wait_until(lambda: steps)
 assert not runs[0].ended
 runner.run(go_on())
 assert pool.join(5) and outcome == [limit] and steps == ["cancelled", "ended"], (outcome, steps)

@@ -3,7 +3,7 @@ import time
 
 from greenworker.errors import SoftTimeLimitExceeded
 from tests.programs.coroutines.common import in_pool, never
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 begun = []
 
@@ -25,7 +25,7 @@ async def is_cancelled_meanwhile():
 
 
 pool, runs, outcome = in_pool(cleans_up, is_cancelled_meanwhile)
-until(lambda: len(begun) == 2)
+wait_until(lambda: len(begun) == 2)
 assert runs[0].throw(SoftTimeLimitExceeded(3))
 assert pool.join(5) and outcome[0] == ("cleaned up after", (3,)), outcome
 assert isinstance(outcome[1], asyncio.CancelledError), outcome

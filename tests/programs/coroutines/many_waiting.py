@@ -1,7 +1,7 @@
 import asyncio
 
 from tests.programs.coroutines.common import in_pool, runner
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 waiting, seen = [], asyncio.Event()
 
@@ -17,6 +17,6 @@ async def go_on():
 
 
 pool, runs, outcome = in_pool(*[lambda n=n: wait(n) for n in range(50)], size=50)
-until(lambda: len(waiting) == 50)  # this thread runs meanwhile
+wait_until(lambda: len(waiting) == 50)  # this thread runs meanwhile
 runner.run(go_on())
 assert pool.join(10) and outcome == list(range(50)), outcome

@@ -4,7 +4,7 @@ import gc
 import weakref
 
 from tests.programs.coroutines.common import runner
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 
 class Request:
@@ -29,4 +29,4 @@ def run():
 
 
 seen = contextvars.Context().run(run)
-until(lambda: seen() is None)
+wait_until(lambda: seen() is None)

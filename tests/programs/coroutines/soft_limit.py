@@ -2,7 +2,7 @@ import asyncio
 
 from greenworker.errors import SoftTimeLimitExceeded
 from tests.programs.coroutines.common import in_pool, never
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 begun = []
 
@@ -23,7 +23,7 @@ async def does_not():
 
 
 pool, runs, outcome = in_pool(cleans_up, does_not)
-until(lambda: len(begun) == 2)
+wait_until(lambda: len(begun) == 2)
 for run in runs:
     assert run.throw(SoftTimeLimitExceeded(3))
 assert pool.join(5)

@@ -2,7 +2,7 @@ import asyncio
 import time
 
 from tests.programs.coroutines.common import in_pool, never, runner
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 entered = []
 
@@ -13,7 +13,7 @@ async def long():
 
 
 pool, runs, outcome = in_pool(long)
-until(lambda: entered)
+wait_until(lambda: entered)
 began = time.monotonic()
 runner.stop()
 assert pool.join(5) and time.monotonic() - began < 4

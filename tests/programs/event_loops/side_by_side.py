@@ -5,7 +5,7 @@ import time
 import greenlet
 
 from tests.programs.event_loops.common import files, side_by_side
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 inside, go_on = [], threading.Event()
 
@@ -27,7 +27,7 @@ async def body(n):
 
 
 def look():
-    until(lambda: len(inside) == 100)
+    wait_until(lambda: len(inside) == 100)
     for _ in range(10):
         time.sleep(0.001)
         try:

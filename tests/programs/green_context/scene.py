@@ -3,7 +3,7 @@ import threading
 
 from greenworker.green.backends import library
 from tests.support.patched import POOL
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 LIB = library(POOL)
 LIB.install_context_inheritance()

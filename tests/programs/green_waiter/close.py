@@ -1,5 +1,5 @@
 from tests.programs.green_waiter.common import fd, start_native, waiter
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 waiter.wait(fd, 0.01)
 waiter.close()
@@ -7,4 +7,4 @@ waiter.close()
 waiter.ring()
 done = []
 start_native(lambda: (waiter.ring(), done.append(True)), ())
-until(lambda: done)
+wait_until(lambda: done)

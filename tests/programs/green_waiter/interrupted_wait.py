@@ -1,5 +1,5 @@
 from tests.programs.green_waiter.common import LIB, far, fd, waiter
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 
 class Interrupt(BaseException):
@@ -20,7 +20,7 @@ def body(_, handle):
 
 
 runner.spawn(body, None, None)
-until(lambda: outcome)
+wait_until(lambda: outcome)
 outcome[0].throw(Interrupt(), lambda: True)
-until(lambda: len(outcome) == 3)
+wait_until(lambda: len(outcome) == 3)
 assert outcome[1:] == ["interrupted", True], outcome

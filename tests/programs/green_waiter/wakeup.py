@@ -2,7 +2,7 @@ import threading
 import time
 
 from tests.programs.green_waiter.common import fd, native_sleep, start_native, timed, waiter
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 waiter.ring()
 result, took = timed(lambda: waiter.wait(fd, 10.0))
@@ -30,6 +30,6 @@ def before_wait():
 
 
 start_native(before_wait, ())  # while nobody waits, and the hub turns
-until(lambda: rung)
+wait_until(lambda: rung)
 time.sleep(0.05)
 assert timed(lambda: waiter.wait(fd, 10.0))[1] < 5.0

@@ -1,7 +1,7 @@
 import time
 
 from tests.programs.held_interpreter.common import hold, lag, watch
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 lag.stop()
 wait_until(lambda: watch._back_at > time.monotonic() + 1)  # without beats, its pause is long

@@ -7,7 +7,7 @@ from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
 from tests.support.patched import POOL
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 os.dup2(1, 2)  # run_patched returns what is written to standard output
 clock = SystemClock()

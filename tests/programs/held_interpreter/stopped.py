@@ -2,7 +2,7 @@ import os
 import subprocess
 
 from tests.programs.held_interpreter.common import hold, looked, watch
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 subprocess.run(["sh", "-c", f"kill -STOP {os.getpid()}; sleep 0.5; kill -CONT {os.getpid()}"], check=True)
 wait_until(looked)

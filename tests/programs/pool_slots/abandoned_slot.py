@@ -1,19 +1,20 @@
 from tests.support.patched import POOL
-from tests.support.pool_scenes import Gate, started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate, started_pool
 
 pool, gate, done = started_pool(POOL, 2), Gate(), []
 stuck = [pool.submit(lambda run: gate()) for _ in range(2)]
-until(lambda: gate.inside == 2)
+wait_until(lambda: gate.inside == 2)
 waiting = [pool.submit(lambda run: done.append(run)) for _ in range(3)]
 assert pool.give_up(stuck[0]) is True and pool.give_up(stuck[0]) is False
-until(lambda: len(done) == 3)
+wait_until(lambda: len(done) == 3)
 assert pool.give_up(stuck[1]) is True
 assert pool.busy == 0 and pool.join(5) is True
 others = [pool.submit(lambda run: gate()) for _ in range(2)]
-until(lambda: gate.inside == 4)
+wait_until(lambda: gate.inside == 4)
 assert pool.give_up(others[0]) is False, "never more of them than slots"
 gate.open()
-until(lambda: all(run.ended for run in stuck + others))
+wait_until(lambda: all(run.ended for run in stuck + others))
 pool.submit(lambda run: done.append(run))
-until(lambda: len(done) == 4)
+wait_until(lambda: len(done) == 4)
 assert pool.size == 2 and pool.busy == 0

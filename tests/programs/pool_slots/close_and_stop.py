@@ -4,7 +4,8 @@ from greenworker.green.backends import library
 from greenworker.pool.base import PoolClosedError, RunState
 from greenworker.worker.pool import make_pool
 from tests.support.patched import POOL
-from tests.support.pool_scenes import Gate, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate
 
 pool = make_pool(POOL, library(POOL), 1, wake=lambda: None)
 pool.stop()  # before start
@@ -21,7 +22,7 @@ assert "was not started, or was closed" in refused()
 pool.start()
 gate, called = Gate(), []
 pool.submit(gate)
-until(lambda: gate.inside == 1)
+wait_until(lambda: gate.inside == 1)
 waiting = pool.submit(lambda run: called.append(1))
 pool.close()
 pool.close()

@@ -2,7 +2,8 @@ import contextvars
 import weakref
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import started_pool
 
 
 class Message:
@@ -20,4 +21,4 @@ def job(run):
 pool = started_pool(POOL, 1)
 pool.submit(job)
 assert pool.join(10)
-until(lambda: not left)
+wait_until(lambda: not left)

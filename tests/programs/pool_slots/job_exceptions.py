@@ -3,7 +3,8 @@ import greenlet
 from greenworker.errors import StopTask
 from greenworker.pool.base import RunState
 from tests.support.patched import POOL
-from tests.support.pool_scenes import Gate, started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate, started_pool
 
 
 class Odd(BaseException):
@@ -28,6 +29,6 @@ for exc in (ValueError(), Odd(), SystemExit(1), KeyboardInterrupt(), greenlet.Gr
 gate = Gate()
 for _ in range(2):
     pool.submit(gate)
-until(lambda: gate.inside == 2)
+wait_until(lambda: gate.inside == 2)
 gate.open()
 assert pool.join(10) and pool.busy == 0

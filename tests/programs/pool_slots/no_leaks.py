@@ -5,7 +5,8 @@ import time
 import greenlet
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import started_pool
 
 pool = started_pool(POOL, 10, reuse=False)
 
@@ -32,7 +33,7 @@ def run_jobs(count, most):
     for _ in range(count):
         pool.submit(job)
     assert pool.join(10)
-    until(lambda: left() <= most)  # the last of them end after their jobs
+    wait_until(lambda: left() <= most)  # the last of them end after their jobs
 
 
 run_jobs(20, 100)
@@ -43,5 +44,5 @@ for _ in range(50):
     pool.submit(job)
 assert pool.join(10) and len(pool._slots) == 50
 pool.stop()
-until(lambda: live() <= most)
+wait_until(lambda: live() <= most)
 assert not pool._slots

@@ -1,6 +1,7 @@
 from greenworker.pool.base import CAPABILITIES, RunState
 from tests.support.patched import POOL
-from tests.support.pool_scenes import Gate, started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate, started_pool
 
 pool, gate, begun = started_pool(POOL, 3), Gate(), []
 assert pool.capabilities is CAPABILITIES[POOL]
@@ -15,7 +16,7 @@ def job(number):
 
 
 runs = [pool.submit(job(n)) for n in range(8)]
-until(lambda: gate.inside == 3)
+wait_until(lambda: gate.inside == 3)
 assert (pool.size, pool.busy, pool.waiting) == (3, 3, 5)
 assert set(pool.runs()) == set(runs[:3]) and [r.state for r in runs] == [RunState.RUNNING] * 3 + [RunState.WAITING] * 5
 assert pool.join(0.05) is False

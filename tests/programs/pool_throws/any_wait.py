@@ -6,7 +6,8 @@ import time
 
 from greenworker.errors import StopTask
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import started_pool
 
 near, far = socket.socketpair()
 lock = threading.Lock()
@@ -37,7 +38,7 @@ def job(name):
 
 for name in waits:
     runs[name] = pool.submit(job(name))
-until(lambda: all(run.interruptible for run in runs.values()))  # then each is in its wait
+wait_until(lambda: all(run.interruptible for run in runs.values()))  # then each is in its wait
 limit = StopTask("limit")
 began = time.monotonic()
 assert all(run.throw(limit) is True for run in runs.values())

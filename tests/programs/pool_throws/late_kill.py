@@ -1,7 +1,8 @@
 import greenlet
 
 from tests.support.patched import POOL
-from tests.support.pool_scenes import started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import started_pool
 
 if POOL == "gevent":
     import gevent
@@ -20,7 +21,7 @@ for exc in (greenlet.GreenletExit(), RuntimeError("late")):
     pool.submit(lambda run: targets.append(greenlet.getcurrent()))
     assert pool.join(10)
     kill(targets[0], exc)  # parked when it arrives
-    until(lambda: targets[0].dead)
+    wait_until(lambda: targets[0].dead)
     for n in range(3):
         pool.submit(lambda run, n=n: done.append(n))
     assert pool.join(10) and done == [0, 1, 2], (exc, done)

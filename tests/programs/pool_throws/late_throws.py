@@ -1,6 +1,7 @@
 from greenworker.errors import SoftTimeLimitExceeded
 from tests.support.patched import POOL
-from tests.support.pool_scenes import Gate, started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate, started_pool
 
 pool = started_pool(POOL, 200)
 outcome, gates = {"first": [], "second": []}, {"first": Gate(), "second": Gate()}
@@ -21,14 +22,14 @@ def job(which):
 
 
 first = [pool.submit(job("first")) for _ in range(200)]
-until(lambda: len(pool.runs()) == 200)
+wait_until(lambda: len(pool.runs()) == 200)
 for run in first:
     run.throw(SoftTimeLimitExceeded())
     run.throw(SoftTimeLimitExceeded())
 second = [pool.submit(job("second")) for _ in range(200)]
 for run in first:
     run.throw(SoftTimeLimitExceeded())
-until(lambda: len(outcome["first"]) == 200 and gates["second"].inside == 200)
+wait_until(lambda: len(outcome["first"]) == 200 and gates["second"].inside == 200)
 for run in first:
     run.throw(SoftTimeLimitExceeded())
 gates["second"].open()

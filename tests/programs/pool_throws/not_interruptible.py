@@ -1,6 +1,7 @@
 from greenworker.errors import StopTask
 from tests.support.patched import POOL
-from tests.support.pool_scenes import Gate, started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate, started_pool
 
 pool, before, after = started_pool(POOL, 2), Gate(), Gate()
 
@@ -14,10 +15,10 @@ def job(run):
 
 run = pool.submit(job)
 for gate in before, after:
-    until(lambda: gate.inside)
+    wait_until(lambda: gate.inside)
     assert run.throw(StopTask()) is True  # it runs, so it is tried, and dropped
     later = pool.submit(lambda run: None)
-    until(lambda: later.ended)  # the hub has tried it, as it keeps the order
+    wait_until(lambda: later.ended)  # the hub has tried it, as it keeps the order
     assert gate.inside and run.interrupted is None
     gate.open()
 assert pool.join(10)

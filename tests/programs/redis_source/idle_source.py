@@ -8,7 +8,7 @@ from greenworker.broker.drivers import make_source
 from greenworker.broker.source import SourceOptions
 from greenworker.green.backends import library
 from tests.support.patched import POOL
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 from tests.support.redis_scenes import QUEUE, open_publisher, outgoing
 from tests.support.redis_server import client
 
@@ -41,7 +41,7 @@ for priority in (0, 3, 6, 9):
     came.clear()
     publisher.publish([outgoing(1, priority=priority)])
     began = time.monotonic()
-    until(lambda: priority in came)
+    wait_until(lambda: priority in came)
     waits.append(came[priority] - began)
 
 

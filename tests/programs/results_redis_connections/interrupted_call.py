@@ -7,8 +7,8 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import driver_at
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
-from tests.support.worker import wait_until
 
 port = int(sys.argv[1])
 with Proxy(port) as proxy:

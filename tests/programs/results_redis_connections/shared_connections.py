@@ -8,7 +8,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import driver_at
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 results = driver_at([sys.argv[1]], ConnectionOptions()).result_store(ResultsOptions(create=True))
 results.start()

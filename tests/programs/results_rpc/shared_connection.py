@@ -3,7 +3,7 @@ import threading
 
 from greenworker import App
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 app = App("rpc", broker=sys.argv[1], results="rpc://")
 address = app.results.reply_to()

@@ -4,7 +4,7 @@ import signal
 from greenworker.watchdog.guardian import Guardian
 from greenworker.worker.process.signals import END_SIGNALS, SignalListener
 from tests.programs.signal_listener.common import LIBRARY, acted
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 
 def files():

@@ -5,7 +5,7 @@ import time
 logging.disable()
 from greenworker.base.clock import SystemClock
 from greenworker.worker.timer import HeapTimer
-from tests.support.pool_scenes import until
+from tests.support.polling import wait_until
 
 timer = HeapTimer(SystemClock())
 timer.stop()  # stop before start
@@ -60,7 +60,7 @@ timer.call_later(0.05, lambda: ended.append("late"))
 assert inside.wait(5)
 stops = threading.Thread(target=timer.stop)
 stops.start()
-until(lambda: len(timer) == 0)  # it has dropped the other one
+wait_until(lambda: len(timer) == 0)  # it has dropped the other one
 assert stops.is_alive()
 goes_on.set()
 stops.join(5)

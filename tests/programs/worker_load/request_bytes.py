@@ -4,7 +4,7 @@ from pathlib import Path
 
 import gevent
 
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 
 def rss_bytes():

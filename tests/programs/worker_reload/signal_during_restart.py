@@ -2,7 +2,7 @@ import atexit
 from pathlib import Path
 
 from greenworker import App
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 app = App("shop")
 

@@ -4,7 +4,7 @@ from pathlib import Path
 from shop.words import WORD
 
 from greenworker import App
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 app = App("shop")
 os.environ.setdefault("SHOP_SETTINGS", WORD)

@@ -35,7 +35,7 @@ from shop.tasks import forget_transaction, place_order
 
 from greenworker.bridge import databases
 from greenworker.bridge.databases import share_connections
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 PLACES = 2
 TIMEOUT = 20.0  # seconds for anything that must happen

@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import client
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
 from tests.support.scene import amqp_channel
-from tests.support.worker import wait_until
 
 MAIL = "mail"  # the other queue
 LAZY = 5  # connections and greenlets that come when they are first needed; of ten kills a leak would show ten times

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
+from tests.support.polling import wait_until
 from tests.support.rabbitmq import free_port
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
-from tests.support.worker import wait_until
 
 # Seconds until a task that has just been given the start notes that it has begun: threads have to wait for their turn.
 STARTING = 0.02

@@ -5,9 +5,9 @@ from __future__ import annotations
 import signal
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
+from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, now
 from tests.support.scene import LIGHT, Marks
-from tests.support.worker import wait_until
 
 MEGABYTE = 1_000_000
 FAR = 540.0  # seconds: such an ETA never comes in a trial, and is near enough to be held in the worker

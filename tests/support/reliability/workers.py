@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, now
-from tests.support.worker import wait_until
 
 
 def killed_worker(trial: Trial) -> Figures:

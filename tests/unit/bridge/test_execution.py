@@ -28,9 +28,9 @@ from greenworker.execution.request import Stage
 from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.settings import load_settings
-from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import RecordingSource, SteppedRun, make_delivery, make_executor, raising
-from tests.support.settling import Bench as SettlerBench
+from tests.support.bench import Bench
+from tests.support.execution import RecordingSource, make_delivery, make_executor, raising
+from tests.support.settling import SettlerBench
 
 
 class Hooked(Task):  # type: ignore[misc]
@@ -59,13 +59,12 @@ class ToldRequest(CelerysRequest):  # type: ignore[misc]
         self.told.append((soft, timeout))
 
 
-class Bench:
+class CeleryBench(Bench):
     """A real executor with a timer that the test moves, and a project whose results are in memory."""
 
     def __init__(self) -> None:
         self.task_id = uuid4().hex  # all projects of this process have their results in one place
-        self.clock, self.run = FakeClock(), SteppedRun()
-        self.timer = FakeTimer(self.clock)
+        super().__init__()
         self.executor = make_executor(CeleryExecutor, timer=self.timer, clock=self.clock)
         self.celery = Celery("shop", broker="amqp://broker.invalid", backend="cache+memory://", set_as_current=False)
 
@@ -93,12 +92,6 @@ class Bench:
             message, app.tasks["shop.buy"], make_delivery(encode_task(message), self.source), 0.0, True
         )
 
-    def wait(self, seconds: float) -> None:
-        """What code in the slot does that waits."""
-        self.clock.advance(seconds)
-        self.timer.run_due()
-        self.run.wait()
-
     @property
     def state(self) -> str:
         """What is stored of the task."""
@@ -106,15 +99,15 @@ class Bench:
 
 
 @pytest.fixture(params=["plain", "celerys"])
-def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Bench:
+def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> CeleryBench:
     """Celery's tracer runs all tasks, or only those that are not plain."""
     if request.param == "plain":
         monkeypatch.setattr(trace, "build_tracer", trace.build_tracer)  # put back at the end
         replace_build_tracer()
-    return Bench()
+    return CeleryBench()
 
 
-def test_time_limits_count_in_the_body_alone(bench: Bench) -> None:
+def test_time_limits_count_in_the_body_alone(bench: CeleryBench) -> None:
     class Slow(Hooked):
         abstract = True
         then = staticmethod(lambda name: bench.wait(2))
@@ -123,7 +116,7 @@ def test_time_limits_count_in_the_body_alone(bench: Bench) -> None:
     assert bench.state == states.SUCCESS
 
 
-def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: CeleryBench, caplog: pytest.LogCaptureFixture) -> None:
     names = []
 
     class Hanging(Hooked):
@@ -139,7 +132,7 @@ def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: Bench, caplog: 
     assert "its hook on_success was ended: not done in 30 s" in caplog.text
 
 
-def test_a_before_start_that_times_out_fails_the_task(bench: Bench) -> None:
+def test_a_before_start_that_times_out_fails_the_task(bench: CeleryBench) -> None:
     names = []
 
     class Hanging(Hooked):
@@ -156,7 +149,7 @@ def test_a_before_start_that_times_out_fails_the_task(bench: Bench) -> None:
     assert "before_start hook was not done in 30 s" in str(outcome.error)
 
 
-def test_a_shutdown_before_the_body_puts_the_task_back(bench: Bench) -> None:
+def test_a_shutdown_before_the_body_puts_the_task_back(bench: CeleryBench) -> None:
     ran = []
 
     class Stopped(Hooked):
@@ -170,7 +163,7 @@ def test_a_shutdown_before_the_body_puts_the_task_back(bench: Bench) -> None:
     assert (ran, bench.state) == ([], states.PENDING)
 
 
-def test_a_body_that_swallows_its_hard_limit_has_not_succeeded(bench: Bench) -> None:
+def test_a_body_that_swallows_its_hard_limit_has_not_succeeded(bench: CeleryBench) -> None:
     def swallow() -> str:
         try:
             bench.wait(2)
@@ -182,7 +175,7 @@ def test_a_body_that_swallows_its_hard_limit_has_not_succeeded(bench: Bench) -> 
     assert bench.state == states.PENDING  # the settler stores the failure
 
 
-def test_the_projects_request_is_told_of_a_soft_limit(bench: Bench) -> None:
+def test_the_projects_request_is_told_of_a_soft_limit(bench: CeleryBench) -> None:
     ToldRequest.told = []
     outcome = bench.execute(lambda: bench.wait(2), soft_time_limit=1, Request=ToldRequest)
     assert isinstance(outcome, Failed)
@@ -200,14 +193,14 @@ def test_the_projects_request_is_told_of_a_soft_limit(bench: Bench) -> None:
         (MemoryError("full"), "full"),
     ],
 )
-def test_what_would_end_a_process_fails_the_task(bench: Bench, raised: BaseException, stored: str) -> None:
+def test_what_would_end_a_process_fails_the_task(bench: CeleryBench, raised: BaseException, stored: str) -> None:
     outcome = bench.execute(raising(raised))
     assert isinstance(outcome, Failed)
     assert str(outcome.error) == stored
     assert bench.state == states.FAILURE
 
 
-def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options_want(bench: Bench) -> None:
+def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options_want(bench: CeleryBench) -> None:
     """They want it to run again when a process is lost, which would go on for ever."""
     bench.define(acks_late=True, reject_on_worker_lost=True)
     request = bench.receive()
@@ -235,7 +228,7 @@ def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options
     ],
 )
 def test_celerys_tracer_runs_a_task_only_if_it_has_to(options: dict[str, Any], reason: str) -> None:
-    bench = Bench()
+    bench = CeleryBench()
     bench.define(**options)
     bench.receive()
     assert why_celerys(bench.celery.tasks["shop.buy"]) == reason
@@ -249,7 +242,7 @@ class OwnExecution(CelerysRequest):  # type: ignore[misc]
         return super().execute_using_pool(pool, **options)
 
 
-def test_a_task_that_has_looked_at_its_request_leaves_it_not_to_the_garbage_collector(bench: Bench) -> None:
+def test_a_task_that_has_looked_at_its_request_leaves_it_not_to_the_garbage_collector(bench: CeleryBench) -> None:
     assert bench.execute(lambda: bench.celery.tasks["shop.buy"].request.id) == Succeeded(bench.task_id)
     request = weakref.ref(bench.request)
     gc.disable()
@@ -260,12 +253,12 @@ def test_a_task_that_has_looked_at_its_request_leaves_it_not_to_the_garbage_coll
         gc.enable()
 
 
-def test_a_request_whose_code_would_never_run_is_refused(bench: Bench) -> None:
+def test_a_request_whose_code_would_never_run_is_refused(bench: CeleryBench) -> None:
     bench.define(Request=OwnExecution)
     with pytest.raises(AppError, match=r"OwnExecution overrides execute_using_pool, which greenworker never calls"):
         bench.receive()
 
 
-def test_a_request_with_what_greenworker_calls_is_taken(bench: Bench) -> None:
+def test_a_request_with_what_greenworker_calls_is_taken(bench: CeleryBench) -> None:
     bench.define(Request=ToldRequest)
     assert isinstance(bench.receive().celery, ToldRequest)

@@ -13,7 +13,7 @@ from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.round_trips import CROWD, RoundTrips
 from greenworker.errors import EncodeError, PublishError
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 PATIENCE = 30.0  # seconds
 

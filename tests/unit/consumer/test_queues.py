@@ -31,7 +31,7 @@ class Source:
         self.asked.append(f"+{queue.name}")
 
 
-class Scene:
+class QueuesBench:
     def __init__(self, *, strict_order: bool = False) -> None:
         self.full = False
         self.source: Any = Source()
@@ -54,114 +54,114 @@ class Scene:
 
 
 @pytest.fixture
-def scene() -> Scene:
-    return Scene()
+def bench() -> QueuesBench:
+    return QueuesBench()
 
 
-def test_no_room_for_results_stops_all_once_and_lets_them_go_on_once(scene: Scene) -> None:
-    assert scene.turn() == []
-    assert scene.turn(full=True) == ["-a", "-b", "-c"]
-    assert scene.turn(full=True) == []
-    assert scene.turn() == ["+a", "+b", "+c"]
-    assert scene.turn() == []
+def test_no_room_for_results_stops_all_once_and_lets_them_go_on_once(bench: QueuesBench) -> None:
+    assert bench.turn() == []
+    assert bench.turn(full=True) == ["-a", "-b", "-c"]
+    assert bench.turn(full=True) == []
+    assert bench.turn() == ["+a", "+b", "+c"]
+    assert bench.turn() == []
 
 
-def test_a_new_connection_begins_with_what_is_wanted_then(scene: Scene) -> None:
-    scene.turn(full=True)
-    assert scene.begin() == []
-    assert scene.turn() == ["+a", "+b", "+c"]
-    assert scene.begin() == ["a", "b", "c"]
-    assert scene.turn() == []
+def test_a_new_connection_begins_with_what_is_wanted_then(bench: QueuesBench) -> None:
+    bench.turn(full=True)
+    assert bench.begin() == []
+    assert bench.turn() == ["+a", "+b", "+c"]
+    assert bench.begin() == ["a", "b", "c"]
+    assert bench.turn() == []
 
 
-def test_nothing_is_consumed_over_a_lost_connection(scene: Scene) -> None:
+def test_nothing_is_consumed_over_a_lost_connection(bench: QueuesBench) -> None:
     """So that places of ``max_running`` go to other workers at once, and not after a reconnect."""
-    consumer: Any = SimpleNamespace(source=scene.source, closing=threading.Event(), queues=scene.queues)
+    consumer: Any = SimpleNamespace(source=bench.source, closing=threading.Event(), queues=bench.queues)
     assert Consumer.consumes(consumer, "a")
-    scene.source.closed = True
+    bench.source.closed = True
     assert not Consumer.consumes(consumer, "a")
 
 
-def test_a_paused_queue_is_let_go_of_until_it_is_resumed(scene: Scene) -> None:
-    scene.queues.pause("b")
-    scene.queues.pause("b")
-    assert scene.turn() == ["-b"]
-    assert (scene.queues.names, list(scene.queues.paused)) == (("a", "b", "c"), ["b"])
-    assert scene.begin() == ["a", "c"]
-    assert scene.turn(full=True) == ["-a", "-c"]
-    assert scene.turn() == ["+a", "+c"], "room for results does not resume what an operator paused"
-    scene.queues.resume("b")
-    assert scene.turn() == ["+b"]
-    assert scene.queues.paused == {}
+def test_a_paused_queue_is_let_go_of_until_it_is_resumed(bench: QueuesBench) -> None:
+    bench.queues.pause("b")
+    bench.queues.pause("b")
+    assert bench.turn() == ["-b"]
+    assert (bench.queues.names, list(bench.queues.paused)) == (("a", "b", "c"), ["b"])
+    assert bench.begin() == ["a", "c"]
+    assert bench.turn(full=True) == ["-a", "-c"]
+    assert bench.turn() == ["+a", "+c"], "room for results does not resume what an operator paused"
+    bench.queues.resume("b")
+    assert bench.turn() == ["+b"]
+    assert bench.queues.paused == {}
 
 
-def test_a_pause_of_the_last_run_holds(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
-    scene.kept.restore({"c": "2026-01-01T00:00:00+00:00", "gone": "2026-01-01T00:00:00+00:00"})
-    assert scene.begin() == ["a", "b"]
-    assert list(scene.queues.paused) == ["c"], "a queue of an older configuration is none of this worker's"
+def test_a_pause_of_the_last_run_holds(bench: QueuesBench, caplog: pytest.LogCaptureFixture) -> None:
+    bench.kept.restore({"c": "2026-01-01T00:00:00+00:00", "gone": "2026-01-01T00:00:00+00:00"})
+    assert bench.begin() == ["a", "b"]
+    assert list(bench.queues.paused) == ["c"], "a queue of an older configuration is none of this worker's"
     assert "Queue c is not consumed: it was paused at 2026-01-01T00:00:00+00:00" in caplog.text
 
 
 def test_in_strict_order_a_resumed_queue_gets_its_place_back() -> None:
-    scene = Scene(strict_order=True)
-    scene.queues.pause("b")
-    assert scene.turn() == ["-b"]
-    scene.queues.resume("b")
-    assert scene.turn() == ["-c", "+b", "+c"]
+    bench = QueuesBench(strict_order=True)
+    bench.queues.pause("b")
+    assert bench.turn() == ["-b"]
+    bench.queues.resume("b")
+    assert bench.turn() == ["-c", "+b", "+c"]
 
 
-def test_added_and_cancelled_queues_hold_over_connections(scene: Scene) -> None:
-    scene.queues.add(scene.source, QueueSpec("d", type="quorum"))
-    scene.queues.add(scene.source, QueueSpec("d"))
-    assert scene.turn() == ["+d"]
-    scene.queues.cancel("a")
-    scene.queues.cancel("never there")
-    assert scene.turn() == ["-a"]
-    assert scene.begin() == ["b", "c", "d"]
-    assert [queue.type for queue in scene.queues.specs] == ["classic", "classic", "quorum"]
-    assert "a" in scene.known, "its messages may still be in hand, and a dead letter needs to know the queue"
+def test_added_and_cancelled_queues_hold_over_connections(bench: QueuesBench) -> None:
+    bench.queues.add(bench.source, QueueSpec("d", type="quorum"))
+    bench.queues.add(bench.source, QueueSpec("d"))
+    assert bench.turn() == ["+d"]
+    bench.queues.cancel("a")
+    bench.queues.cancel("never there")
+    assert bench.turn() == ["-a"]
+    assert bench.begin() == ["b", "c", "d"]
+    assert [queue.type for queue in bench.queues.specs] == ["classic", "classic", "quorum"]
+    assert "a" in bench.known, "its messages may still be in hand, and a dead letter needs to know the queue"
 
 
-def test_what_is_cancelled_while_paused_is_consumed_when_it_is_added_again(scene: Scene) -> None:
-    scene.queues.pause("a")
-    scene.queues.cancel("a")
-    assert scene.turn() == ["-a"]
-    scene.queues.add(scene.source, scene.known["a"])
-    assert scene.turn() == ["+a"]
-    assert scene.queues.paused == {}
+def test_what_is_cancelled_while_paused_is_consumed_when_it_is_added_again(bench: QueuesBench) -> None:
+    bench.queues.pause("a")
+    bench.queues.cancel("a")
+    assert bench.turn() == ["-a"]
+    bench.queues.add(bench.source, bench.known["a"])
+    assert bench.turn() == ["+a"]
+    assert bench.queues.paused == {}
 
 
-def test_what_the_broker_refuses_changes_nothing(scene: Scene) -> None:
-    scene.source.refuses = True
+def test_what_the_broker_refuses_changes_nothing(bench: QueuesBench) -> None:
+    bench.source.refuses = True
     with pytest.raises(BrokerError):
-        scene.queues.add(scene.source, QueueSpec("d"))
-    assert scene.begin() == ["a", "b", "c"]
+        bench.queues.add(bench.source, QueueSpec("d"))
+    assert bench.begin() == ["a", "b", "c"]
 
 
-def test_a_known_queue_that_cannot_be_consumed_at_the_moment_does_not_end_the_connection(scene: Scene) -> None:
-    scene.turn(full=True)
-    scene.source.refuses = True
-    assert scene.turn() == ["+a", "+b", "+c"]
+def test_a_known_queue_that_cannot_be_consumed_at_the_moment_does_not_end_the_connection(bench: QueuesBench) -> None:
+    bench.turn(full=True)
+    bench.source.refuses = True
+    assert bench.turn() == ["+a", "+b", "+c"]
 
 
 @pytest.mark.parametrize("ask", ["pause", "resume"])
-def test_a_queue_that_is_not_consumed_is_told_with_those_that_are(scene: Scene, ask: str) -> None:
+def test_a_queue_that_is_not_consumed_is_told_with_those_that_are(bench: QueuesBench, ask: str) -> None:
     with pytest.raises(NotConsumedError, match=r"queue 'mail' is not consumed here; these are: a, b, c"):
-        getattr(scene.queues, ask)("mail")
+        getattr(bench.queues, ask)("mail")
 
 
-def test_quiet_consumes_nothing_over_connections_until_it_is_over(scene: Scene) -> None:
-    scene.queues.quiet = True
-    assert scene.turn() == ["-a", "-b", "-c"]
-    assert scene.begin() == []
-    scene.queues.quiet = False
-    assert scene.turn() == ["+a", "+b", "+c"]
-    assert scene.kept.entries == {}, "it is no pause: the next process knows nothing of it"
+def test_quiet_consumes_nothing_over_connections_until_it_is_over(bench: QueuesBench) -> None:
+    bench.queues.quiet = True
+    assert bench.turn() == ["-a", "-b", "-c"]
+    assert bench.begin() == []
+    bench.queues.quiet = False
+    assert bench.turn() == ["+a", "+b", "+c"]
+    assert bench.kept.entries == {}, "it is no pause: the next process knows nothing of it"
 
 
-def test_a_pause_is_not_lifted_by_what_all_nodes_were_told_before_it(scene: Scene) -> None:
-    scene.queues.pause("a", "2026-01-01T00:00:05+00:00")
-    scene.queues.resume("a", "2026-01-01T00:00:04.900+00:00")
-    assert "a" in scene.queues.paused
-    scene.queues.resume("a", "2026-01-01T00:00:05.100+00:00")
-    assert scene.queues.paused == {}
+def test_a_pause_is_not_lifted_by_what_all_nodes_were_told_before_it(bench: QueuesBench) -> None:
+    bench.queues.pause("a", "2026-01-01T00:00:05+00:00")
+    bench.queues.resume("a", "2026-01-01T00:00:04.900+00:00")
+    assert "a" in bench.queues.paused
+    bench.queues.resume("a", "2026-01-01T00:00:05.100+00:00")
+    assert bench.queues.paused == {}

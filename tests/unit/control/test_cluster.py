@@ -44,7 +44,7 @@ class Publisher(RecordingPublisher):
         self.published.set()
 
 
-class Scene:
+class ClusterBench:
     """One node, whose time is moved by hand."""
 
     def __init__(self) -> None:
@@ -63,9 +63,9 @@ class Scene:
 
 def elected(act: Act) -> Mapping[str, Any]:
     """The headers of the task that a node sends for ``act``."""
-    scene, publisher = Scene(), Publisher()
-    scene.app.use_publisher(publisher)
-    scene.cluster._do([act])
+    bench, publisher = ClusterBench(), Publisher()
+    bench.app.use_publisher(publisher)
+    bench.cluster._do([act])
     assert publisher.published.wait(10.0)
     task, report = publisher.sent
     assert report.envelope.body == DONE
@@ -83,15 +83,15 @@ def test_a_task_that_may_be_there_already_says_so(options: dict[str, str]) -> No
 
 
 def test_a_node_that_does_not_hear_the_others_does_not_stand(caplog: pytest.LogCaptureFixture) -> None:
-    scene = Scene()
+    bench = ClusterBench()
     caplog.set_level("INFO")
-    scene.cluster.elect("monday", "task", {"task": "tests.add"})
-    assert scene.events.told == []
+    bench.cluster.elect("monday", "task", {"task": "tests.add"})
+    assert bench.events.told == []
     assert "Election monday: this node does not stand" in caplog.text
 
 
 def test_the_timer_does_not_wait_for_receivers_that_hear_of_a_lost_node(request: pytest.FixtureRequest) -> None:
-    scene, timer_went_on, told = Scene(), threading.Event(), threading.Event()
+    bench, timer_went_on, told = ClusterBench(), threading.Event(), threading.Event()
     waited: list[bool] = []
 
     def alert(sender: str, **kwargs: Any) -> None:
@@ -100,11 +100,11 @@ def test_the_timer_does_not_wait_for_receivers_that_hear_of_a_lost_node(request:
 
     node_lost.connect(alert)
     request.addfinalizer(lambda: node_lost.disconnect(alert))
-    scene.cluster.start()
+    bench.cluster.start()
     heartbeat = {"type": "worker-heartbeat", "hostname": "other@host", "pid": 7, "clock": 1, "freq": 2.0}
-    scene.cluster.on_message(SimpleNamespace(payload=heartbeat))
-    scene.clock.advance(5.0)
-    scene.timer.run_due()
+    bench.cluster.on_message(SimpleNamespace(payload=heartbeat))
+    bench.clock.advance(5.0)
+    bench.timer.run_due()
     timer_went_on.set()
     assert told.wait(10.0)
     assert waited == [True]

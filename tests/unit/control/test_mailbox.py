@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from greenworker.control.mailbox import LIMIT, MAX_PATTERN_CHARS, PATIENCE, Turns, is_for
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.pidbox import Command
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 
 @pytest.mark.timing

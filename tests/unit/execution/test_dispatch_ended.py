@@ -15,17 +15,17 @@ from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.running import CannotTerminateError
 from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.redelivery import RETURNED
-from tests.support.dispatch_bench import Bench
+from tests.support.dispatch_bench import DispatcherBench
 from tests.support.execution import make_request
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench()
+def bench() -> DispatcherBench:
+    return DispatcherBench()
 
 
-def test_revoked_while_it_waits_for_its_time_is_settled_at_once(bench: Bench) -> None:
+def test_revoked_while_it_waits_for_its_time_is_settled_at_once(bench: DispatcherBench) -> None:
     bench.outcome = lambda request: pytest.fail("it was run")
     bench.rates.limit("tests.add", "1/h")
     bench.receive(task_id="first")
@@ -43,7 +43,7 @@ def test_revoked_while_it_waits_for_its_time_is_settled_at_once(bench: Bench) ->
     assert not bench.pool.runs, "a timer starts what was settled"
 
 
-def test_revoked_before_it_comes_and_its_retries(bench: Bench) -> None:
+def test_revoked_before_it_comes_and_its_retries(bench: DispatcherBench) -> None:
     bench.outcome = lambda request: pytest.fail("it was run")
     bench.dispatcher.revoke(["a"])
     bench.receive(task_id="a", eta=bench.later(1_000_000))
@@ -53,7 +53,7 @@ def test_revoked_before_it_comes_and_its_retries(bench: Bench) -> None:
     assert bench.settled == [Revoked("revoked")] * 2
 
 
-def test_terminate_ends_running_bodies_of_these_ids_and_stamps(bench: Bench) -> None:
+def test_terminate_ends_running_bodies_of_these_ids_and_stamps(bench: DispatcherBench) -> None:
     stamped = {"stamps": {"tenant": "a"}, "stamped_headers": ["tenant"]}
     bench.receive(task_id="a")
     bench.receive(task_id="b", **stamped)
@@ -74,7 +74,7 @@ def test_terminate_ends_running_bodies_of_these_ids_and_stamps(bench: Bench) -> 
     assert bench.settled == [Succeeded("c"), Revoked("terminated"), Revoked("terminated")]
 
 
-def test_terminate_says_where_the_pool_cannot(bench: Bench) -> None:
+def test_terminate_says_where_the_pool_cannot(bench: DispatcherBench) -> None:
     bench.pool.capabilities = CAPABILITIES["threads"]
     bench.receive(task_id="a")
 
@@ -89,7 +89,7 @@ def test_terminate_says_where_the_pool_cannot(bench: Bench) -> None:
     assert bench.settled == [Succeeded(None)]
 
 
-def test_give_back_requeues_all_that_has_not_started(bench: Bench) -> None:
+def test_give_back_requeues_all_that_has_not_started(bench: DispatcherBench) -> None:
     waiting, deferred = bench.receive(tag=1), bench.receive(tag=2, eta=bench.later(5))
     running = bench.receive(tag=3)
     running.move(Move.START)
@@ -101,7 +101,7 @@ def test_give_back_requeues_all_that_has_not_started(bench: Bench) -> None:
     assert len(bench.pool.runs) == 2  # the timer of what was given back starts nothing
 
 
-def test_what_has_a_slot_but_no_connection_any_more_does_not_start(bench: Bench) -> None:
+def test_what_has_a_slot_but_no_connection_any_more_does_not_start(bench: DispatcherBench) -> None:
     """Where slots are threads, one may have taken it just before the loop gives all others back."""
     bench.outcome = lambda request: pytest.fail("others have its message, and it would run twice")
     request = bench.receive()
@@ -110,7 +110,7 @@ def test_what_has_a_slot_but_no_connection_any_more_does_not_start(bench: Bench)
     assert (request.stage, len(bench.ledger), bench.limits.gone) == (Stage.SETTLED, 0, [request])
 
 
-def test_due_after_it_was_given_back_does_nothing(bench: Bench) -> None:
+def test_due_after_it_was_given_back_does_nothing(bench: DispatcherBench) -> None:
     bench.receive(eta=bench.later(5))
     bench.clock.advance(5)
     bench.timer.run_due()  # the loop has been asked, and its turn comes after the connection is lost
@@ -119,13 +119,13 @@ def test_due_after_it_was_given_back_does_nothing(bench: Bench) -> None:
     assert (bench.dispatcher.deferred, len(bench.pool.runs)) == (0, 0)
 
 
-def test_closed_pool_gives_the_message_back(bench: Bench) -> None:
+def test_closed_pool_gives_the_message_back(bench: DispatcherBench) -> None:
     bench.pool.open = False
     assert bench.receive().stage is Stage.SETTLED
     assert bench.source.settled == [(1, Settlement.REQUEUE)]
 
 
-def test_late_outcome_is_dropped_and_said(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_late_outcome_is_dropped_and_said(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.receive()
 
     def abandoned(request: Request) -> Outcome:
@@ -138,7 +138,7 @@ def test_late_outcome_is_dropped_and_said(bench: Bench, caplog: pytest.LogCaptur
     assert "ended after it was settled" in caplog.text
 
 
-def test_put_back_running_interrupts_each_body(bench: Bench) -> None:
+def test_put_back_running_interrupts_each_body(bench: DispatcherBench) -> None:
     request = bench.receive()
     run = bench.pool.runs[0]
 
@@ -152,7 +152,7 @@ def test_put_back_running_interrupts_each_body(bench: Bench) -> None:
     assert (bench.settled, request.stage) == ([PutBack()], Stage.SETTLED)
 
 
-def test_fault_of_our_own_gives_the_message_back(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_fault_of_our_own_gives_the_message_back(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.receive()
 
     def broken(request: Request) -> Outcome:
@@ -172,7 +172,7 @@ def test_suspects_wait_without_a_slot_and_go_back_with_all_others(tmp_path: Path
     starts = SqliteStarts(tmp_path / "starts.db", None)
     for task_id in ("one", "two"):
         starts.write(f"{task_id}:0", Start(1, False, "elsewhere boot 1 1"))
-    bench = Bench(starts=starts)
+    bench = DispatcherBench(starts=starts)
     requests = [
         make_request(app=bench.app, source=bench.source, task_id=each, redelivered=True) for each in ("one", "two")
     ]
@@ -197,7 +197,7 @@ def test_a_task_that_is_put_aside_keeps_its_record_and_says_that_it_had_come_bac
     starts = SqliteStarts(tmp_path / "starts.db", None)
     record = Start(1, False, "elsewhere boot 1 1")
     starts.write("id-1:0", record)
-    bench = Bench(starts=starts)
+    bench = DispatcherBench(starts=starts)
     bench.limits.full = True
     first = make_request(app=bench.app, source=bench.source, redelivered=True)
     bench.ledger.add(first)
@@ -218,7 +218,7 @@ def test_a_task_that_is_put_aside_keeps_its_record_and_says_that_it_had_come_bac
 
 
 def test_an_overdue_request_is_settled_without_its_body_whose_outcome_is_dropped(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: DispatcherBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     late = TimedOut(2.0)
 

@@ -32,41 +32,22 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Request
 from greenworker.settings import Settings
 from greenworker.watchdog.preemption import SIGNAL, preemption
-from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import make_executor, make_request, raising
+from tests.support.bench import Bench
+from tests.support.execution import SteppedRun, make_executor, make_request, raising
 
 
-class ManualRun:
-    """A run into which the body itself throws, at a moment of its choice, as a hub would while it waits."""
-
-    def __init__(self) -> None:
-        self.interruptible = False
-        self.interrupted: BaseException | None = None
-        self.pending: list[BaseException] = []
+class ManualRun(SteppedRun):
+    """A run that refuses a throw while it is not interruptible, as a pool does."""
 
     def throw(self, exc: BaseException) -> bool:
-        if not self.interruptible:
-            return False
-        self.pending.append(exc)
-        return True
-
-    def raise_here(self, exc: BaseException) -> None:
-        self.interrupted = exc
-        raise exc
-
-    def yield_to_hub(self) -> None:
-        """What a green wait does: an exception that was thrown is raised here."""
-        if self.pending and self.interruptible:
-            self.interrupted = self.pending.pop(0)
-            raise self.interrupted
+        return self.interruptible and super().throw(exc)
 
 
-class Bench:
+class ExecutorBench(Bench):
     """An executor whose timer the test moves, and one task whose body the test gives."""
 
     def __init__(self, coroutines: CoroutineRunner, *, limits: bool = True) -> None:
-        self.clock = FakeClock()
-        self.timer = FakeTimer(self.clock)
+        super().__init__()
         self.run = ManualRun()
         self.overdue: list[Outcome] = []
         self.executor = make_executor(
@@ -77,12 +58,6 @@ class Bench:
             limits=limits,
         )
 
-    def wait(self, seconds: float) -> None:
-        """A body that sleeps: time passes, what is due is thrown."""
-        self.clock.advance(seconds)
-        self.timer.run_due()
-        self.run.yield_to_hub()
-
     def execute(self, body: Callable[..., Any], *, message: dict[str, Any] | None = None, **options: Any) -> Outcome:
         app = App("tests", settings=Settings())
         app.task(name="tests.body", **options)(body)
@@ -91,11 +66,11 @@ class Bench:
 
 
 @pytest.fixture
-def bench(coroutines: CoroutineRunner) -> Bench:
-    return Bench(coroutines)
+def bench(coroutines: CoroutineRunner) -> ExecutorBench:
+    return ExecutorBench(coroutines)
 
 
-def test_value(bench: Bench) -> None:
+def test_value(bench: ExecutorBench) -> None:
     def body(x: int, y: int) -> int:
         return x + y
 
@@ -103,7 +78,7 @@ def test_value(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("kind", [ValueError, SystemExit, KeyboardInterrupt, GeneratorExit, MemoryError])
-def test_whatever_is_raised_is_a_failure(bench: Bench, kind: type[BaseException]) -> None:
+def test_whatever_is_raised_is_a_failure(bench: ExecutorBench, kind: type[BaseException]) -> None:
     outcome = bench.execute(raising(kind("x")))
     assert isinstance(outcome, Failed)
     assert type(outcome.error) is kind
@@ -111,25 +86,25 @@ def test_whatever_is_raised_is_a_failure(bench: Bench, kind: type[BaseException]
     assert "raise exc" in outcome.traceback
 
 
-def test_wrong_arguments_are_a_failure_of_the_task(bench: Bench) -> None:
+def test_wrong_arguments_are_a_failure_of_the_task(bench: ExecutorBench) -> None:
     outcome = bench.execute(lambda: None, message={"args": [1, 2, 3]})
     assert isinstance(outcome, Failed)
     assert isinstance(outcome.error, TypeError)
 
 
-def test_throws_makes_a_failure_expected(bench: Bench) -> None:
+def test_throws_makes_a_failure_expected(bench: ExecutorBench) -> None:
     outcome = bench.execute(raising(KeyError("x")), throws=(LookupError,))
     assert isinstance(outcome, Failed)
     assert outcome.expected
 
 
-def test_what_a_task_asks_for(bench: Bench) -> None:
+def test_what_a_task_asks_for(bench: ExecutorBench) -> None:
     assert bench.execute(raising(Ignore())) == Ignored()
     assert bench.execute(raising(Reject("no", requeue=True))) == Rejected("no", True)
     assert isinstance(bench.execute(raising(Retry("later"))), Retried)
 
 
-def test_autoretry_until_the_retries_are_used_up(bench: Bench) -> None:
+def test_autoretry_until_the_retries_are_used_up(bench: ExecutorBench) -> None:
     options = {"autoretry_for": (OSError,), "max_retries": 2, "retry_backoff": False, "default_retry_delay": 7}
     first = bench.execute(raising(OSError("x")), **options)
     assert isinstance(first, Retried)
@@ -139,7 +114,7 @@ def test_autoretry_until_the_retries_are_used_up(bench: Bench) -> None:
     assert isinstance(last.error, OSError)
 
 
-def test_soft_limit_can_be_caught(bench: Bench) -> None:
+def test_soft_limit_can_be_caught(bench: ExecutorBench) -> None:
     def body() -> str:
         try:
             bench.wait(5)
@@ -150,13 +125,13 @@ def test_soft_limit_can_be_caught(bench: Bench) -> None:
     assert bench.execute(body, soft_time_limit=5) == Succeeded("cleaned up")
 
 
-def test_soft_limit_not_caught_is_a_failure(bench: Bench) -> None:
+def test_soft_limit_not_caught_is_a_failure(bench: ExecutorBench) -> None:
     outcome = bench.execute(lambda: bench.wait(5), soft_time_limit=5)
     assert isinstance(outcome, Failed)
     assert isinstance(outcome.error, SoftTimeLimitExceeded)
 
 
-def test_hard_limit_is_not_caught_by_except_exception(bench: Bench) -> None:
+def test_hard_limit_is_not_caught_by_except_exception(bench: ExecutorBench) -> None:
     def body() -> None:
         try:
             bench.wait(5)
@@ -170,7 +145,7 @@ def test_hard_limit_is_not_caught_by_except_exception(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("then", ["return", "raise"])
-def test_swallowed_hard_limit_is_still_the_outcome(bench: Bench, then: str) -> None:
+def test_swallowed_hard_limit_is_still_the_outcome(bench: ExecutorBench, then: str) -> None:
     def body() -> str:
         try:
             bench.wait(5)
@@ -183,7 +158,7 @@ def test_swallowed_hard_limit_is_still_the_outcome(bench: Bench, then: str) -> N
     assert isinstance(outcome, TimedOut)
 
 
-def test_each_limit_is_raised_once_in_a_body_that_computes(bench: Bench) -> None:
+def test_each_limit_is_raised_once_in_a_body_that_computes(bench: ExecutorBench) -> None:
     """What the signal does between two of its lines. The timer comes late, and has nothing left to raise."""
     raised = []
 
@@ -240,7 +215,7 @@ def log() -> None:
 
 @pytest.mark.parametrize("hold_lock", [send_event, log])
 def test_a_body_is_neither_interrupted_nor_put_to_sleep_while_it_holds_a_lock_of_everybody(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, hold_lock: Callable[[], None]
+    bench: ExecutorBench, monkeypatch: pytest.MonkeyPatch, hold_lock: Callable[[], None]
 ) -> None:
     monkeypatch.setattr(time, "sleep", fall_asleep)
     steps = []
@@ -266,7 +241,7 @@ def test_a_body_is_neither_interrupted_nor_put_to_sleep_while_it_holds_a_lock_of
 
 @pytest.mark.parametrize("ending", [False, True])
 def test_a_task_is_not_switched_out_before_it_was_interrupted(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, ending: bool
+    bench: ExecutorBench, monkeypatch: pytest.MonkeyPatch, ending: bool
 ) -> None:
     """A terminate is on its way, but the task may still finish first, and then its result counts."""
     monkeypatch.setattr(time, "sleep", fall_asleep)
@@ -281,7 +256,7 @@ def test_a_task_is_not_switched_out_before_it_was_interrupted(
         assert bench.execute(body) == Succeeded("finished")
 
 
-def test_a_limit_is_not_put_off_for_ever_by_a_lock(bench: Bench) -> None:
+def test_a_limit_is_not_put_off_for_ever_by_a_lock(bench: ExecutorBench) -> None:
     def body() -> None:
         bench.clock.advance(1 + LOCKING_TIMEOUT)
         log()
@@ -291,7 +266,7 @@ def test_a_limit_is_not_put_off_for_ever_by_a_lock(bench: Bench) -> None:
         assert isinstance(bench.execute(body, time_limit=1), TimedOut)
 
 
-def test_a_body_that_goes_on_after_its_hard_limit_is_overdue_once(bench: Bench) -> None:
+def test_a_body_that_goes_on_after_its_hard_limit_is_overdue_once(bench: ExecutorBench) -> None:
     def body(seconds: float) -> None:
         for _ in range(10):
             try:
@@ -305,33 +280,33 @@ def test_a_body_that_goes_on_after_its_hard_limit_is_overdue_once(bench: Bench) 
     assert bench.overdue == [TimedOut(2.0)]
 
 
-def test_limit_due_after_the_body_ended_changes_nothing(bench: Bench) -> None:
+def test_limit_due_after_the_body_ended_changes_nothing(bench: ExecutorBench) -> None:
     assert bench.execute(lambda: "done", time_limit=5, soft_time_limit=4) == Succeeded("done")
     assert bench.timer.pending == 0
     assert not interrupt(bench.request, bench.run, PutBack())  # type: ignore[arg-type]
 
 
-def test_limits_of_the_message_come_first(bench: Bench) -> None:
+def test_limits_of_the_message_come_first(bench: ExecutorBench) -> None:
     outcome = bench.execute(lambda: bench.wait(2), message={"time_limit": 1.0}, time_limit=50)
     assert isinstance(outcome, TimedOut)
     assert outcome.limit == 1.0
 
 
 def test_pool_without_limits_sets_no_timer(coroutines: CoroutineRunner) -> None:
-    bench = Bench(coroutines, limits=False)
+    bench = ExecutorBench(coroutines, limits=False)
     assert bench.execute(lambda: bench.timer.pending, time_limit=5) == Succeeded(0)
 
 
-def test_put_back_ends_the_body(bench: Bench) -> None:
+def test_put_back_ends_the_body(bench: ExecutorBench) -> None:
     def body() -> None:
         assert interrupt(bench.request, bench.run, PutBack())  # type: ignore[arg-type]
-        bench.run.yield_to_hub()
+        bench.run.wait()
 
     assert bench.execute(body) == PutBack()
     assert isinstance(bench.run.interrupted, StopTask)
 
 
-def test_coroutine(bench: Bench) -> None:
+def test_coroutine(bench: ExecutorBench) -> None:
     async def body(x: int) -> int:
         await asyncio.sleep(0)
         return x + 1
@@ -339,7 +314,7 @@ def test_coroutine(bench: Bench) -> None:
     assert bench.execute(body, message={"args": [1]}) == Succeeded(2)
 
 
-def test_coroutine_that_raises(bench: Bench) -> None:
+def test_coroutine_that_raises(bench: ExecutorBench) -> None:
     async def body() -> None:
         raise KeyError("x")
 
@@ -348,7 +323,7 @@ def test_coroutine_that_raises(bench: Bench) -> None:
     assert isinstance(outcome.error, KeyError)
 
 
-def test_bound_task_sees_its_request(bench: Bench) -> None:
+def test_bound_task_sees_its_request(bench: ExecutorBench) -> None:
     def body(self: Any) -> tuple[str, int, str]:
         return self.request.id, self.request.retries, self.request.hostname
 
@@ -356,7 +331,7 @@ def test_bound_task_sees_its_request(bench: Bench) -> None:
     assert outcome == Succeeded(("abc", 1, "node@host"))
 
 
-def test_bare_retry_is_bounded_too(bench: Bench) -> None:
+def test_bare_retry_is_bounded_too(bench: ExecutorBench) -> None:
     assert isinstance(bench.execute(raising(Retry("again")), max_retries=1), Retried)
     outcome = bench.execute(raising(Retry("again")), message={"retries": 1}, max_retries=1)
     assert isinstance(outcome, Failed)

@@ -27,7 +27,7 @@ from greenworker.protocol.message import TaskMessage, decode_task
 from tests.support.execution import RecordingSource, make_delivery
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
-from tests.support.settling import Bench
+from tests.support.settling import SettlerBench
 
 HAS_ID = {"task_id": "next"}
 NO_REST = {"chain": None}
@@ -35,9 +35,9 @@ FAILED = Failed(ValueError("wrong"), "Traceback ...")
 
 
 @pytest.fixture
-def bench(caplog: pytest.LogCaptureFixture) -> Bench:
+def bench(caplog: pytest.LogCaptureFixture) -> SettlerBench:
     caplog.set_level(logging.INFO)
-    return Bench()
+    return SettlerBench()
 
 
 def signature(task: str = "other.note", *args: Any, **more: Any) -> dict[str, Any]:
@@ -46,11 +46,11 @@ def signature(task: str = "other.note", *args: Any, **more: Any) -> dict[str, An
     return {**plain, **more}
 
 
-def sent(bench: Bench) -> list[TaskMessage]:
+def sent(bench: SettlerBench) -> list[TaskMessage]:
     return [decode_task(each.outgoing.envelope, ["json"]) for each in bench.replacer.replacements]
 
 
-def test_a_link_gets_the_result_first_and_its_family(bench: Bench) -> None:
+def test_a_link_gets_the_result_first_and_its_family(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature("other.note", 1)], root_id="root")
     [message] = sent(bench)
     assert (message.task, message.args) == ("other.note", [4, 1])
@@ -58,12 +58,12 @@ def test_a_link_gets_the_result_first_and_its_family(bench: Bench) -> None:
     assert bench.results.documents[0]["children"] == [[[message.id, None], None]]
 
 
-def test_an_immutable_link_gets_its_own_arguments_alone(bench: Bench) -> None:
+def test_an_immutable_link_gets_its_own_arguments_alone(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature("other.note", 1, immutable=True)])
     assert sent(bench)[0].args == [1]
 
 
-def test_a_links_options_are_heeded(bench: Bench) -> None:
+def test_a_links_options_are_heeded(bench: SettlerBench) -> None:
     options = {"queue": "others", "priority": 3, "task_id": "given", "countdown": 5, "retry_policy": {"max": 1}}
     bench.settle(Succeeded(4), callbacks=[signature(options={**options, "link": [signature("third")]})])
     [entry], [message] = bench.replacer.replacements, sent(bench)
@@ -72,7 +72,7 @@ def test_a_links_options_are_heeded(bench: Bench) -> None:
     assert [link["task"] for link in message.callbacks or ()] == ["third"]
 
 
-def test_the_result_is_stored_first_then_each_link_is_confirmed_then_the_ack(bench: Bench) -> None:
+def test_the_result_is_stored_first_then_each_link_is_confirmed_then_the_ack(bench: SettlerBench) -> None:
     bench.results.held = True
     steps: list[Any] = []
     bench.replacer.before = lambda entry: steps.append((type(entry), list(bench.settlements)))
@@ -84,19 +84,19 @@ def test_the_result_is_stored_first_then_each_link_is_confirmed_then_the_ack(ben
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_links_follow_without_a_stored_result(bench: Bench) -> None:
+def test_links_follow_without_a_stored_result(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature()], ignore_result=True)
     assert bench.results.documents == []
     assert len(sent(bench)) == 1
 
 
-def test_links_follow_a_task_that_acked_when_it_started(bench: Bench) -> None:
+def test_links_follow_a_task_that_acked_when_it_started(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")], acks_late=False)
     assert [message.task for message in sent(bench)] == ["a", "b"]
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_a_rejected_task_has_failed_for_its_errbacks_and_its_letter_goes_out_last(bench: Bench) -> None:
+def test_a_rejected_task_has_failed_for_its_errbacks_and_its_letter_goes_out_last(bench: SettlerBench) -> None:
     follow = {"errbacks": [signature("a"), signature("b")], "chain": [signature(options=HAS_ID)]}
     bench.settle(Rejected("no stock", requeue=False), **follow)
     *errbacks, letter = bench.replacer.replacements
@@ -108,12 +108,12 @@ def test_a_rejected_task_has_failed_for_its_errbacks_and_its_letter_goes_out_las
 
 
 @pytest.mark.parametrize("outcome", [Ignored(), Revoked("expired"), PutBack(), Rejected("later", requeue=True)])
-def test_other_outcomes_send_none(bench: Bench, outcome: Outcome) -> None:
+def test_other_outcomes_send_none(bench: SettlerBench, outcome: Outcome) -> None:
     bench.settle(outcome, callbacks=[signature()], errbacks=[signature()], chain=[signature()])
     assert bench.replacer.replacements == []
 
 
-def test_a_retry_keeps_its_links_and_sends_none(bench: Bench) -> None:
+def test_a_retry_keeps_its_links_and_sends_none(bench: SettlerBench) -> None:
     bench.settle(Retried(Retry(when=5.0), ""), callbacks=[signature("a")], errbacks=[signature("b")])
     [message] = sent(bench)
     assert (message.task, message.retries) == ("tests.add", 1)
@@ -121,14 +121,14 @@ def test_a_retry_keeps_its_links_and_sends_none(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("outcome", [FAILED, TimedOut(3.0)])
-def test_an_errback_that_is_not_here_is_sent_with_the_tasks_id(bench: Bench, outcome: Outcome) -> None:
+def test_an_errback_that_is_not_here_is_sent_with_the_tasks_id(bench: SettlerBench, outcome: Outcome) -> None:
     bench.settle(outcome, errbacks=[signature("other.errback", 1)], callbacks=[signature()])
     [message] = sent(bench)
     assert (message.task, message.args) == ("other.errback", ["id-1", 1])
     assert (message.parent_id, message.root_id) == ("id-1", "id-1")
 
 
-def test_errbacks_that_are_here_are_called_or_sent_by_what_they_take(bench: Bench) -> None:
+def test_errbacks_that_are_here_are_called_or_sent_by_what_they_take(bench: SettlerBench) -> None:
     calls: list[Any] = []
 
     @bench.app.task(name="new")
@@ -149,7 +149,7 @@ def test_errbacks_that_are_here_are_called_or_sent_by_what_they_take(bench: Benc
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_an_errback_that_raises_harms_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_errback_that_raises_harms_nothing(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     @bench.app.task(name="raises")
     def raises(request: Any, exc: Any, traceback: Any) -> None:
         raise RuntimeError("errback")
@@ -167,7 +167,7 @@ def test_an_errback_that_hangs_is_ended_and_the_slot_goes_on(pool: str) -> None:
     assert run_patched(pool, scene).splitlines()[-1] == "passed"
 
 
-def test_no_errback_is_called_while_the_worker_stops(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_no_errback_is_called_while_the_worker_stops(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     @bench.app.task(name="new")
     def new(request: Any, exc: Any, traceback: Any) -> None:
         raise AssertionError("called")
@@ -177,7 +177,7 @@ def test_no_errback_is_called_while_the_worker_stops(bench: Bench, caplog: pytes
     assert [message.task for message in sent(bench)] == ["sent"]
 
 
-def test_the_next_of_a_chain_gets_the_rest(bench: Bench) -> None:
+def test_the_next_of_a_chain_gets_the_rest(bench: SettlerBench) -> None:
     chain = [signature("third"), signature("second", 1, options={"task_id": "s"})]
     bench.settle(Succeeded(4), chain=chain)
     [message] = sent(bench)
@@ -185,7 +185,7 @@ def test_the_next_of_a_chain_gets_the_rest(bench: Bench) -> None:
     assert message.chain == [signature("third")]
 
 
-def test_a_failure_fails_the_rest_of_its_chain(bench: Bench) -> None:
+def test_a_failure_fails_the_rest_of_its_chain(bench: SettlerBench) -> None:
     """Or who waits for the last task waits for ever."""
     bench.settle(FAILED, chain=[signature(options={"task_id": "third"}), signature(options={"task_id": "second"})])
     assert [(each["task_id"], each["status"]) for each in bench.results.documents] == [
@@ -196,7 +196,7 @@ def test_a_failure_fails_the_rest_of_its_chain(bench: Bench) -> None:
     assert bench.replacer.replacements == []
 
 
-def test_groups_and_chains_as_links(bench: Bench) -> None:
+def test_groups_and_chains_as_links(bench: SettlerBench) -> None:
     group = signature("celery.group", kwargs={"tasks": [signature("a"), signature("b")]}, subtask_type="group")
     chain = signature(
         "celery.chain", kwargs={"tasks": [signature("c", options=NO_REST), signature("d")]}, subtask_type="chain"
@@ -207,7 +207,7 @@ def test_groups_and_chains_as_links(bench: Bench) -> None:
     assert messages[2].chain == [signature("d")]
 
 
-def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: Bench) -> None:
+def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> None:
     """``first | group(a | b | c, d) | last``: in a message, what comes next is the last of its chain."""
     inner = signature("celery.chain", kwargs={"tasks": [*map(signature, "abc")]}, subtask_type="chain")
     group = signature("celery.group", kwargs={"tasks": [inner, signature("d")]}, subtask_type="group")
@@ -234,7 +234,7 @@ def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: Bench) -> None:
 )
 @pytest.mark.parametrize("kind", ["callbacks", "errbacks"])
 def test_a_link_that_is_wrong_is_told_and_the_others_go_out(
-    bench: Bench, caplog: pytest.LogCaptureFixture, link: Any, what: str | None, kind: str
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture, link: Any, what: str | None, kind: str
 ) -> None:
     outcome = Succeeded(4) if kind == "callbacks" else FAILED
     bench.settle(outcome, **{kind: [link, signature("good")]})
@@ -245,13 +245,15 @@ def test_a_link_that_is_wrong_is_told_and_the_others_go_out(
         assert "tests.add[id-1]" in caplog.text
 
 
-def test_a_result_that_a_link_cannot_carry_is_told(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_result_that_a_link_cannot_carry_is_told(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.settle(Succeeded(object()), callbacks=[signature()], ignore_result=True)
     assert "tests.add[id-1]: its link other.note is not sent: EncodeError" in caplog.text
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_whoever_waits_for_the_end_of_a_chain_is_told_that_a_result_is_too_much_for_the_next_task(bench: Bench) -> None:
+def test_whoever_waits_for_the_end_of_a_chain_is_told_that_a_result_is_too_much_for_the_next_task(
+    bench: SettlerBench,
+) -> None:
     value: list[Any] = []
     for _ in range(198):  # a result may be as deep as an argument, but the message around it is not
         value = [value]
@@ -267,13 +269,13 @@ def test_whoever_waits_for_the_end_of_a_chain_is_told_that_a_result_is_too_much_
     assert bench.results.documents[0]["result"]["exc_type"] == "EncodeError"
 
 
-def test_a_result_that_cannot_be_stored_is_a_failure_to_its_errbacks_too(bench: Bench) -> None:
+def test_a_result_that_cannot_be_stored_is_a_failure_to_its_errbacks_too(bench: SettlerBench) -> None:
     bench.settle(Succeeded(object()), callbacks=[signature("link", immutable=True)], errbacks=[signature("errback")])
     assert bench.states == ["FAILURE"]
     assert [message.task for message in sent(bench)] == ["errback"]
 
 
-def test_a_chord_is_told_and_its_task_runs(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_chord_is_told_and_its_task_runs(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.settle(Succeeded(4), chord=signature("the.body"), group="g")
     assert "chords are not here" in caplog.text
     assert "the.body" in caplog.text
@@ -281,7 +283,7 @@ def test_a_chord_is_told_and_its_task_runs(bench: Bench, caplog: pytest.LogCaptu
 
 
 def test_a_link_that_no_message_can_hold_is_told_and_the_rest_go_out(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.replacer.before = lambda entry: Fate.UNSENDABLE
     bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")])
@@ -291,7 +293,7 @@ def test_a_link_that_no_message_can_hold_is_told_and_the_rest_go_out(
 
 
 @pytest.mark.parametrize("dropped", [0, 1])
-def test_a_redelivery_meanwhile_takes_over_what_is_left(bench: Bench, dropped: int) -> None:
+def test_a_redelivery_meanwhile_takes_over_what_is_left(bench: SettlerBench, dropped: int) -> None:
     """The connection was lost while link number ``dropped`` was on its way, and the message came again to us."""
     again = RecordingSource()
     request: Request | None = None
@@ -313,7 +315,7 @@ def test_a_redelivery_meanwhile_takes_over_what_is_left(bench: Bench, dropped: i
     assert again.settled == [(2, Settlement.ACK)]
 
 
-def test_a_dropped_link_leaves_the_task_to_come_again(bench: Bench) -> None:
+def test_a_dropped_link_leaves_the_task_to_come_again(bench: SettlerBench) -> None:
     bench.replacer.before = lambda entry: Fate.DROPPED
     bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")])
     assert len(bench.replacer.replacements) == 1
@@ -322,7 +324,7 @@ def test_a_dropped_link_leaves_the_task_to_come_again(bench: Bench) -> None:
 
 
 def test_the_context_has_them() -> None:
-    bench = Bench()
+    bench = SettlerBench()
     links = {"callbacks": [signature("a")], "errbacks": [signature("b")], "chain": [signature("c")]}
     context = bench.settle(Succeeded(1), **links, root_id="r", parent_id="p", group="g", group_index=2).task_context()
     assert (context.callbacks, context.errbacks, context.chain) == tuple(links.values())

@@ -29,13 +29,13 @@ from greenworker.execution.request import Move, Stage
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
 from tests.support.execution import RecordingSource, make_delivery, make_request
-from tests.support.settling import Bench
+from tests.support.settling import SettlerBench
 
 
 @pytest.fixture
-def bench(caplog: pytest.LogCaptureFixture) -> Bench:
+def bench(caplog: pytest.LogCaptureFixture) -> SettlerBench:
     caplog.set_level(logging.INFO)  # before the TaskLog, which asks once whether anybody listens
-    return Bench()
+    return SettlerBench()
 
 
 ERROR = ValueError("wrong")
@@ -57,7 +57,7 @@ def test_every_outcome_has_a_rule() -> None:
 
 
 @pytest.mark.parametrize("name", LATE)
-def test_late_ack(bench: Bench, name: str) -> None:
+def test_late_ack(bench: SettlerBench, name: str) -> None:
     outcome, states, settlement = LATE[name]
     request = bench.settle(outcome)
     assert bench.states == states
@@ -67,7 +67,7 @@ def test_late_ack(bench: Bench, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LATE)
-def test_early_ack_settles_once_and_first(bench: Bench, name: str) -> None:
+def test_early_ack_settles_once_and_first(bench: SettlerBench, name: str) -> None:
     outcome, states, _ = LATE[name]
     bench.settle(outcome, acks_late=False)
     assert bench.settlements == [Settlement.ACK]
@@ -75,12 +75,12 @@ def test_early_ack_settles_once_and_first(bench: Bench, name: str) -> None:
     assert len(bench.ledger) == 0
 
 
-def test_put_back_of_an_early_ack_fails_as_lost(bench: Bench) -> None:
+def test_put_back_of_an_early_ack_fails_as_lost(bench: SettlerBench) -> None:
     bench.settle(PutBack(), acks_late=False)
     assert bench.results.documents[0]["result"]["exc_type"] == "TaskLostError"
 
 
-def test_ack_waits_for_the_stored_result(bench: Bench) -> None:
+def test_ack_waits_for_the_stored_result(bench: SettlerBench) -> None:
     bench.results.held = True
     request = bench.settle(Succeeded(4))
     assert (bench.settlements, request.stage, len(bench.ledger)) == ([], Stage.FINISHED, 1)
@@ -88,7 +88,7 @@ def test_ack_waits_for_the_stored_result(bench: Bench) -> None:
     assert (bench.settlements, request.stage, len(bench.ledger)) == ([Settlement.ACK], Stage.SETTLED, 0)
 
 
-def test_retry_is_the_same_task_once_more(bench: Bench) -> None:
+def test_retry_is_the_same_task_once_more(bench: SettlerBench) -> None:
     bench.settle(Retried(Retry(exc=ERROR, when=5.0), ""), task_id="abc", retries=1, args=[1, 2])
     (replacement,) = bench.replacer.replacements
     message = decode_task(replacement.outgoing.envelope, {"json"})
@@ -107,7 +107,7 @@ def test_retry_is_the_same_task_once_more(bench: Bench) -> None:
     ],
     ids=["countdown that is text", "countdown out of the calendar", "headers that are a list", "unknown serializer"],
 )
-def test_retry_that_no_message_can_be_made_of_is_a_failure(bench: Bench, retry: Retry) -> None:
+def test_retry_that_no_message_can_be_made_of_is_a_failure(bench: SettlerBench, retry: Retry) -> None:
     bench.settle(Retried(retry, ""))
     assert bench.states == ["RETRY", "FAILURE"]
     assert bench.settlements == [Settlement.ACK]
@@ -116,7 +116,7 @@ def test_retry_that_no_message_can_be_made_of_is_a_failure(bench: Bench, retry: 
 
 @pytest.mark.parametrize("in_one_step", [True, False])
 def test_redelivery_after_a_retry_is_finished_work_unless_the_broker_has_lost_the_retry(
-    bench: Bench, in_one_step: bool
+    bench: SettlerBench, in_one_step: bool
 ) -> None:
     """Where ack and retry are one step of the broker, a redelivery shows that it has lost both."""
 
@@ -129,7 +129,7 @@ def test_redelivery_after_a_retry_is_finished_work_unless_the_broker_has_lost_th
     assert bench.ledger.was_finished(request.identity) is not in_one_step
 
 
-def test_rejected_message_is_buried_unchanged(bench: Bench) -> None:
+def test_rejected_message_is_buried_unchanged(bench: SettlerBench) -> None:
     request = bench.settle(Rejected("not mine", requeue=False))
     (replacement,) = bench.replacer.replacements
     assert replacement.outgoing.routing_key == "celery.dead"
@@ -137,7 +137,7 @@ def test_rejected_message_is_buried_unchanged(bench: Bench) -> None:
     assert "not mine" in str(replacement.outgoing.envelope.headers)
 
 
-def test_a_moved_message_goes_without_what_brokers_have_added_or_would_act_on(bench: Bench) -> None:
+def test_a_moved_message_goes_without_what_brokers_have_added_or_would_act_on(bench: SettlerBench) -> None:
     sent = make_request(headers={"tenant": "a"}).delivery.envelope
     came = replace(sent, headers={**sent.headers, "x-death": [{}], "x-delivery-count": 3, "CC": ["elsewhere"]})
     bench.settler.move(make_delivery(came, bench.source), QueueSpec("side"), lambda: None)
@@ -146,7 +146,7 @@ def test_a_moved_message_goes_without_what_brokers_have_added_or_would_act_on(be
 
 
 @pytest.mark.parametrize("ignore", [True, False])
-def test_ignore_result_is_the_messages_word_first(bench: Bench, ignore: bool) -> None:
+def test_ignore_result_is_the_messages_word_first(bench: SettlerBench, ignore: bool) -> None:
     bench.app.tasks["tests.add"].ignore_result = not ignore
     bench.settle(Succeeded(4), ignore_result=ignore)
     assert bench.states == ([] if ignore else ["SUCCESS"])
@@ -154,7 +154,7 @@ def test_ignore_result_is_the_messages_word_first(bench: Bench, ignore: bool) ->
 
 
 def test_result_that_cannot_be_encoded_is_a_failure_that_says_so(
-    bench: Bench, caplog: pytest.LogCaptureFixture
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.settle(Succeeded(object()))
     (document,) = bench.results.documents
@@ -164,13 +164,13 @@ def test_result_that_cannot_be_encoded_is_a_failure_that_says_so(
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_track_started_leaves_a_started_result(bench: Bench) -> None:
+def test_track_started_leaves_a_started_result(bench: SettlerBench) -> None:
     bench.app.tasks["tests.add"].track_started = True
     bench.settle(Succeeded(4))
     assert bench.states == ["STARTED", "SUCCESS"]
 
 
-def test_expected_exceptions_are_no_errors_in_the_log(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_expected_exceptions_are_no_errors_in_the_log(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.settle(Failed(ERROR, "", expected=True))
     assert [record.levelname for record in caplog.records] == ["INFO"]
 
@@ -178,7 +178,7 @@ def test_expected_exceptions_are_no_errors_in_the_log(bench: Bench, caplog: pyte
 RETRIED = Retried(Retry(exc=ERROR, when=5.0), "")
 
 
-def adopting(bench: Bench, fates: list[Fate]) -> tuple[RecordingSource, Callable[[Replacement], Fate]]:
+def adopting(bench: SettlerBench, fates: list[Fate]) -> tuple[RecordingSource, Callable[[Replacement], Fate]]:
     """While the first replacement is on its way, its connection is lost and its delivery comes again."""
     newer = RecordingSource()
 
@@ -191,21 +191,21 @@ def adopting(bench: Bench, fates: list[Fate]) -> tuple[RecordingSource, Callable
     return newer, before
 
 
-def test_redelivery_while_the_retry_was_published_is_acked(bench: Bench) -> None:
+def test_redelivery_while_the_retry_was_published_is_acked(bench: SettlerBench) -> None:
     newer, bench.replacer.before = adopting(bench, [Fate.PUBLISHED])
     bench.settle(RETRIED)
     assert newer.settled == [(9, Settlement.ACK)]
     assert (len(bench.replacer.replacements), len(bench.ledger)) == (1, 0)
 
 
-def test_redelivery_while_the_retry_was_dropped_is_replaced_in_its_turn(bench: Bench) -> None:
+def test_redelivery_while_the_retry_was_dropped_is_replaced_in_its_turn(bench: SettlerBench) -> None:
     newer, bench.replacer.before = adopting(bench, [Fate.DROPPED, Fate.PUBLISHED])
     bench.settle(RETRIED)
     assert newer.settled == [(9, Settlement.ACK)]
     assert (len(bench.replacer.replacements), len(bench.ledger)) == (2, 0)
 
 
-def test_dropped_retry_is_forgotten_if_another_worker_has_its_task(bench: Bench) -> None:
+def test_dropped_retry_is_forgotten_if_another_worker_has_its_task(bench: SettlerBench) -> None:
     bench.replacer.before = lambda replacement: Fate.DROPPED
     request = bench.settle(RETRIED)
     assert (bench.settlements, len(bench.ledger)) == ([], 0)
@@ -214,7 +214,7 @@ def test_dropped_retry_is_forgotten_if_another_worker_has_its_task(bench: Bench)
 
 @pytest.mark.parametrize("outcome", [Retried(Retry(when=3_600.0), ""), Succeeded(4)], ids=["retry", "link"])
 def test_what_follows_a_task_that_ended_without_a_connection_is_sent_when_its_message_is_back(
-    bench: Bench, outcome: Outcome
+    bench: SettlerBench, outcome: Outcome
 ) -> None:
     """The task itself has run. What is to be kept by the broker is due when it was."""
     bench.clock.epoch = datetime.now(UTC)  # as the app has it
@@ -234,7 +234,7 @@ def test_what_follows_a_task_that_ended_without_a_connection_is_sent_when_its_me
     assert (newer.settled, len(bench.ledger)) == ([(9, Settlement.ACK)], 0)
 
 
-def test_retry_that_cannot_be_sent_is_a_failure(bench: Bench) -> None:
+def test_retry_that_cannot_be_sent_is_a_failure(bench: SettlerBench) -> None:
     bench.replacer.before = lambda replacement: Fate.UNSENDABLE
     bench.settle(RETRIED)
     assert bench.states == ["RETRY", "FAILURE"]
@@ -242,13 +242,13 @@ def test_retry_that_cannot_be_sent_is_a_failure(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("when", ["3m", timedelta(seconds=3)])
-def test_retry_of_which_no_message_can_be_made_is_a_failure(bench: Bench, when: Any) -> None:
+def test_retry_of_which_no_message_can_be_made_is_a_failure(bench: SettlerBench, when: Any) -> None:
     bench.settle(Retried(Retry(exc=ERROR, when=when), ""))
     assert bench.states == ["RETRY", "FAILURE"]
     assert (bench.settlements, len(bench.ledger)) == ([Settlement.ACK], 0)
 
 
-def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: Bench) -> None:
+def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: SettlerBench) -> None:
     """A broker that was killed marks all that it has as redelivered: what is parked or aside still has to run."""
     request = make_request(app=bench.app, source=bench.source)
     bench.ledger.add(request)
@@ -262,7 +262,7 @@ def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: Bench) -
 
 
 @pytest.mark.parametrize("parked_before", [False, True])
-def test_a_parked_message_is_known_where_it_came_from(bench: Bench, parked_before: bool) -> None:
+def test_a_parked_message_is_known_where_it_came_from(bench: SettlerBench, parked_before: bool) -> None:
     """If its ack is lost it must not be parked twice. One that was parked before may look like the one that is now."""
     request = make_request(app=bench.app, source=bench.source)
     envelope = request.delivery.envelope
@@ -278,13 +278,13 @@ def test_a_parked_message_is_known_where_it_came_from(bench: Bench, parked_befor
 
 @pytest.mark.parametrize(("task_id", "told"), [("order-1234", True), ("a b \x1b[2J c", False)])
 def test_the_log_says_how_to_look_at_a_dead_letter(
-    bench: Bench, caplog: pytest.LogCaptureFixture, task_id: str, told: bool
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture, task_id: str, told: bool
 ) -> None:
     bench.settle(Rejected("not mine", requeue=False), task_id=task_id)
     assert ("(greenworker dead show order-1234)" in caplog.text) == told
 
 
-def test_dead_letter_is_in_hand_until_it_is_there(bench: Bench) -> None:
+def test_dead_letter_is_in_hand_until_it_is_there(bench: SettlerBench) -> None:
     """Or a shutdown would end the connection before the message is acked, and there would be two letters."""
     request = make_request(app=bench.app, source=bench.source)
     empty: list[bool] = []
@@ -295,7 +295,7 @@ def test_dead_letter_is_in_hand_until_it_is_there(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("ignored", [False, True])
-def test_message_without_a_task_fails_and_is_buried(bench: Bench, ignored: bool) -> None:
+def test_message_without_a_task_fails_and_is_buried(bench: SettlerBench, ignored: bool) -> None:
     request = make_request(app=bench.app, source=bench.source, task_id="abc", ignore_result=ignored)
     bench.settler.refuse(request.message, request.delivery, NotRegistered("no task is named 'x'"))
     assert bench.states == ([] if ignored else ["FAILURE"])

@@ -9,7 +9,7 @@ import pytest
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import BrokerError
 from greenworker.execution.revocations import Revocations, SharedRevokes
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 TIMEOUT = 5.0
 

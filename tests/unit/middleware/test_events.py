@@ -21,7 +21,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
 from tests.support.execution import make_request
-from tests.support.settling import Bench
+from tests.support.settling import SettlerBench
 
 ERROR = ValueError("wrong")
 FAILED = {"exception": "ValueError('wrong')", "traceback": "Traceback ..."}
@@ -53,7 +53,7 @@ def test_every_outcome_is_in_the_table() -> None:
 @pytest.mark.parametrize("name", TOLD)
 def test_what_is_told_of_an_outcome(name: str) -> None:
     outcome, expected = TOLD[name]
-    bench = Bench()
+    bench = SettlerBench()
     bench.settle(outcome)
     started, *told = bench.events.told
     assert started == ("task-started", {"uuid": "id-1"})
@@ -64,7 +64,7 @@ def test_what_is_told_of_an_outcome(name: str) -> None:
 
 
 def test_events_follow_the_result_and_come_before_the_ack() -> None:
-    bench = Bench()
+    bench = SettlerBench()
     bench.results.held = True
     request = bench.settle(Succeeded(4))
     assert [kind for kind, _ in bench.events.told] == ["task-started"], "told before the result was stored"
@@ -76,7 +76,7 @@ def test_events_follow_the_result_and_come_before_the_ack() -> None:
 
 
 def test_unknown_tasks_fail() -> None:
-    bench = Bench()
+    bench = SettlerBench()
     request = make_request(source=bench.source)
     message = decode_task(request.delivery.envelope, ["json"])
     for refused in bench.companions.new.refused:
@@ -87,7 +87,7 @@ def test_unknown_tasks_fail() -> None:
 
 @pytest.mark.parametrize("who", ["nobody asked", "the task does not want it"])
 def test_silence(who: str) -> None:
-    bench = Bench()
+    bench = SettlerBench()
     if who == "nobody asked":
         bench.events.task_events = False
     else:

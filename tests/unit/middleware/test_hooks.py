@@ -17,8 +17,8 @@ from greenworker.execution.interruption import interrupt
 from greenworker.execution.outcome import Failed, Ignored, Outcome, PutBack, Rejected, Retried, Succeeded, TimedOut
 from greenworker.middleware.hooks import HOOK_TIMEOUT, Hooks
 from greenworker.settings import Settings
-from tests.support.clocks import FakeClock, FakeTimer
-from tests.support.execution import SteppedRun, in_force, make_executor, make_request, raising
+from tests.support.bench import Bench
+from tests.support.execution import in_force, make_executor, make_request, raising
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
 
@@ -54,12 +54,11 @@ class Hooked(Task):
         return [told[0] for told in self.told]
 
 
-class Bench:
+class HooksBench(Bench):
     """A real executor, a timer that the test moves, one task."""
 
     def __init__(self, coroutines: CoroutineRunner) -> None:
-        self.clock, self.run = FakeClock(), SteppedRun()
-        self.timer = FakeTimer(self.clock)
+        super().__init__()
         self.app = App("tests", settings=Settings())
         self.companions = in_force(Hooks(self.app.tasks, self.timer, coroutines, limits=True))
         self.executor = make_executor(timer=self.timer, clock=self.clock, coroutines=coroutines)
@@ -69,12 +68,6 @@ class Bench:
         assert isinstance(task, Hooked)
         return task
 
-    def wait(self, seconds: float) -> None:
-        """What code in the slot does that waits."""
-        self.clock.advance(seconds)
-        self.timer.run_due()
-        self.run.wait()
-
     def execute(self, **message: Any) -> Outcome:
         self.request = make_request(app=self.app, task="tests.hooked", **message)
         self.request.run = self.run
@@ -83,11 +76,11 @@ class Bench:
 
 
 @pytest.fixture
-def bench(coroutines: CoroutineRunner) -> Bench:
-    return Bench(coroutines)
+def bench(coroutines: CoroutineRunner) -> HooksBench:
+    return HooksBench(coroutines)
 
 
-def test_a_success(bench: Bench) -> None:
+def test_a_success(bench: HooksBench) -> None:
     task = bench.task(lambda x, y: x + y)
     assert bench.execute(args=[1], kwargs={"y": 2}) == Succeeded(3)
     run = ("id-1", [1], {"y": 2})
@@ -98,7 +91,7 @@ def test_a_success(bench: Bench) -> None:
     ]
 
 
-def test_a_failure(bench: Bench) -> None:
+def test_a_failure(bench: HooksBench) -> None:
     error = ValueError("no")
     task = bench.task(raising(error))
     outcome = bench.execute()
@@ -110,7 +103,7 @@ def test_a_failure(bench: Bench) -> None:
     assert task.told[2] == ("after_return", "id-1", "FAILURE", error, "id-1", (), {}, einfo)
 
 
-def test_a_retry_is_no_return(bench: Bench) -> None:
+def test_a_retry_is_no_return(bench: HooksBench) -> None:
     error = ValueError("no")
     task = bench.task(raising(error), autoretry_for=(ValueError,))
     assert isinstance(bench.execute(), Retried)
@@ -120,13 +113,13 @@ def test_a_retry_is_no_return(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("raised", "outcome"), [(Ignore(), Ignored()), (Reject("no"), Rejected("no", False))])
-def test_what_leaves_no_result_has_no_hooks_after_it(bench: Bench, raised: Exception, outcome: Outcome) -> None:
+def test_what_leaves_no_result_has_no_hooks_after_it(bench: HooksBench, raised: Exception, outcome: Outcome) -> None:
     task = bench.task(raising(raised))
     assert bench.execute() == outcome
     assert task.names == ["before_start"]
 
 
-def test_a_time_limit_is_a_failure_and_does_not_count_in_hooks(bench: Bench) -> None:
+def test_a_time_limit_is_a_failure_and_does_not_count_in_hooks(bench: HooksBench) -> None:
     task = bench.task(lambda: bench.wait(2), time_limit=3)
     task.then = lambda name: bench.wait(2)
     assert bench.execute() == Succeeded(None)
@@ -140,7 +133,7 @@ def test_a_time_limit_is_a_failure_and_does_not_count_in_hooks(bench: Bench) -> 
 
 @pytest.mark.parametrize("error", [ValueError("of the hook"), SystemExit(3), Ignore(), Reject("no")])
 def test_what_a_hook_raises_is_logged_with_the_id_and_changes_nothing(
-    bench: Bench, error: BaseException, caplog: pytest.LogCaptureFixture
+    bench: HooksBench, error: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
     task = bench.task(lambda: "value")
 
@@ -156,7 +149,9 @@ def test_what_a_hook_raises_is_logged_with_the_id_and_changes_nothing(
     assert all(record.levelno == logging.ERROR and record.exc_info for record in caplog.records)
 
 
-def test_a_hook_that_hangs_is_ended_and_the_next_still_runs(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_hook_that_hangs_is_ended_and_the_next_still_runs(
+    bench: HooksBench, caplog: pytest.LogCaptureFixture
+) -> None:
     task = bench.task(lambda: "value")
     task.then = lambda name: bench.wait(HOOK_TIMEOUT + 1) if name == "on_success" else None
     assert bench.execute() == Succeeded("value")
@@ -165,7 +160,7 @@ def test_a_hook_that_hangs_is_ended_and_the_next_still_runs(bench: Bench, caplog
     assert bench.timer.pending == 0
 
 
-def test_a_before_start_that_times_out_fails_the_task(bench: Bench) -> None:
+def test_a_before_start_that_times_out_fails_the_task(bench: HooksBench) -> None:
     ran: list[int] = []
     task = bench.task(lambda: ran.append(1))
     task.then = lambda name: bench.wait(HOOK_TIMEOUT + 1) if name == "before_start" else None
@@ -176,7 +171,7 @@ def test_a_before_start_that_times_out_fails_the_task(bench: Bench) -> None:
     assert "in before_start" in outcome.traceback
 
 
-def test_a_shutdown_before_the_body_puts_the_task_back(bench: Bench) -> None:
+def test_a_shutdown_before_the_body_puts_the_task_back(bench: HooksBench) -> None:
     ran: list[int] = []
     task = bench.task(lambda: ran.append(1))
 
@@ -189,7 +184,7 @@ def test_a_shutdown_before_the_body_puts_the_task_back(bench: Bench) -> None:
     assert (ran, task.names) == ([], ["before_start"])
 
 
-def test_a_shutdown_after_the_body_leaves_its_outcome(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_shutdown_after_the_body_leaves_its_outcome(bench: HooksBench, caplog: pytest.LogCaptureFixture) -> None:
     task = bench.task(lambda: "value")
 
     def stop(name: str) -> None:
@@ -203,7 +198,7 @@ def test_a_shutdown_after_the_body_leaves_its_outcome(bench: Bench, caplog: pyte
     assert "its hook on_success was ended: the worker stops" in caplog.text
 
 
-def test_a_hook_may_be_a_coroutine(bench: Bench) -> None:
+def test_a_hook_may_be_a_coroutine(bench: HooksBench) -> None:
     ended: list[str] = []
 
     async def later(name: str) -> None:
@@ -216,7 +211,7 @@ def test_a_hook_may_be_a_coroutine(bench: Bench) -> None:
     assert ended == ["before_start", "on_success", "after_return"]
 
 
-def test_a_call_of_the_class_is_what_runs(bench: Bench) -> None:
+def test_a_call_of_the_class_is_what_runs(bench: HooksBench) -> None:
     class Wrapped(Hooked):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             return ["wrapped", super().__call__(*args, **kwargs)]

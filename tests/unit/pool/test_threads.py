@@ -12,7 +12,8 @@ from greenworker.green.base import Owner, SlotBody, SlotHandle
 from greenworker.green.native import NativeRunner
 from greenworker.pool.base import CAPABILITIES, Run
 from greenworker.pool.slots import ThreadPool
-from tests.support.pool_scenes import Gate, started_pool, until
+from tests.support.polling import wait_until
+from tests.support.pool_scenes import Gate, started_pool
 
 
 class ShortOfThreads(NativeRunner):
@@ -36,7 +37,7 @@ def test_jobs_are_kept_when_no_thread_can_be_started(left: int, caplog: pytest.L
     with caplog.at_level(logging.ERROR):
         runs = [pool.submit(gate) for _ in range(5)]
     assert "no new thread can be started" in caplog.text
-    until(lambda: gate.inside == left)
+    wait_until(lambda: gate.inside == left)
     runner.left = 5
     runs.append(pool.submit(gate))
     gate.open()
@@ -70,7 +71,7 @@ def test_many_threads_may_submit_at_once() -> None:
 def test_nothing_can_be_thrown_into_a_thread() -> None:
     pool, gate = started_pool("threads", 1), Gate()
     run = pool.submit(gate)
-    until(lambda: gate.inside == 1)
+    wait_until(lambda: gate.inside == 1)
     assert not pool.capabilities.limits
     assert run.throw(StopTask()) is False
     assert pool.terminate(StopTask()) == 0

@@ -18,7 +18,7 @@ from greenworker.protocol.serialization import decode
 from greenworker.results import writer as writer_module
 from greenworker.results.record import Record, RefusedRecordError, make_record
 from greenworker.results.writer import SMALLEST_COUNT_BYTES, ResultsWriter, Spill
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 NOW = datetime(2031, 5, 6, tzinfo=UTC)
 

@@ -18,7 +18,8 @@ from benchmarks.record import Measured, Rounds
 from benchmarks.session import Session, cpu_seconds
 from benchmarks.tables import against_commits, goals
 from benchmarks.tally import VARIABLE, Tally
-from tests.support.worker import REPOSITORY, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import REPOSITORY
 
 COUNT = """
 from benchmarks.tally import Tally

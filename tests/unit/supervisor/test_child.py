@@ -11,7 +11,7 @@ import pytest
 
 from greenworker.supervisor import child as children
 from greenworker.supervisor.child import Child
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 WORKER = """
 import json, os, signal, socket

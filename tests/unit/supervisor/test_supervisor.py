@@ -15,6 +15,7 @@ from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
 from greenworker.service.systemd import Service
 from greenworker.settings.model import GuardianSettings, Settings
 from greenworker.supervisor.supervisor import Supervisor
+from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
 
 # Tells the same report again and again, until its end.
@@ -62,10 +63,7 @@ def supervisor_of(workers: Workers, ready: list[str], **worker) -> Supervisor:
 
 
 def turn_until(supervisor: Supervisor, heard: int, reached) -> None:
-    deadline = time.monotonic() + 20.0
-    while not reached():
-        assert time.monotonic() < deadline, supervisor
-        supervisor.turn(heard)
+    wait_until(reached, 20.0, state=lambda: supervisor, step=lambda: supervisor.turn(heard))
 
 
 def test_a_worker_that_is_used_up_ends_when_another_one_is_ready(workers, heard) -> None:

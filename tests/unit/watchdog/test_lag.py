@@ -8,7 +8,7 @@ from greenworker.watchdog.lag import BEAT_INTERVAL, IDLE_AFTER, IDLE_INTERVAL, W
 from tests.support.clocks import FakeClock, FakeTimer
 
 
-class Bench:
+class LagBench:
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.timer = FakeTimer(self.clock)
@@ -26,20 +26,20 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Bench:
-    bench = Bench()
+def bench() -> LagBench:
+    bench = LagBench()
     bench.lag.start()
     return bench
 
 
-def test_a_punctual_loop_is_not_late(bench: Bench) -> None:
+def test_a_punctual_loop_is_not_late(bench: LagBench) -> None:
     for _ in range(5):
         bench.turn(BEAT_INTERVAL)
     assert bench.beats == 5
     assert bench.lag.late() == pytest.approx([0.0] * 5, abs=1e-6)
 
 
-def test_beats_that_were_missed_count_too(bench: Bench) -> None:
+def test_beats_that_were_missed_count_too(bench: LagBench) -> None:
     bench.turn(BEAT_INTERVAL)
     bench.turn(4.5 * BEAT_INTERVAL)
     assert bench.beats == 2
@@ -48,17 +48,17 @@ def test_beats_that_were_missed_count_too(bench: Bench) -> None:
     assert bench.lag.late(2 * BEAT_INTERVAL) == pytest.approx([0.5 * BEAT_INTERVAL, 1.5 * BEAT_INTERVAL], abs=1e-6)
 
 
-def test_the_next_beat_stays_on_the_grid(bench: Bench) -> None:
+def test_the_next_beat_stays_on_the_grid(bench: LagBench) -> None:
     bench.turn(1.5 * BEAT_INTERVAL)
     assert bench.lag.due == pytest.approx(bench.clock.monotonic() + 0.5 * BEAT_INTERVAL)
 
 
-def test_a_stop_of_an_hour_is_one_minute_of_beats(bench: Bench) -> None:
+def test_a_stop_of_an_hour_is_one_minute_of_beats(bench: LagBench) -> None:
     bench.turn(3_600.0)
     assert len(bench.lag.late()) == round(WINDOW / BEAT_INTERVAL)
 
 
-def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(bench: Bench) -> None:
+def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(bench: LagBench) -> None:
     bench.busy = False
     bench.turn(BEAT_INTERVAL)
     for _ in range(3):
@@ -67,7 +67,7 @@ def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(ben
     assert bench.lag.late() == pytest.approx([0.0] * (1 + 3 * round(IDLE_INTERVAL / BEAT_INTERVAL)), abs=1e-6)
 
 
-def test_when_work_comes_the_next_beat_is_near(bench: Bench) -> None:
+def test_when_work_comes_the_next_beat_is_near(bench: LagBench) -> None:
     bench.busy = False
     bench.turn(BEAT_INTERVAL)
     for _ in range(2):  # the second time it is no news
@@ -79,7 +79,7 @@ def test_when_work_comes_the_next_beat_is_near(bench: Bench) -> None:
     assert len(bench.lag.late()) == 4
 
 
-def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(bench: Bench) -> None:
+def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(bench: LagBench) -> None:
     bench.busy = False
     bench.lag.hurry()
     bench.turn(BEAT_INTERVAL)
@@ -89,13 +89,13 @@ def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(b
     assert bench.lag.due == pytest.approx(bench.clock.monotonic() + IDLE_INTERVAL)
 
 
-def test_work_that_comes_before_the_start_or_after_the_stop_is_no_reason_to_beat(bench: Bench) -> None:
+def test_work_that_comes_before_the_start_or_after_the_stop_is_no_reason_to_beat(bench: LagBench) -> None:
     bench.lag.stop()
     bench.lag.hurry()
     assert bench.timer.pending == 0
 
 
-def test_start_and_stop(bench: Bench) -> None:
+def test_start_and_stop(bench: LagBench) -> None:
     bench.lag.start()
     assert bench.timer.pending == 1
     bench.lag.stop()

@@ -16,8 +16,8 @@ from greenworker.settings.kinds import SlotRange
 from greenworker.worker.autoscale import CALM, LAG_LIMIT, LOOK_INTERVAL, Autoscale, ScalingRule
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
+from tests.support.polling import wait_until
 from tests.support.stress import stress_step
-from tests.support.worker import wait_until
 
 SPAN = SlotRange(500, 10)
 CALM_LOOKS = round(CALM / LOOK_INTERVAL)

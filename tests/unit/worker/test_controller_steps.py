@@ -33,8 +33,8 @@ from greenworker.worker.pool import Pool
 from greenworker.worker.steps import STEPS, Beat, Queues
 from greenworker.worker.timer import Timer
 from tests.support.execution import make_request
+from tests.support.polling import wait_until
 from tests.support.stress import stress_step
-from tests.support.worker import wait_until
 
 TIMEOUT = 5.0
 MakeController = Callable[..., WorkController]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from greenworker.broker.amqp.consumption import MANY_CHANNELS, MAX_WINDOW, split_prefetch, split_windows
 from greenworker.broker.amqp.queue_scheduler import Arranger
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 PREFETCH = 20
 

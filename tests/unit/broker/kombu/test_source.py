@@ -21,6 +21,7 @@ from greenworker.broker.listener import Listener
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.errors import BrokerError, PublishError
 from greenworker.green.backends import library
+from tests.support.polling import wait_until
 
 CONNECTING = ConnectionOptions()
 
@@ -80,10 +81,7 @@ def open_source(url: str) -> Iterator[Callable[[list[Delivery]], KombuSource]]:
 
 
 def pump_until(source: KombuSource, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline, "it never came true"
-        source.pump(0.2)
+    wait_until(condition, step=lambda: source.pump(0.2))
 
 
 def test_a_message_comes_as_it_was_sent(

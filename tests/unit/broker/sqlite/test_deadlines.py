@@ -12,8 +12,8 @@ from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.maintenance import Session, has_dead_sessions, release_dead_sessions
 from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
+from tests.support.polling import wait_until
 from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
-from tests.support.worker import wait_until
 
 # --- parked messages ------------------------------------------------------------------------------------------------
 

@@ -21,8 +21,8 @@ from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCE
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.settings.model import Settings
 from tests.support.greenproc import GREEN_POOLS, run_patched
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import wait_until
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 

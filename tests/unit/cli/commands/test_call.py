@@ -15,8 +15,8 @@ import pytest
 
 from greenworker.cli.commands.call import QUIET_TIME
 from greenworker.cli.main import run
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import wait_until
 
 APP = load_program("call/app")
 

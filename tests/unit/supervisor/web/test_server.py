@@ -20,7 +20,7 @@ from greenworker.supervisor.web import server as serving
 from greenworker.supervisor.web.server import HttpServer, Request, Response
 from greenworker.supervisor.web.setup import Certificate
 from tests.support import amqp_certificates
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 HERE = Address("127.0.0.1", 0)
 LARGE = b"x" * 10_000_000  # more than any socket takes at once
