@@ -37,7 +37,7 @@ from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostErro
 from greenworker.execution.executor import NOTHING, TaskExecutor, stopped
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.links import Link, Links
-from greenworker.execution.middleware import SUCCEEDED, Moments
+from greenworker.execution.middleware import Moments
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -271,8 +271,9 @@ class CeleryLinks(Links):
 class CeleryTaskLog(TaskLog):
     """Leaves out what Celery's code has logged: all ends but those of tasks that were put back or revoked."""
 
-    def minds(self, moment: str) -> bool:
-        return moment != SUCCEEDED and super().minds(moment)
+    @property
+    def observes_success(self) -> bool:
+        return False
 
     def received(self, request: Request) -> None:
         if not cast(CeleryRequest, request).announced:

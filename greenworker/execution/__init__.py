@@ -1,1 +1,1 @@
-"""Running a task's message: admission, execution, outcome, settlement."""
+"""The path of a task message through the worker: dispatch, execution, outcome and settlement."""

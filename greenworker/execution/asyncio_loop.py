@@ -1,13 +1,14 @@
-"""Runs ``async def`` tasks: all on one asyncio event loop, since they share clients and connections that belong to one.
+"""Runs ``async def`` tasks. They share one asyncio event loop, because clients and connections are bound to a loop.
 
-Rules this file keeps:
+Rules:
 
-* In green pools the loop runs in a green thread, and the greenlet of each task makes the steps of its coroutines
-  (``green/aio/runners.py``). So limits, logs and the guardian find a coroutine where they find any other task.
-* In the other pools the loop runs in a thread, in which the coroutines run, too. A task's own thread only waits.
-* An exception that is raised in a greenlet while its coroutine awaits something is passed on to the coroutine. If it is
-  an Exception (the soft time limit), it is raised at the ``await``, where it can be caught. Anything else cancels the
-  coroutine, which may then clean up.
+* In green pools the loop runs in a green thread, but each task's own greenlet steps its coroutines
+  (``green/aio/runners.py``). Time limits, logging and the guardian therefore find a coroutine where they find any other
+  task.
+* In other pools the loop and the coroutines run in one native thread. The task's own thread only waits.
+* An exception raised in a greenlet while its coroutine awaits is forwarded to the coroutine. An Exception (the soft
+  time limit) is raised at the ``await``, where it can be caught. Any other BaseException cancels the coroutine, which
+  may then clean up.
 """
 
 from __future__ import annotations
@@ -30,26 +31,26 @@ from greenworker.green.stacks import describe, describe_task, local_of, place_of
 
 logger = logging.getLogger(__name__)
 
-START_TIMEOUT = 10.0  # seconds for the loop's thread to come up
-CANCEL_TIMEOUT = 2.5  # seconds that coroutines get to clean up when the loop ends
+START_TIMEOUT = 10.0  # seconds for the loop's thread to start
+CANCEL_TIMEOUT = 2.5  # seconds for coroutines to clean up when the loop stops
 STOP_TIMEOUT = 5.0  # seconds that `stop` waits for the thread
-LOOK_INTERVAL = 30.0  # seconds between two checks that the loop still runs
-SIGN_INTERVAL = 1.0  # seconds between two signs of life that the loop is asked for
+ALIVE_CHECK_INTERVAL = 30.0  # seconds between checks that the loop is still running
+PING_INTERVAL = 1.0  # seconds between pings of the loop
 
-EXITS = (SystemExit, KeyboardInterrupt)  # asyncio ends its loop when a task raises one of these
+EXIT_EXCEPTIONS = (SystemExit, KeyboardInterrupt)  # asyncio stops its loop when a task raises one of these
 
-# Makes a coroutine of each body, which runs it, then calls the function, and may take some more time to clean up.
+# Wraps a body in a coroutine that awaits it, calls the given function, and may then take more time to clean up.
 Around = Callable[[Coroutine[Any, Any, Any], Callable[[], object]], Coroutine[Any, Any, Any]]
 
 
 class LoopDiedError(RuntimeError):
-    """The event loop ended while a coroutine was running on it."""
+    """The event loop stopped while a coroutine was running on it."""
 
 
-class Call(CoroutineWrapper):
-    """A task's coroutine: keeps its outcome, and lets an exception of our choice be raised in it.
+class CoroutineCall(CoroutineWrapper):
+    """A wrapper around a task's coroutine that records its outcome and can raise a chosen exception in it.
 
-    ``on_end`` is called when there is an ``outcome``. Where slots are threads, both are written in the loop's thread.
+    ``on_end`` is called once ``outcome`` is available. With thread slots, both happen in the loop's thread.
     """
 
     def __init__(self, body: Coroutine[Any, Any, Any], around: Around | None, on_end: Callable[[], object]) -> None:
@@ -63,24 +64,24 @@ class Call(CoroutineWrapper):
         self.task: asyncio.Task[Any] | None = None
 
     def outcome(self) -> Any:
-        """What the coroutine has returned, or raised."""
+        """Return the coroutine's result, or raise its exception."""
         if self._error is not None:
             raise self._error
         return self._result
 
-    def place(self) -> TracebackType | None:
-        """Where the coroutine was when it was cancelled, if it has ended by that."""
+    def traceback(self) -> TracebackType | None:
+        """Return where the coroutine was when it was cancelled, if the cancellation ended it."""
         return None if self._error is None else self._error.__traceback__
 
     def interrupt(self, exc: Exception) -> None:
-        """Raise ``exc`` at the coroutine's ``await``. Called by the loop."""
+        """Raise ``exc`` at the coroutine's current ``await``. Called by the loop."""
         if self.task is not None and not self.task.done() and not self._is_cleaning_up:
             self._pending = exc
             self.task.cancel()
 
     def cancel(self) -> None:
         """Cancel the coroutine. Called by the loop."""
-        self._pending = None  # asyncio may make one exception of this and of an interruption just before
+        self._pending = None  # asyncio may merge this cancellation with an interruption just before it
         if self.task is not None and not self._is_cleaning_up:
             self.task.cancel()
 
@@ -94,7 +95,7 @@ class Call(CoroutineWrapper):
         pending, self._pending = self._pending, None
         if pending is not None:
             assert self.task is not None
-            self.task.uncancel()  # or asyncio.timeout and TaskGroup would still treat it as a cancellation
+            self.task.uncancel()  # otherwise asyncio.timeout and TaskGroup would still see a cancellation
             exc = pending
         try:
             return self._body.throw(exc)
@@ -102,219 +103,221 @@ class Call(CoroutineWrapper):
             self._end(raised)
 
     def _clean_up(self) -> None:
-        """The task's own code is over; what comes now is bounded, and must not be broken off."""
+        """Mark the end of the task's own code. The cleanup that follows is bounded and must not be interrupted."""
         self._is_cleaning_up = True
 
     def _end(self, exc: BaseException) -> NoReturn:
-        """Keep the outcome for the greenlet that waits for it; asyncio sees a coroutine that returns None.
+        """Record the outcome for the waiting greenlet, and show asyncio a coroutine that returned None.
 
-        It would end its loop for a SystemExit, and report errors that it thinks nobody has asked for.
+        Otherwise asyncio would stop its loop on SystemExit, and log exceptions as never retrieved.
         """
         self._result, self._error = (exc.value, None) if isinstance(exc, StopIteration) else (None, exc)
         self._on_end()
         raise StopIteration
 
 
-STEPS = frozenset({Call.send.__code__, Call.throw.__code__})
+_STEP_CODES = frozenset({CoroutineCall.send.__code__, CoroutineCall.throw.__code__})
 
 
 class CoroutineWatch:
-    """Names the async task that keeps all others from running: one that waits without ``await``, or computes.
+    """Logs the async task that blocks the event loop, by waiting without ``await`` or by being CPU-bound.
 
-    The worker's timer asks the event loop for a sign of life once a second, and looks at its thread where none comes.
-    Written by the timer's thread, but ``_answered_at`` by the loop's thread, too. Times are monotonic.
+    The worker's timer pings the loop once a second, and inspects the loop's thread if there is no answer. The timer's
+    thread writes all attributes; the loop's thread also writes ``_answered_at``. Times are monotonic.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: int, block_after: float) -> None:
         self._loop = loop
         self._thread = thread
         self._block_after = block_after
-        self._asked_at = self._answered_at = 0.0  # 0.0: not answered yet
-        self._told = False
-        self._ask()
+        self._pinged_at = self._answered_at = 0.0  # 0.0: not answered yet
+        self._reported = False
+        self._ping()
 
-    def look(self) -> None:
-        """To be called every SIGN_INTERVAL. Does not wait."""
+    def check(self) -> None:
+        """Check the last ping, without blocking. Call this every PING_INTERVAL."""
         if self._answered_at:
-            if self._told:
-                logger.warning("Async tasks run again, after %.1f s", self._answered_at - self._asked_at)
-            self._ask()
+            if self._reported:
+                logger.warning("Async tasks are running again after %.1f s", self._answered_at - self._pinged_at)
+            self._ping()
             return
-        seconds = time.monotonic() - self._asked_at
-        if seconds >= self._block_after and not self._told:
-            self._told = True
+        seconds = time.monotonic() - self._pinged_at
+        if seconds >= self._block_after and not self._reported:
+            self._reported = True
             logger.warning(
-                "No async task has run for %.1f s: %s. Await what waits, or call it with asyncio.to_thread",
+                "No async task has run for %.1f s: %s. Await the blocking call, or move it to asyncio.to_thread",
                 *(seconds, self._culprit()),
             )
 
-    def _ask(self) -> None:
-        self._told, self._answered_at, self._asked_at = False, 0.0, time.monotonic()
+    def _ping(self) -> None:
+        self._reported, self._answered_at, self._pinged_at = False, 0.0, time.monotonic()
         try:
             self._loop.call_soon_threadsafe(self._answer)
         except RuntimeError:
-            self._told = True  # it is closed: there is nothing to tell
+            self._reported = True  # the loop is closed, so there is nothing to report
 
     def _answer(self) -> None:
         self._answered_at = time.monotonic()
 
     def _culprit(self) -> str:
-        """Who holds up the loop, and where."""
+        """Describe which task blocks the loop, and where."""
         stack = stack_of(self._thread)
         for depth, frame in enumerate(stack):
-            if frame.f_code in STEPS:
+            if frame.f_code in _STEP_CODES:
                 current = local_of(frame, "self").context.get(CURRENT)
                 task = None if current is None else current.task_context()
                 who = describe_task(task.task or "", task.id or "") if task is not None else "a coroutine"
                 return f"{who} is at {place_of(stack[: depth + 1])}"
-        return f"a coroutine that a task has started is at {describe(stack[0])}" if stack else "its thread is gone"
+        return f"a coroutine spawned by a task is at {describe(stack[0])}" if stack else "its thread is gone"
 
 
-def _run_hosted(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
-    """Run ``body`` on ``loop``, but in the calling greenlet."""
-    host = Host(loop)
-    call = Call(body, around, host.end)
-    call.task = host.start(call, call.context)
-    ending: BaseException | None = None
+def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
+    """Run ``body`` on ``loop``, stepping it in the calling greenlet."""
+    runner = Host(loop)
+    call = CoroutineCall(body, around, runner.end)
+    call.task = runner.start(call, call.context)
+    interruption: BaseException | None = None
     try:
-        while not host.over:
+        while not runner.over:
             try:
-                host.serve()
-            except Exception as exc:  # whatever it is, it was meant for the task, so the coroutine may catch it
-                # Without this greenlet's frames: those of the coroutine tell where the task is.
+                runner.serve()
+            except Exception as exc:  # it was meant for the task, so the coroutine may catch it
+                # Drop this greenlet's frames: the coroutine's own frames show where the task is.
                 loop.call_soon_threadsafe(call.interrupt, exc.with_traceback(None))
-            except BaseException as exc:  # raised below, when the coroutine has cleaned up
-                ending = exc
+            except BaseException as exc:  # re-raised below, after the coroutine has cleaned up
+                interruption = exc
                 loop.call_soon_threadsafe(call.cancel)
     finally:
-        host.leave()
-        call.task = None  # else they would keep each other, and the task's arguments, until a garbage collection
-    if ending is not None:
-        raise ending.with_traceback(call.place())
+        runner.leave()
+        call.task = None  # break a reference cycle that would keep the task's arguments alive
+    if interruption is not None:
+        raise interruption.with_traceback(call.traceback())
     return call.outcome()
 
 
 def _run_in_thread(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
     """Run ``body`` in the thread of ``loop``, and wait for it."""
     ended = threading.Event()
-    call = Call(body, around, ended.set)
+    call = CoroutineCall(body, around, ended.set)
     try:
         loop.call_soon_threadsafe(_launch, loop, call)
-    except RuntimeError:  # it was stopped in the meantime
+    except RuntimeError:  # the loop has been closed meanwhile
         body.close()
         raise
-    while not ended.wait(LOOK_INTERVAL) and not loop.is_closed():
+    while not ended.wait(ALIVE_CHECK_INTERVAL) and not loop.is_closed():
         pass
-    call.task = None  # as above
+    call.task = None  # break the reference cycle
     return call.outcome()
 
 
-def _launch(loop: asyncio.AbstractEventLoop, call: Call) -> None:
+def _launch(loop: asyncio.AbstractEventLoop, call: CoroutineCall) -> None:
     call.task = loop.create_task(call, context=call.context)
 
 
 class EventLoop:
     """Owns the event loop and its thread, which start with the first coroutine.
 
-    Any greenlet of the hub that made it may call ``run`` (or any thread, in pools without green threads).
+    ``run`` may be called from any greenlet of the hub that created this, or from any thread in pools that are not
+    green.
     """
 
     def __init__(self, library: Library, timer: Timer | None, block_after: float, around: Around | None = None) -> None:
-        """With ``timer``, a task is logged that keeps the others from running for ``block_after`` seconds.
+        """With a ``timer``, log any task that blocks the loop for ``block_after`` seconds.
 
-        Only in pools without green threads: in the others, the hub is watched (blocks.py).
+        That applies only to pools that are not green. In green pools, watchdog/blocking.py watches the hub.
         """
         self._timer = timer
         self._block_after = block_after
         self._around = around
-        self._run = _run_hosted if library.green else _run_in_thread
+        self._run = _run_in_greenlet if library.green else _run_in_thread
         self._green = library.green
-        self._looks: Ticker | None = None
-        self._guard = threading.Lock()  # held while starting and stopping
+        self._watch: Ticker | None = None
+        self._lock = threading.Lock()  # held while starting and stopping
         self._loop: Any = None
         self._thread: threading.Thread | None = None
 
     def run(self, body: Coroutine[Any, Any, Any]) -> Any:
-        """Run ``body`` to its end, with the caller's contextvars; returns what it returns, and raises what it raises.
+        """Run ``body`` with the caller's contextvars. Return its result or raise its exception.
 
-        Others run in the meantime. The rules above say what happens to an exception that is raised in the caller while
-        it waits.
+        Other tasks run meanwhile. See the module's rules for exceptions raised in the caller while it waits.
         """
         try:
-            loop = self._running()
-        except BaseException:  # also a time limit while the loop started
+            loop = self._ensure_loop()
+        except BaseException:  # includes a time limit that expires while the loop starts
             body.close()
             raise
         return self._run(loop, body, self._around)
 
     def stop(self) -> None:
-        """Cancel all coroutines, end the loop and its thread. Harmless before the first ``run`` and twice."""
-        with self._guard:
+        """Cancel all coroutines, and stop the loop and its thread. Idempotent, and safe before the first ``run``."""
+        with self._lock:
             loop, thread = self._loop, self._thread
             self._loop = self._thread = None
-            self._look_no_more()
+            self._stop_watch()
         if loop is None or thread is None:
             return
-        with contextlib.suppress(RuntimeError):  # it has died
+        with contextlib.suppress(RuntimeError):  # the loop has died
             loop.call_soon_threadsafe(loop.stop)
         thread.join(STOP_TIMEOUT)
         if thread.is_alive():
-            logger.warning("the event loop of async tasks has not ended after %g s; it is left behind", STOP_TIMEOUT)
+            logger.warning("The event loop of async tasks did not stop within %g s; abandoning it", STOP_TIMEOUT)
 
-    def _running(self) -> Any:
-        with self._guard:
+    def _ensure_loop(self) -> Any:
+        with self._lock:
             if self._loop is None or self._loop.is_closed():
                 self._start()
             return self._loop
 
     def _start(self) -> None:
-        up = threading.Event()
-        made: list[Any] = []
-        thread = threading.Thread(target=_serve, args=(made, up, self._green), name="greenworker-asyncio", daemon=True)
+        started = threading.Event()
+        created: list[Any] = []
+        thread = threading.Thread(
+            target=_serve, args=(created, started, self._green), name="greenworker-asyncio", daemon=True
+        )
         contextvars.Context().run(thread.start)
-        if not up.wait(START_TIMEOUT) or not made:
+        if not started.wait(START_TIMEOUT) or not created:
             raise RuntimeError(f"the event loop for async tasks did not start within {START_TIMEOUT:g} s")
-        self._loop, self._thread = made[0], thread
-        self._look_no_more()  # at one that died
+        self._loop, self._thread = created[0], thread
+        self._stop_watch()  # the watch of a previous loop that died
         if self._timer is not None and not self._green:
             watch = CoroutineWatch(self._loop, thread.ident or 0, self._block_after)
-            self._looks = Ticker(self._timer, SIGN_INTERVAL, watch.look)
+            self._watch = Ticker(self._timer, PING_INTERVAL, watch.check)
 
-    def _look_no_more(self) -> None:
-        if self._looks is not None:
-            self._looks.stop()
+    def _stop_watch(self) -> None:
+        if self._watch is not None:
+            self._watch.stop()
 
 
-def _serve(made: list[Any], up: threading.Event, green: bool) -> None:
-    """Run a loop in the calling thread, and tell ``up`` when it is in ``made``."""
+def _serve(created: list[Any], started: threading.Event, green: bool) -> None:
+    """Create a loop, append it to ``created``, set ``started``, and run the loop in the calling thread."""
     try:
         try:
             loop = SharedLoop() if green else asyncio.SelectorEventLoop()
             asyncio.set_event_loop(loop)
-            made.append(loop)
+            created.append(loop)
         finally:
-            up.set()
+            started.set()
         try:
-            run_on(loop)
+            _run_until_stopped(loop)
         finally:
-            end_all(loop)
+            _cancel_all(loop)
             loop.close()
-    except BaseException:  # nobody else would report it
-        logger.exception("the event loop of async tasks failed")
+    except BaseException:  # nothing else would log it
+        logger.exception("The event loop of async tasks failed")
 
 
-def run_on(loop: asyncio.AbstractEventLoop) -> None:
-    """Run until ``loop.stop()`` is called, even if asyncio tasks that coroutines have started raise SystemExit."""
+def _run_until_stopped(loop: asyncio.AbstractEventLoop) -> None:
+    """Run until ``loop.stop()`` is called, even if an asyncio task spawned by a coroutine raises SystemExit."""
     while True:
         try:
             loop.run_forever()
             return
-        except EXITS as exc:
-            logger.warning("a task that an async task started raised %r; the event loop goes on for the others", exc)
+        except EXIT_EXCEPTIONS as exc:
+            logger.warning("An asyncio task spawned by an async task raised %r; the event loop keeps running", exc)
 
 
-def end_all(loop: asyncio.AbstractEventLoop) -> None:
-    """Cancel every asyncio task, and give them a while to end. To be called in the loop's thread."""
+def _cancel_all(loop: asyncio.AbstractEventLoop) -> None:
+    """Cancel every asyncio task and wait briefly for them to finish. Call this in the loop's thread."""
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
         task.cancel()

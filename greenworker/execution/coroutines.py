@@ -1,6 +1,6 @@
-"""Starts the event loop (event_loop.py) for ``async def`` tasks when the first one runs.
+"""Starts the event loop for ``async def`` tasks (asyncio_loop.py) lazily, when the first one runs.
 
-So a worker without such tasks does not import asyncio, which takes 1.3 MB.
+A worker without such tasks then never imports asyncio, which takes 1.3 MB.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class CoroutineRunner:
-    """Runs coroutines for any greenlet of the hub that made it (or any thread, in pools without green threads)."""
+    """Runs coroutines for any greenlet of the hub that created it, or for any thread in pools that are not green."""
 
     def __init__(
         self,
@@ -26,29 +26,29 @@ class CoroutineRunner:
         block_after: float = 1.0,
         around: Around | None = None,
     ) -> None:
-        """``timer`` and ``block_after`` (seconds) are for telling which coroutine keeps the others from running.
+        """``timer`` and ``block_after`` (seconds) are used to log a coroutine that blocks the loop.
 
-        See event_loop.py for ``around``.
+        See asyncio_loop.py for ``around``.
         """
         self._around = around
         self._library = library
         self._timer = timer
         self._block_after = block_after
-        self._guard = threading.Lock()
-        self._loop: EventLoop | None = None  # made for the first coroutine
+        self._lock = threading.Lock()
+        self._loop: EventLoop | None = None  # created for the first coroutine
 
     def run(self, body: Coroutine[Any, Any, Any]) -> Any:
-        """Run ``body`` to its end; returns what it returns and raises what it raises. See ``EventLoop.run``."""
+        """Run ``body``. Return its result or raise its exception; see ``EventLoop.run``."""
         try:
             loop = self._loop or self._make_loop()
-        except BaseException:  # such as a time limit that is over in this moment
+        except BaseException:  # such as a time limit that expires right now
             body.close()
             raise
         return loop.run(body)
 
     def stop(self) -> None:
-        """Stop the event loop. Harmless before the first ``run`` and twice."""
-        with self._guard:
+        """Stop the event loop. Idempotent, and safe before the first ``run``."""
+        with self._lock:
             loop = self._loop
         if loop is not None:
             loop.stop()
@@ -56,6 +56,6 @@ class CoroutineRunner:
     def _make_loop(self) -> EventLoop:
         from greenworker.execution.asyncio_loop import EventLoop
 
-        with self._guard:
+        with self._lock:
             self._loop = self._loop or EventLoop(self._library, self._timer, self._block_after, self._around)
             return self._loop

@@ -1,11 +1,11 @@
-"""Brings requests to their slots: at once, when they are due, or not at all.
+"""Dispatches requests to slots: immediately, when they are due, or not at all.
 
-Rules this file keeps:
+Rules:
 
-* The loop alone decides, defers and submits. A timer that is due only asks the loop to (``call_soon``).
-* At most ``deferred_limit`` requests wait here for an ETA or a rate limit, of ``deferred_bytes`` in all, and none for
-  long; the rest is parked on the broker, so that a million ETA tasks neither fill this process nor keep the others from
-  being delivered.
+* Only the consumer loop admits, defers and submits. A timer that fires just schedules a call there (``call_soon``).
+* At most ``deferred_limit`` requests, totalling ``deferred_bytes``, wait in memory for an ETA or a rate limit, and none
+  for long. The rest are parked: republished to the broker with a delay. A million ETA tasks therefore neither fill this
+  process nor hold up the delivery of other tasks.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from greenworker.pool.base import Pool, PoolClosedError
 
 logger = logging.getLogger(__name__)
 
-LONGEST_DEFERRAL = 600.0  # seconds: RabbitMQ closes on who keeps a message for 30 minutes (its consumer_timeout)
-SHORTEST_PARK = 1.0  # RabbitMQ's delay queues count whole seconds
+LONGEST_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
+MIN_PARK_DELAY = 1.0  # RabbitMQ's delay queues work in whole seconds
 
 
 class Dispatcher:
-    """What happens to a request from its receipt to its slot.
+    """Takes a request from its receipt to its slot.
 
-    ``deferred`` counts those that wait here. It is written by the loop, and read by the prefetch. ``started`` counts
-    the runs of each task by its name.
+    ``deferred`` counts the requests that wait in memory. The loop writes it, and the prefetch calculation reads it.
+    ``started`` counts the runs of each task by name.
     """
 
     def __init__(
@@ -71,20 +71,20 @@ class Dispatcher:
         self._ledger = ledger
         self._revocations = revocations
         self._rates = rates
-        self._companions = companions
+        self._middleware = companions
         self._timer = timer
         self._clock = clock
         self._call_soon = call_soon
         self._deferred_limit = deferred_limit
-        self._room_bytes = deferred_bytes  # that messages of further deferred requests may have
+        self._free_bytes = deferred_bytes  # still available for deferred messages
         self._can_park = can_park
-        self._queues = queues  # all that were ever consumed
-        self._give_up_start: dict[Request, Callable[[], None]] = {}  # of deferred ones that have one or stand in line
+        self._queues = queues  # every queue that has ever been consumed
+        self._cancel_reservation_of: dict[Request, Callable[[], None]] = {}  # cancels a deferred request's reservation
 
     # --- in the loop --------------------------------------------------------------------------------------------
 
     def admit(self, request: Request) -> None:
-        """Run it, defer it or drop it: is it revoked or expired, has it an ETA, has its task a rate limit?"""
+        """Submit, defer or drop a request, depending on revokes, its expiry, its ETA and its task's rate limit."""
         message = request.message
         revocations = self._revocations
         if (revocations.by_id or revocations.by_stamp) and revocations.covers(message):
@@ -98,61 +98,60 @@ class Dispatcher:
                 return
         if request.stopping is None:
             rate = self._rates.of_tasks.get(message.task)
-            if rate is not None and not self._has_start(request, rate):
+            if rate is not None and not self._acquire_rate(request, rate):
                 return
-        self._submit(request)  # also if it is dropped: storing its result may have to wait, which a slot may
+        self._submit(request)  # even if it is dropped: storing that result may block, which only a slot may do
 
     def renew(self, request: Request) -> None:
-        """Have a new message take the place of its own, which the broker may soon drop: it came back too often.
+        """Republish a message that has been redelivered so often that the broker may soon drop it.
 
-        It comes again in a second. If processes died while it ran, that is not forgotten.
+        It comes back after a second. Its record of crashed processes is preserved.
         """
         if not self._can_park:
             self.admit(request)
             return
-        logger.info("Task %s: its message came back so often that the broker may drop it, and is sent anew", request)
-        self._park(request, SHORTEST_PARK)
+        logger.info("Task %s: redelivered so often that the broker may drop it; republishing it", request)
+        self._park(request, MIN_PARK_DELAY)
 
     def in_slot(self, delivery: Delivery, job: Callable[[], None]) -> None:
-        """Call ``job``, which sees to a delivery that no request can be made of, and may wait."""
+        """Run ``job`` in a slot, where it may block. It handles a delivery that cannot become a request."""
         try:
             self._pool.submit(lambda run: job())
         except PoolClosedError:
             delivery.requeue()
 
     def give_back(self) -> None:
-        """Requeue everything that has not started: at shutdown, and when the connection is lost."""
-        for request in self._recalled(lambda request: True):
+        """Requeue every request that has not started. Called at shutdown and when the connection is lost."""
+        for request in self._cancel_pending(lambda request: True):
             self._requeue(request)
 
     def drop(self, queues: Collection[str]) -> Iterator[Request]:
-        """Delete the messages of these queues whose tasks have not started, each when the iterator is advanced."""
+        """Delete and yield the requests from ``queues`` that have not started, one per step of the iterator."""
         names = set()
-        for request in self._recalled(lambda request: request.delivery.queue in queues):
+        for request in self._cancel_pending(lambda request: request.delivery.queue in queues):
             names.add(request.name)
             request.move(Move.SETTLE)
             request.settle(Settlement.ACK)
-            self._ledger.finish(request, self._clock.monotonic())  # if the ack is lost, it must not run either
-            self._leave(request)
+            self._ledger.finish(request, self._clock.monotonic())  # it must not run even if the ack is lost
+            self._notify_release(request)
             yield request
         self._rates.forget_parked()
-        self._decide_again(
-            lambda request: request.name in names
-        )  # for those of other queues, whose turn is earlier now
+        # Requests for the same tasks from other queues can now start earlier.
+        self._readmit(lambda request: request.name in names)
 
-    def _recalled(self, concerns: Callable[[Request], bool]) -> Iterator[Request]:
-        """Take what has not started out of the pool's line, or have it wait no longer; whoever gets it settles it."""
+    def _cancel_pending(self, matches: Callable[[Request], bool]) -> Iterator[Request]:
+        """Cancel and yield queued or deferred requests that match. The caller must settle each."""
         for request in self._ledger.at(WAITING):
-            if request.stage is not WAITING or request.run is None or not concerns(request):
+            if request.stage is not WAITING or request.run is None or not matches(request):
                 continue
-            if request.run.cancel() or request.run.ended:  # if it has ended, it waits for a companion, without a slot
+            if request.run.cancel() or request.run.ended:  # ended: it has left its slot to wait for middleware
                 yield request
         for request in self._ledger.at(Stage.DEFERRED):
-            if request.stage is Stage.DEFERRED and concerns(request):
+            if request.stage is Stage.DEFERRED and matches(request):
                 if request.timer is not None:
                     request.timer.cancel()
-                self._free_start(request)
-                self._waits_no_longer(request)
+                self._cancel_reservation(request)
+                self._end_deferral(request)
                 yield request
 
     def _submit(self, request: Request) -> None:
@@ -169,16 +168,16 @@ class Dispatcher:
         request.move(Move.SETTLE)
         request.settle(Settlement.REQUEUE)
         self._ledger.remove(request)
-        self._leave(request)
+        self._notify_release(request)
 
-    def _leave(self, request: Request) -> None:
-        for left in self._companions.returned.left:
-            left(request)
+    def _notify_release(self, request: Request) -> None:
+        for hook in self._middleware.returned.left:
+            hook(request)
 
-    # --- in the loop: what has to wait --------------------------------------------------------------------------
+    # --- in the loop: deferring ---------------------------------------------------------------------------------
 
-    def _has_start(self, request: Request, rate: TokenBucket | SharedRate) -> bool:
-        """Whether its rate limit allows it to start now. If not, it waits for its turn."""
+    def _acquire_rate(self, request: Request, rate: TokenBucket | SharedRate) -> bool:
+        """Return whether the rate limit lets the request start now. If not, defer or park it."""
         if isinstance(rate, TokenBucket):
             delay = rate.reserve()
             if delay > 0:
@@ -187,39 +186,39 @@ class Dispatcher:
         if self._must_park(request, rate.delay):
             self._park(request, rate.park())
         else:
-            self._wait_here(request)
-            self._give_up_start[request] = rate.wait(functools.partial(self._start_in, request))
+            self._begin_deferral(request)
+            self._cancel_reservation_of[request] = rate.wait(functools.partial(self._start_in, request))
         return False
 
     def _must_park(self, request: Request, delay: float) -> bool:
-        """Whether a message that has to wait for ``delay`` seconds does so on the broker, and not here."""
+        """Return whether a message that must wait ``delay`` seconds should wait on the broker rather than in memory."""
         return self._can_park and (
             self.deferred >= self._deferred_limit
             or delay > LONGEST_DEFERRAL
-            or request.delivery.size > self._room_bytes
+            or request.delivery.size > self._free_bytes
         )
 
     def _defer(self, request: Request, delay: float, rate: TokenBucket | None = None) -> None:
-        """``rate``: it has reserved a start there, which is ``delay`` seconds away."""
+        """Defer or park a request. With ``rate``, it holds a reservation there that is ``delay`` seconds away."""
         if self._must_park(request, delay):
             self._park(request, delay if rate is None else rate.park())
             return
-        self._wait_here(request)
+        self._begin_deferral(request)
         if rate is not None:
-            self._give_up_start[request] = rate.give_back
+            self._cancel_reservation_of[request] = rate.give_back
         request.timer = self._call_later(delay, self._due, request, rate is not None)
 
-    def _wait_here(self, request: Request) -> None:
+    def _begin_deferral(self, request: Request) -> None:
         request.move(Move.DEFER)
         self.deferred += 1
-        self._room_bytes -= request.delivery.size
+        self._free_bytes -= request.delivery.size
 
-    def _waits_no_longer(self, request: Request) -> None:
+    def _end_deferral(self, request: Request) -> None:
         self.deferred -= 1
-        self._room_bytes += request.delivery.size
+        self._free_bytes += request.delivery.size
 
     def _start_in(self, request: Request, delay: float) -> None:
-        """It has a start in ``delay`` seconds."""
+        """Start a request in ``delay`` seconds, which is when its reservation is due."""
         if delay > 0:
             request.timer = self._call_later(delay, self._due, request, True)
         else:
@@ -227,69 +226,67 @@ class Dispatcher:
 
     def _park(self, request: Request, delay: float) -> None:
         delivery = request.delivery
-        self._leave(request)
+        self._notify_release(request)
         request.move(Move.SETTLE)
         queue = self._queues.get(delivery.queue)
-        # The name will do for a queue that lasts, and spares the publisher its declaration.
+        # For a permanent queue the name is enough, and saves the publisher a declaration.
         queue = queue if queue is not None and queue.temporary else None
-        outgoing = Outgoing(request.moved(), delivery.queue, queue=queue, delay=max(delay, SHORTEST_PARK))
+        outgoing = Outgoing(request.moved(), delivery.queue, queue=queue, delay=max(delay, MIN_PARK_DELAY))
         self._settler.move_request(request, outgoing)
 
     def _call_later(self, delay: float, function: Callable[..., None], *args: Any) -> TimerEntry:
-        """Have the loop call ``function``, ``delay`` seconds from now."""
+        """Call ``function`` in the loop after ``delay`` seconds."""
         return self._timer.call_later(delay, functools.partial(self._call_soon, functools.partial(function, *args)))
 
-    def _due(self, request: Request, has_start: bool) -> None:
-        """``has_start``: its start is reserved, and to ask again would cost another one."""
+    def _due(self, request: Request, reserved: bool) -> None:
+        """Resume a deferred request. If ``reserved``, skip the rate limit, which would charge it a second time."""
         if request.stage is not Stage.DEFERRED:
-            return  # given back meanwhile
-        self._give_up_start.pop(request, None)
-        self._waits_no_longer(request)
-        if has_start:
+            return  # requeued meanwhile
+        self._cancel_reservation_of.pop(request, None)
+        self._end_deferral(request)
+        if reserved:
             self._submit(request)
         else:
             self.admit(request)
 
-    def _decide_again(self, concerns: Callable[[Request], bool]) -> None:
-        """Decide anew on what waits here for its ETA or its rate limit, as far as a change ``concerns`` it."""
-        concerned = [request for request in self._ledger.at(Stage.DEFERRED) if concerns(request)]
-        for request in concerned:  # all of them first: starts are given out anew from the first one that is free
-            self._free_start(request)
-        for request in concerned:
-            if request.timer is not None:  # else it stood in the line of a shared rate
+    def _readmit(self, matches: Callable[[Request], bool]) -> None:
+        """Admit again the matching requests that wait for their ETA or rate limit."""
+        matching = [request for request in self._ledger.at(Stage.DEFERRED) if matches(request)]
+        for request in matching:  # cancel all first, so that new reservations begin at the earliest free time
+            self._cancel_reservation(request)
+        for request in matching:
+            if request.timer is not None:  # None: it was queued for a shared rate limit
                 request.timer.cancel()
             self._due(request, False)
 
-    def _free_start(self, request: Request) -> None:
-        """Give back its start, or its place in the line for one, or when it asks again it would wait behind that."""
-        give_up = self._give_up_start.pop(request, None)
-        if give_up is not None:
-            give_up()
+    def _cancel_reservation(self, request: Request) -> None:
+        """Cancel a request's reservation, or its wait for one. Otherwise it would queue behind itself."""
+        cancel_reservation = self._cancel_reservation_of.pop(request, None)
+        if cancel_reservation is not None:
+            cancel_reservation()
 
     # --- from anywhere ------------------------------------------------------------------------------------------
 
     def resume(self, request: Request) -> None:
-        """Give a slot again to a request that had to leave its own before it started (Companion.may_start)."""
+        """Resubmit a request that middleware deferred before it started (``Middleware.may_start``)."""
         self._call_soon(functools.partial(self._resume, request))
 
     def _resume(self, request: Request) -> None:
         if request.stage is not WAITING:
-            return  # given back meanwhile
+            return  # requeued meanwhile
         if request.delivery.channel.closed:
-            self._requeue(request)  # others may have its message by now; if we get it, it is a new request
+            self._requeue(request)  # another worker may have the message; a redelivery here is a new request
         else:
             self._to_slot(request)
 
     def revoke(self, ids: Iterable[str], stamps: Iterable[str] = ()) -> None:
-        """From now on no task with one of these ids or stamps (``header=value``) starts here, nor any retry of it.
+        """Keep tasks with these ids or stamps (``header=value``), and their retries, from starting in this worker.
 
-        Those that wait for their time are settled as REVOKED at once, others when they come, or get a slot.
+        Deferred requests are settled as REVOKED immediately; others when they arrive or get a slot.
         """
         self._revocations.revoke(ids)
         self._revocations.revoke_stamped(stamps)
-        self._call_soon(
-            functools.partial(self._decide_again, lambda request: self._revocations.covers(request.message))
-        )
+        self._call_soon(functools.partial(self._readmit, lambda request: self._revocations.covers(request.message)))
 
     def running(self, ids: Collection[str], stamps: Collection[str] = ()) -> list[Request]:
         """See RunningTasks.find."""
@@ -300,5 +297,5 @@ class Dispatcher:
         return self._running.terminate(ids, stamps)
 
     def rate_changed(self, task_name: str) -> None:
-        """The rate limit of a task is another one now, also for those that wait for their turn by the old one."""
-        self._call_soon(functools.partial(self._decide_again, lambda request: request.name == task_name))
+        """Apply a task's new rate limit to the requests that are waiting under the old one."""
+        self._call_soon(functools.partial(self._readmit, lambda request: request.name == task_name))

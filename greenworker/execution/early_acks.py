@@ -1,9 +1,9 @@
 """Early acks: a task starts only after its message is in the in-flight file and the broker has stored the ack.
 
-So a crash of the process neither runs the task twice nor loses it silently (see worker/recovery.py). The consumer's
-loop acks for all waiting slots at once, which costs one round trip for each batch.
+A crash of the process therefore neither runs the task twice nor loses it silently (see worker/recovery.py). The
+consumer loop acks for all waiting slots at once, at the cost of one round trip per batch.
 
-If the connection is lost while an ack is on its way, nobody knows whether the broker still has the message. The task
+If the connection is lost while an ack is in transit, it is unknown whether the broker still has the message. The task
 then runs, as it does in Celery.
 """
 
@@ -34,7 +34,7 @@ DISCONNECTED = Rejected("the connection to the broker was lost before the task c
 
 
 class EarlyAcks:
-    """Slots call ``ack``. Everything else runs in the consumer's loop."""
+    """Batches early acks. Slots call ``ack``; everything else runs in the consumer loop."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class EarlyAcks:
         call_soon: Callable[[Callable[[], None]], None],
         source: Callable[[], Source | None],
     ) -> None:
-        """``folder`` and ``key`` are those of the in-flight file."""
+        """``folder`` and ``key`` locate the in-flight file."""
         self._folder = folder
         self._key = key
         self._timer = timer
@@ -52,9 +52,9 @@ class EarlyAcks:
         self._source = source
         self._file: InflightFile | None = None
         self._session: Entry | None = None
-        self._waiting: dict[Request, SlotHandle | None] = {}  # slots add to these two, the loop removes
+        self._waiting: dict[Request, SlotHandle | None] = {}  # slots add to these two; the loop removes
         self._new: deque[Request] = deque()
-        self._sent: list[Request] = []  # their acks are not confirmed yet
+        self._sent: list[Request] = []  # acked, but not yet confirmed
         self._scheduled = False
         self._warned = False
 
@@ -69,15 +69,15 @@ class EarlyAcks:
                 logger.debug("After a crash, this worker's messages will wait for their lease to expire: %s", exc)
 
     def close(self) -> None:
-        """Delete the in-flight file, unless tasks are left in it."""
+        """Delete the in-flight file, unless it still contains tasks."""
         self._forget_session()
         if self._file is not None:
             self._file.close()
 
     def ack(self, request: Request) -> None:
-        """Ack the message and wait until the broker has stored that. Sets ``request.stopping`` if it must not run.
+        """Ack the message and wait until the broker has stored the ack. Set ``request.stopping`` if it must not run.
 
-        The wait ends at the latest when the source gives up its connection, or at the shutdown timeout.
+        The wait ends at the latest when the source drops its connection, or at the shutdown timeout.
         """
         # Parking the slot costs a fraction of a green lock or event.
         slot = self._waiting[request] = cast(Any, request.run).handle
@@ -89,7 +89,7 @@ class EarlyAcks:
             if not self._scheduled:
                 self._scheduled = True
                 self._call_soon(self._flush_or_retry)
-            slot.park()  # at least once: a thread's wake has to be consumed
+            slot.park()  # at least once, to consume the wakeup of a thread slot
             while request in self._waiting:
                 slot.park()
         if request.inflight is not None:
@@ -102,7 +102,7 @@ class EarlyAcks:
             self._timer.call_later(RETRY_INTERVAL, lambda: self._call_soon(self._flush_or_retry))
 
     def _flush(self) -> bool:
-        """Ack for the waiting slots and wake them. Returns False if some have to wait for the broker."""
+        """Ack for the waiting slots and wake them. Return False if some still have to wait for the broker."""
         source = self._source()
         unavailable, postponed = source is None or source.away, False
         for _ in range(len(self._new)):
@@ -119,8 +119,8 @@ class EarlyAcks:
                 self._sent.append(request)
         try:
             stored = source is not None and source.confirm_acks([request.delivery for request in self._sent])
-        except ConnectionLostError as exc:  # the loop's next turn notices it, too
-            logger.debug("%d early acks are not confirmed: %s", len(self._sent), exc)
+        except ConnectionLostError as exc:  # the next loop iteration will notice it too
+            logger.debug("%d early ack(s) are not confirmed: %s", len(self._sent), exc)
             stored = False
         sent, self._sent = self._sent, []
         for request in sent:
@@ -166,7 +166,7 @@ class EarlyAcks:
 
 
 def _as_list(envelope: Envelope) -> list[str | bytes]:
-    """The head and body of a message that exists only in decoded form. Raw messages are tuples."""
+    """Return the head and body of a message that exists only in decoded form. Raw messages are tuples instead."""
     head = {
         "content-type": envelope.content_type,
         "content-encoding": envelope.content_encoding,

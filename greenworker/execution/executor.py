@@ -1,12 +1,12 @@
-"""The life of a request in its slot: may it start, its body under its time limits, and its outcome on to the settler.
+"""Runs a request in its slot: checks that it may start, runs its body under its time limits, and settles it.
 
-Rules this file keeps:
+Rules:
 
-* An interruption (time limit, put-back, revoke) can reach the body alone. ``run.interruptible`` is set right before the
-  body and cleared right after it, by the slot itself, so nothing is ever thrown into settlement.
+* An interruption (time limit, shutdown, revoke) can only reach the body. The slot itself sets ``run.interruptible``
+  right before the body and clears it right after, so nothing is ever thrown into settlement.
 * Whatever happens, neither the slot nor the message is lost.
-* A request that was settled from outside while its body ran (shutdown, a swallowed limit) drops its late outcome, and
-  says so.
+* If a request was settled from outside while its body ran (shutdown, a swallowed time limit), its late outcome is
+  logged and discarded.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from greenworker.protocol.tracebacks import traceback_text
 
 logger = logging.getLogger(__name__)
 
-FAULT_DELAY = 5.0  # seconds until a message that could not be settled goes back
+FAULT_DELAY = 5.0  # seconds before a message that could not be settled is requeued
 
 NOTHING = Succeeded(None)  # most tasks return None, so this outcome is shared
 
@@ -63,13 +63,13 @@ _OWN_FILES = AROUND_BODIES | _AROUND_COROUTINES | {coroutines.__file__}
 
 
 class TaskExecutor:
-    """Executes tasks of a greenworker App. All its methods but ``__init__`` run in slots.
+    """Executes the tasks of a greenworker App. Every method except ``__init__`` runs in a slot.
 
-    ``started`` counts the runs of each task by its name, for remote control and heartbeats. Slots write it without a
-    lock, for it is one item of a dictionary and a statistic.
+    ``started`` counts the runs of each task by name, for remote control and heartbeats. Slots update it without a lock,
+    since it is only a statistic.
     """
 
-    soft_limit_error: type[Exception] = SoftTimeLimitExceeded  # what the soft time limit raises in the body
+    soft_limit_error: type[Exception] = SoftTimeLimitExceeded  # raised in the body at the soft time limit
 
     def __init__(
         self,
@@ -87,16 +87,16 @@ class TaskExecutor:
         limits: bool,
         ack_early: Callable[[Request], None] = lambda request: request.settle(ACK),
     ) -> None:
-        """``on_overdue`` and ``on_stuck`` are for bodies that go on after their time: see TimeLimits.
+        """``on_overdue`` and ``on_stuck`` handle bodies that outlive their hard time limit: see TimeLimits.
 
-        ``limits``: whether the pool can interrupt a running body. ``ack_early``: see EarlyAcks.ack.
+        ``limits`` says whether the pool can interrupt a running body. For ``ack_early`` see ``EarlyAcks.ack``.
         """
         self.started: Counter[str] = Counter()
         self._hostname = hostname
         self._timer = timer
         self._clock = clock
         self._coroutines = coroutines
-        self._companions = companions
+        self._middleware = companions
         self._settler = settler
         self._ledger = ledger
         self._revocations = revocations
@@ -106,69 +106,71 @@ class TaskExecutor:
         self._ack_early = ack_early
 
     def perform(self, run: Run) -> None:
-        """The life of a request, the run's subject, in its slot."""
+        """Run and settle the request that is the subject of ``run``."""
         request: Request = run.subject
-        companions = self._companions.returned if request.returned else self._companions.new
-        comes_again = False
+        hooks = self._middleware.returned if request.returned else self._middleware.new
+        deferred = False
         try:
-            if not self._may_start(request, companions):
-                comes_again = request.stage is not SETTLED  # where slots are threads, it may run again already
+            if not self._may_start(request, hooks):
+                deferred = request.stage is not SETTLED  # with thread slots, it may already be running again
                 return
-            request.run = run  # where slots are threads, ``submit`` may not have returned yet
+            request.run = run  # with thread slots, ``submit`` may not have returned yet
             request.started_at = self._clock.monotonic()
             request.move(START)
-            outcome = self._unwanted(request)
+            outcome = self._reason_to_skip(request)
             if outcome is None and not request.acks_late:
                 self._ack_early(request)
                 outcome = request.stopping
                 request.started_at = self._clock.monotonic()
             if outcome is None:
                 self.started[request.message.task] += 1
-                outcome = self.execute(request, run, companions)
+                outcome = self.execute(request, run, hooks)
             else:
-                for dropped in companions.dropped:
+                for dropped in hooks.dropped:
                     dropped(request, outcome)
             if request.stage is RUNNING:
                 request.move(FINISH)
                 self._settler.settle(request, outcome)
             else:
-                level = logging.DEBUG if isinstance(outcome, PutBack) else logging.WARNING  # as it was to end
-                logger.log(level, "Task %s ended after it was settled; dropped: %s", request, type(outcome).__name__)
+                level = logging.DEBUG if isinstance(outcome, PutBack) else logging.WARNING  # expected at shutdown
+                logger.log(
+                    level, "Task %s finished after it was settled; discarding %s", request, type(outcome).__name__
+                )
         except BaseException:
-            # A fault of our own, or a timeout that the task left running: it must cost neither the slot nor the
-            # message, which the broker gets back.
+            # A bug of ours, or a timeout that the task left running. Keep the slot, and return the message to the
+            # broker.
             logger.exception(
-                "Task %s could not be settled, its message goes back to queue %s in %g s",
+                "Task %s could not be settled; its message returns to queue %s in %g s",
                 request,
                 request.delivery.queue,
                 FAULT_DELAY,
             )
-            # Not at once: it would come back at once, and the worker would do nothing else.
-            self._timer.call_later(FAULT_DELAY, functools.partial(self._give_back, request))
+            # Wait first: an immediate requeue would keep the worker busy with this one message.
+            self._timer.call_later(FAULT_DELAY, functools.partial(self._requeue, request))
         finally:
-            if not comes_again:
-                for left in companions.left:
+            if not deferred:
+                for left in hooks.left:
                     left(request)
 
-    def _may_start(self, request: Request, companions: Moments) -> bool:
-        """If not, it is seen to."""
-        for may_start in companions.may_start:
+    def _may_start(self, request: Request, hooks: Moments) -> bool:
+        """Return False if the request was deferred or requeued. The caller must not settle it then."""
+        for may_start in hooks.may_start:
             if not may_start(request):
                 return False
         if request.delivery.channel.closed and request.delivery.settled is None:
-            # The connection was lost after it was given this slot. Others may have its message by now, and run it.
+            # The connection was lost after dispatch, so another worker may be running this message by now.
             request.move(SETTLE)
-            self._give_back(request)
+            self._requeue(request)
             return False
         return True
 
-    def _give_back(self, request: Request) -> None:
+    def _requeue(self, request: Request) -> None:
         request.settle(Settlement.REQUEUE)
         request.leave_inflight()
         self._ledger.remove(request)
 
-    def _unwanted(self, request: Request) -> Outcome | None:
-        """The outcome of a request that must not run: revoked or expired while it waited for its slot, or done."""
+    def _reason_to_skip(self, request: Request) -> Outcome | None:
+        """Return an outcome if the request must not run: it was revoked or expired while queued, or has a result."""
         if request.stopping is not None:
             return request.stopping
         message, revocations = request.message, self._revocations
@@ -181,12 +183,12 @@ class TaskExecutor:
         return None
 
     def execute(self, request: Request, run: Run, companions: Moments) -> Outcome:
-        """Run the body under its limits. Never raises: whatever the body does is an Outcome."""
+        """Run the body under its time limits and return its outcome. Never raise, whatever the body does."""
         request.hostname = self._hostname
-        CURRENT.set(request)  # the slot's contextvars.Context is this job's own
+        CURRENT.set(request)  # each job has its own contextvars.Context
         for began in companions.began:
             began(request)
-        # Not a context manager: its generator would cost each of 10,000 sleeping tasks 0.8 KB, limits or none.
+        # Not a context manager: its generator would cost each of 10,000 sleeping tasks 0.8 KB, even without limits.
         limits = request.limits = self._start_limits(request, run)
         try:
             outcome = self._run_body(request, run)
@@ -199,7 +201,7 @@ class TaskExecutor:
         return outcome
 
     def _run_body(self, request: Request, run: Run) -> Outcome:
-        if request.stopping is not None:  # the worker stopped while a hook ran before the body
+        if request.stopping is not None:  # stopped while a hook ran before the body
             return request.stopping
         try:
             run.interruptible = True
@@ -207,19 +209,19 @@ class TaskExecutor:
                 value = self._call_body(request)
             finally:
                 run.interruptible = False
-        except BaseException as exc:  # a slot survives whatever a body raises, SystemExit and GreenletExit included
-            # In this order: a traceback takes a millisecond, and at a shutdown thousands are stopped at once.
+        except BaseException as exc:  # a slot survives anything a body raises, even SystemExit and GreenletExit
+            # Check ``stopped`` first: a traceback takes a millisecond, and a shutdown stops thousands of tasks at once.
             return stopped(request, run) or self._outcome_of(exc, request)
         return stopped(request, run) or (NOTHING if value is None else Succeeded(value))
 
     def _call_body(self, request: Request) -> Any:
         task, message = request.task, request.message
-        body = task.__call__ if task.has_own_call else task.run  # looked up now: tests put others in place of ``run``
+        body = task.__call__ if task.has_own_call else task.run  # not cached: users' tests patch ``run``
         if task.is_coroutine:
             return self._coroutines.run(body(*message.args, **message.kwargs))
         args = message.args
         if not message.kwargs and len(args) <= 1:
-            # Without a star Python calls in the C frame it is in: a sleeping task keeps that much less memory.
+            # A call without * or ** reuses the current C frame, so a sleeping task holds less memory.
             return body(args[0]) if args else body()
         return body(*args, **message.kwargs)
 
@@ -227,7 +229,7 @@ class TaskExecutor:
         task = request.task
         exc = deciding_exception(task, request, exc)
         if isinstance(exc, Retry):
-            reason = exc.exc  # may never have been raised: then the retry alone knows its place
+            reason = exc.exc  # if it was never raised, only the retry has a traceback
             return Retried(exc, traceback_of(exc if reason is None or reason.__traceback__ is None else reason))
         if isinstance(exc, Reject):
             return Rejected(shortened(text_of(exc.reason)), exc.requeue)
@@ -252,9 +254,9 @@ class TaskExecutor:
 
 
 def traceback_of(exc: BaseException, named: BaseException | None = None) -> str:
-    """The traceback of ``exc`` as stored in results, without the worker's own frames above the task's.
+    """Format the traceback of ``exc`` for a result, without the worker's own frames above the task's.
 
-    ``named``: the exception that stands in its last line instead.
+    If ``named`` is given, show that exception in the last line instead.
     """
     trace = exc.__traceback__
     while trace is not None and trace.tb_next is not None and trace.tb_frame.f_code.co_filename in _OWN_FILES:
@@ -263,14 +265,14 @@ def traceback_of(exc: BaseException, named: BaseException | None = None) -> str:
 
 
 def stopped(request: Request, run: Run) -> Outcome | None:
-    """The outcome of a body that was interrupted for good, whatever it did with that, returning or raising."""
+    """Return the outcome of a body that received StopTask, whether it then returned or raised. Otherwise None."""
     if request.stopping is None or not isinstance(run.interrupted, StopTask):
         return None
     return with_place(request.stopping, run.interrupted)
 
 
 def with_place(outcome: Outcome, interruption: BaseException | None) -> Outcome:
-    """A time-out tells where in the task the time ran out."""
+    """Add to a TimedOut outcome the traceback of where the task was interrupted."""
     if interruption is None or not isinstance(outcome, TimedOut):
         return outcome
     return replace(outcome, traceback=traceback_of(interruption, outcome.error))

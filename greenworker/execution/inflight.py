@@ -1,7 +1,8 @@
-"""The in-flight file: what a worker process has taken from the broker, kept so that it outlives a crash of the process.
+"""The in-flight file: a record of what a worker process has taken from the broker, which survives its crash.
 
 Each process has its own file in the state directory and holds a lock on it. The kernel releases the lock when the
-process dies, so an unlocked file belongs to a dead process. It is a POSIX lock because a forked child inherits none.
+process dies, so an unlocked file belongs to a dead process. It is a POSIX lock because forked children do not inherit
+those.
 
 The file is a sequence of blocks whose sizes are powers of two. Free blocks are reused, so its size follows the peak
 number of running tasks. Nothing is synced: the page cache survives a crash of the process, though not of the machine.
@@ -26,16 +27,16 @@ from greenworker.base.clock import boot_id
 
 logger = logging.getLogger(__name__)
 
-# The states of an entry. Each attempt to report a lost task adds one to STARTED.
+# The states of an entry. Each attempt to report a lost task increments the state beyond STARTED.
 FREE, SESSION, ACK_SENT, ACK_STORED, STARTED = range(5)
 
 _HEADER = struct.Struct("<BBII")  # state, log2 of the block's size, length and CRC of the data
-# POSIX locks do not exclude their own process, which therefore recognizes its files by this suffix.
+# A POSIX lock does not exclude the process that holds it, so a process recognizes its own files by this suffix.
 _OWN_SUFFIX = f".{uuid4().hex[:12]}.inflight"
 
 
 class Entry:
-    """A block in use. Any thread may use it."""
+    """An allocated block. Thread-safe."""
 
     __slots__ = ("_file", "_offset")
 
@@ -44,19 +45,19 @@ class Entry:
         self._offset = offset
 
     def mark(self, state: int) -> None:
-        """Change its state."""
+        """Set the entry's state."""
         self._file.map[self._offset] = state
 
     def remove(self) -> None:
-        """Free the block. Call it once."""
+        """Free the block. Call this only once."""
         self._file.free(self._offset)
 
 
 class InflightFile:
-    """One locked file. Only the consumer's loop adds entries."""
+    """One locked file. Only the consumer loop adds entries."""
 
     def __init__(self, path: Path, flags: int = 0) -> None:
-        """Open and lock the file. Raises OSError; BlockingIOError if another process holds the lock."""
+        """Open and lock the file. Raise OSError on failure: BlockingIOError if another process holds the lock."""
         self._fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | flags, 0o600)  # it contains task arguments
         try:
             if os.fstat(self._fd).st_uid != os.geteuid():
@@ -77,12 +78,12 @@ class InflightFile:
 
     @classmethod
     def create(cls, folder: Path, key: str) -> InflightFile:
-        """A new file for this process. It gets its final name once it is locked. Raises OSError."""
+        """Create a file for this process, which gets its final name once it is locked. Raise OSError on failure."""
         return cls(folder / f"{key}.{boot_id()}.{uuid4().hex[:12]}.unlocked.new", os.O_CREAT | os.O_EXCL)
 
     @classmethod
     def orphans(cls, folder: Path, key: str) -> Iterator[InflightFile]:
-        """Take over the files that dead processes have created with the same ``key``."""
+        """Lock and yield the files that dead processes created with the same ``key``."""
         for path in sorted(folder.glob(f"{key}.*.inflight")):
             if path.name.endswith(_OWN_SUFFIX):
                 continue
@@ -91,10 +92,10 @@ class InflightFile:
             except (BlockingIOError, FileNotFoundError):  # its process is alive, or another worker was faster
                 continue
             except (OSError, ValueError) as exc:
-                logger.warning("Cannot check %s for tasks that a crash has lost: %s. Delete the file", path, exc)
+                logger.warning("Cannot check %s for tasks lost in a crash: %s. Delete the file", path, exc)
 
     def add(self, state: int, value: Any) -> Entry:
-        """Store ``value``, which consists of built-in types. Raises OSError and ValueError."""
+        """Store ``value``, which must consist of built-in types. Raise OSError or ValueError on failure."""
         data = marshal.dumps(value)
         exponent = (_HEADER.size + len(data)).bit_length()
         free = self._free[exponent]
@@ -102,7 +103,7 @@ class InflightFile:
         end = offset + (1 << exponent)
         if end > len(self.map):
             self.map.resize(2 * end)
-        # Not through the map, where a full disk would be a SIGBUS.
+        # Do not write through the map: a full disk would cause SIGBUS.
         block = _HEADER.pack(state, exponent, len(data), zlib.crc32(data)) + data
         if os.pwrite(self._fd, block, offset) < len(block):
             raise OSError(f"no space left for {self._path}")
@@ -111,7 +112,7 @@ class InflightFile:
         return Entry(self, offset)
 
     def entries(self) -> Iterator[tuple[Entry, int, Any]]:
-        """Each entry of an orphaned file, with its state and value. Partly written ones are skipped."""
+        """Yield each entry of an orphaned file with its state and value, skipping partly written ones."""
         offset = 0
         while offset + _HEADER.size <= len(self.map):
             state, exponent, length, crc = _HEADER.unpack_from(self.map, offset)
@@ -124,7 +125,7 @@ class InflightFile:
             offset += 1 << exponent
 
     def free(self, offset: int) -> None:
-        """See Entry.remove."""
+        """Free the block at ``offset``."""
         self.map[offset] = FREE
         self._used.discard(offset)
         self._free[self.map[offset + 1]].append(offset)
@@ -132,7 +133,7 @@ class InflightFile:
             self.close()
 
     def close(self) -> None:
-        """Delete the file as soon as it has no entries. If the process exits before that, the next one finds them."""
+        """Delete the file as soon as it is empty. If the process exits first, the next one finds the entries."""
         self._closing = True
         if not self._used and self._fd >= 0:
             fd, self._fd = self._fd, -1

@@ -1,13 +1,13 @@
-"""Ends what runs in a slot: the body by its time limits, at shutdown, or by a revoke; other user code by a timeout.
+"""Interrupts code in a slot: a task body on a time limit, shutdown or revoke, and other user code on a timeout.
 
-Rules this file keeps:
+Rules:
 
-* Each limit is raised once, and only in the body. If the body waits, the timer does it. If it computes, the timer
-  cannot run; then a signal (``preemption.py``) makes the computing greenlet itself call ``raise_due``.
-* After its hard limit a request is settled, whatever the body does. A body may take SETTLE_DELAY to end; if it takes
-  longer it is overdue, and the request is settled without it. It can go on to clean up, beside the other tasks. If it
-  computes in that time, others get their turns, but after CLEANUP_TIMEOUT it is stopped for good where it is, since
-  otherwise it could keep them from running for ever.
+* Each limit is raised once, and only in the body. If the body is waiting, the timer raises it. A CPU-bound body keeps
+  the timer from running, so a signal (``watchdog/preemption.py``) makes that greenlet call ``raise_due`` itself.
+* After its hard limit a request is settled, whatever the body does. The body has SETTLE_DELAY to exit; after that it is
+  overdue, and the request is settled without it. It may keep cleaning up alongside other tasks. If that cleanup is
+  CPU-bound it is made to yield, and after CLEANUP_TIMEOUT it is suspended permanently, because it could otherwise
+  starve the other tasks forever.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)
 
-SETTLE_DELAY = 0.1  # seconds after the hard limit; nearly all bodies have ended by then
-CLEANUP_TIMEOUT = 1.0  # seconds after the hard limit, for a body that computes
-LOCKING_TIMEOUT = 1.0  # seconds that a limit is put off while the body may hold a lock that others need
-STUCK_INTERVAL = 3_600.0  # seconds of one sleep of a body that is stopped for good
+SETTLE_DELAY = 0.1  # seconds after the hard limit; nearly all bodies have exited by then
+CLEANUP_TIMEOUT = 1.0  # seconds after the hard limit, for a CPU-bound body
+LOCKING_TIMEOUT = 1.0  # seconds by which a limit is postponed while the body may hold a shared lock
+STUCK_INTERVAL = 3_600.0  # seconds per sleep of a permanently suspended body
 NEVER = math.inf
 
 OnOverdue = Callable[[Request, Run, TimedOut], None]
@@ -37,16 +37,16 @@ OnStuck = Callable[[Request], None]
 
 
 def interrupt(request: Request, run: Run, outcome: Outcome) -> bool:
-    """End the body of ``request`` with ``outcome``. Returns False if the body has ended or cannot be interrupted."""
+    """Stop the body of ``request`` with ``outcome``. Return False if it has finished or cannot be interrupted."""
     request.stopping = outcome
     return run.throw(StopTask(outcome))
 
 
 class TimeLimits:
-    """The time limits of one body, of which at least one is set.
+    """The time limits of one running body. At least one of the two is set.
 
-    ``due_at`` (monotonic) is when the body has to be interrupted next if it computes. It is written in the hub's thread
-    and read by the native thread that watches the loop (blocks.py).
+    ``due_at`` (monotonic) is when a CPU-bound body must next be interrupted. It is written in the hub's thread and read
+    by the native watchdog thread (watchdog/blocking.py).
     """
 
     __slots__ = (
@@ -76,9 +76,9 @@ class TimeLimits:
         on_stuck: OnStuck,
         soft_limit_error: type[Exception] = SoftTimeLimitExceeded,
     ) -> None:
-        """``on_overdue`` is called by the timer for a body that goes on after its hard limit.
+        """The timer calls ``on_overdue`` for a body that keeps running after its hard limit.
 
-        ``on_stuck`` is called on the body's own stack when it is stopped for good. It must not wait.
+        ``on_stuck`` is called on the body's own stack when it is suspended permanently, and must not block.
         """
         self._request = request
         self._run = run
@@ -91,7 +91,7 @@ class TimeLimits:
         self._soft_at = self._hard_at = self._settle_at = self._stuck_at = self.due_at = NEVER
 
     def start(self) -> None:
-        """The body starts now."""
+        """Start the timers, as the body starts."""
         now = self._clock.monotonic()
         soft, hard = self._request.soft_time_limit, self._request.time_limit
         if soft is not None:
@@ -103,32 +103,32 @@ class TimeLimits:
         self.due_at = min(self._soft_at, self._hard_at)
 
     def end(self) -> None:
-        """The body has ended."""
+        """Cancel the timers, as the body has finished."""
         self.due_at = NEVER
         for entry in self._entries:
             entry.cancel()
 
     def raise_due(self, *, locking: bool = False) -> None:
-        """Raise the limit that is due, if any, in the calling greenlet, which must be the body's.
+        """Raise the limit that is due, if any. The calling greenlet must be the body's.
 
-        ``locking``: the body may hold a lock that others need. Then it gets LOCKING_TIMEOUT to leave that code before a
-        limit is raised, and is not stopped for good there.
+        ``locking`` means that the body may hold a shared lock. It then gets LOCKING_TIMEOUT to leave that code before a
+        limit is raised, and is never suspended permanently there.
 
-        It is called by a signal handler, between any two lines of the body. So it must not take a lock, not even the
-        timer's, because the body may hold it.
+        A signal handler calls this between any two lines of the body. It must not take any lock, not even the timer's,
+        because the body may hold it.
         """
         now = self._clock.monotonic()
         if now < self.due_at + (LOCKING_TIMEOUT if locking else 0.0) or not self._run.interruptible:
             return
         if self._hard_at == NEVER == self._soft_at:
             if now >= self._stuck_at and not locking:
-                self._stop_for_good()
+                self._suspend_forever()
         elif now >= self._hard_at:
             self._run.raise_here(self._take_hard(now))
         else:
             self._run.raise_here(self._take_soft())
 
-    # --- by the timer -------------------------------------------------------------------------------------------
+    # --- called by the timer ------------------------------------------------------------------------------------
 
     def _soft_limit(self) -> None:
         if self._soft_at != NEVER and self._run.throw(self._take_soft()):
@@ -142,7 +142,7 @@ class TimeLimits:
     def _overdue(self) -> None:
         if isinstance(self._run.interrupted, StopTask):
             self._on_overdue(self._request, self._run, self._timed_out())
-        else:  # the loop is so busy that the limit was not raised in the body yet
+        else:  # the loop is so busy that the limit has not reached the body yet
             self._entries.append(self._timer.call_later(SETTLE_DELAY, self._overdue))
 
     # --- each limit is raised once ------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ class TimeLimits:
 
     def _take_hard(self, now: float) -> StopTask:
         self._soft_at = self._hard_at = NEVER
-        self.due_at = now  # from now on a body that computes is interrupted again and again, to let others run
+        self.due_at = now  # keep interrupting a CPU-bound body from here on, so that it yields
         self._settle_at, self._stuck_at = now + SETTLE_DELAY, now + CLEANUP_TIMEOUT
         self._request.stopping = self._timed_out()
         return StopTask(self._request.stopping)
@@ -163,8 +163,8 @@ class TimeLimits:
         assert limit is not None
         return TimedOut(limit)
 
-    def _stop_for_good(self) -> None:
-        """Stop the body for good, by sleeping for ever on its stack. It keeps the locks that it has."""
+    def _suspend_forever(self) -> None:
+        """Suspend the body by sleeping forever on its stack. It keeps any locks that it holds."""
         self._run.interruptible = False
         self.due_at = NEVER
         self._on_stuck(self._request)
@@ -173,13 +173,13 @@ class TimeLimits:
 
 
 class OvertimeError(BaseException):
-    """Raised in user code that takes too long. A BaseException, so that its ``except Exception`` does not catch it."""
+    """Raised in user code that takes too long. It is a BaseException so that ``except Exception`` misses it."""
 
 
 class TimedCalls:
-    """Calls user code in a slot before or after the body, and ends each call after ``timeout`` seconds.
+    """Calls user code in a slot, before or after the body, with a ``timeout`` in seconds for each call.
 
-    Without ``limits`` the pool cannot interrupt a running job, and calls take as long as they take.
+    If ``limits`` is false, the pool cannot interrupt a running job, and there is no timeout.
     """
 
     def __init__(self, timer: Timer, timeout: float, *, limits: bool) -> None:
@@ -188,16 +188,16 @@ class TimedCalls:
         self._limits = limits
 
     def call(self, function: Callable[[], Any], run: Run) -> Any:
-        """Call ``function``; returns what it returns, and raises what it raises.
+        """Call ``function``. Return its result or raise its exception.
 
-        Also raises OvertimeError when its time is up, and StopTask when the worker stops and does not wait any longer.
+        Raise OvertimeError on a timeout, and StopTask if the worker's shutdown cannot wait any longer.
         """
         if not self._limits:
             return function()
-        late = OvertimeError(f"not done in {self._timeout:g} s")
+        error = OvertimeError(f"timed out after {self._timeout:g} s")
 
         def throw() -> None:
-            run.throw(late)
+            run.throw(error)
 
         entry = self._timer.call_later(self._timeout, throw)
         run.interruptible = True
@@ -210,9 +210,9 @@ class TimedCalls:
 
 
 def let_throws_pass() -> None:
-    """Let the loop run once, while nothing can be raised in this slot.
+    """Yield to the loop once, while this slot is not interruptible.
 
-    An exception that was meant for the code before this call, but has not arrived yet, is dropped then. Otherwise it
-    would be raised in the code after it.
+    This discards any exception that was thrown at the preceding code but has not arrived yet. It would otherwise be
+    raised in the code that follows.
     """
     time.sleep(0)

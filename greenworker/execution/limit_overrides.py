@@ -1,4 +1,4 @@
-"""Rate and time limits that operators have changed while the worker ran. They override those in the code."""
+"""Rate and time limits set by remote control, which override those in the code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 class TaskLimits:
-    """Changes the limits of tasks, from the next start of each on. Any thread may use it, one at a time."""
+    """Changes the limits of tasks, effective from their next start. Any thread may use it, but only one at a time."""
 
     def __init__(
         self,
@@ -28,55 +28,56 @@ class TaskLimits:
         changes: StateTable,
         told: StateTable,
     ) -> None:
-        """``rate_changed`` is called with the name of a task whose rate limit was changed.
+        """``rate_changed`` is called with the name of a task whose rate limit has changed.
 
-        ``changes`` keeps what was changed: task name -> option -> value. ``told``: see consumer/control_state.
+        ``changes`` persists the overrides: task name -> option -> value. For ``changed_at`` see
+        consumer/control_state.py.
         """
         self._tasks = tasks
         self._rates = rates
         self._rate_changed = rate_changed
         self._changes = changes
-        self._told = told
-        self._own: dict[str, dict[str, Any]] = {}  # the values that the changed options have in the code
+        self._changed_at = told
+        self._originals: dict[str, dict[str, Any]] = {}  # the values in the code of overridden options
 
     def enforce(self, task: Task) -> None:
-        """Limit the starts of ``task`` as it says now. In the loop, before its messages come."""
+        """Put the current rate limit of ``task`` into effect. Call this in the loop, before its messages arrive."""
         self._rates.limit(task.name, task.rate_limit)
 
     def set_rate(self, name: str, rate: str | float | None) -> None:
-        """Limit how many of these tasks start: ``"100/s"``, ``"10/m"``, ``"1/h"``; 0: no limit; None: as in the code.
+        """Set a task's rate limit: ``"100/s"``, ``"10/m"``, ``"1/h"``, 0 for none, or None to restore the code's.
 
-        Raises NotRegistered for an unknown task, ValueError for a rate that cannot be read.
+        Raise NotRegistered for an unknown task, and ValueError for an invalid rate.
         """
         task = self._tasks[name]
         parse_rate(rate)
-        self._told.put({f"{RATE} {name}": now()})
-        self._change(task, {"rate_limit": rate}, back=rate is None)
+        self._changed_at.put({f"{RATE} {name}": now()})
+        self._change(task, {"rate_limit": rate}, reset=rate is None)
         self._rate_changed(name)
 
     def set_time(self, name: str, soft: float | None, hard: float | None) -> None:
-        """Limit each run to so many seconds; None: no such limit. Both None: as in the code.
+        """Set a task's time limits in seconds. None means no limit, but if both are None, restore the code's.
 
-        Raises NotRegistered for an unknown task, ValueError for a soft limit above the hard one.
+        Raise NotRegistered for an unknown task, and ValueError if the soft limit exceeds the hard one.
         """
         task = self._tasks[name]
         check_limits(f"task {name}", hard, soft)
-        self._told.put({f"{TIME} {name}": now()})
-        self._change(task, {"soft_time_limit": soft, "time_limit": hard}, back=soft is None and hard is None)
+        self._changed_at.put({f"{TIME} {name}": now()})
+        self._change(task, {"soft_time_limit": soft, "time_limit": hard}, reset=soft is None and hard is None)
 
     def apply(self) -> None:
-        """Apply what was changed before this worker started, and log it, since it cannot be seen in the code."""
+        """Apply the overrides from before this worker started, and log them, since the code does not show them."""
         for name, options in self._changes.entries.items():
             if name in self._tasks:
                 self._assign(self._tasks[name], options)
-                told = ", ".join(f"{option} = {value}" for option, value in options.items())
-                logger.warning("Task %s: %s, as set by remote control; this counts over its code", name, told)
+                values = ", ".join(f"{option} = {value}" for option, value in options.items())
+                logger.warning("Task %s: %s, set by remote control; this overrides its code", name, values)
 
-    def _change(self, task: Task, options: Mapping[str, Any], *, back: bool) -> None:
+    def _change(self, task: Task, options: Mapping[str, Any], *, reset: bool) -> None:
         changed = dict(self._changes.entries.get(task.name, {}))
-        if back:
-            own = self._own.get(task.name, {})
-            self._assign(task, {option: own[option] for option in options if option in own})
+        if reset:
+            originals = self._originals.get(task.name, {})
+            self._assign(task, {option: originals[option] for option in options if option in originals})
             changed = {option: value for option, value in changed.items() if option not in options}
         else:
             self._assign(task, options)
@@ -87,8 +88,8 @@ class TaskLimits:
             self._changes.remove(task.name)
 
     def _assign(self, task: Task, options: Mapping[str, Any]) -> None:
-        own = self._own.setdefault(task.name, {})
+        originals = self._originals.setdefault(task.name, {})
         for option, value in options.items():
-            own.setdefault(option, getattr(task, option))
+            originals.setdefault(option, getattr(task, option))
             setattr(task, option, value)
         self._rates.limit(task.name, task.rate_limit)

@@ -1,10 +1,10 @@
-"""Sends what follows a task (links, the next task of a chain, errbacks; see app/links.py) before its message is acked.
+"""Builds the messages that follow a task: links, the next task of a chain, and errbacks (see app/links.py).
 
-Rules this file keeps:
+Rules:
 
-* The broker confirms every link before the task's message is acked. If the process is killed in between, the broker
-  delivers the message again, and the task runs and sends its links again; so none is lost.
-* A faulty link is logged with the task's id. It affects neither the outcome, nor the ack, nor the other links.
+* The broker confirms every link before the task's message is acked (settlement.py). If the process is killed in
+  between, the message is redelivered, and the task runs and sends its links again. No link is lost.
+* An invalid link is logged with the task's id. It does not affect the outcome, the ack or the other links.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from greenworker.results.store import ResultStore
 
 logger = logging.getLogger(__name__)
 
-ERRBACK_TIMEOUT = 30.0  # seconds for an errback that is called here, if the pool can interrupt it
+ERRBACK_TIMEOUT = 30.0  # seconds for an errback that runs in this worker, if the pool can interrupt it
 
 
 @record
@@ -44,10 +44,10 @@ class Link:
 
 
 class Links:
-    """Makes the links of requests, in slots, and sends them, from any greenlet or thread."""
+    """Builds the links of finished requests, and stores failures for links that will never run."""
 
     def __init__(self, app: App, results: ResultStore, *, clock: Clock, errbacks: TimedCalls) -> None:
-        """``errbacks`` limits the time of errbacks that are called here, since the task's own limits have ended."""
+        """``errbacks`` applies a timeout to errbacks that run here, since the task's own limits no longer apply."""
         self._app = app
         self._results = results
         self._clock = clock
@@ -56,10 +56,10 @@ class Links:
     # --- in the slot --------------------------------------------------------------------------------------------
 
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
-        """The messages that follow ``outcome``.
+        """Return the messages that follow ``outcome``.
 
-        Errbacks that are called here, and not sent, are called now. It cannot be done after the result is stored,
-        because that part runs in the thread of the store's writer, which must not wait for user code.
+        Also call the errbacks that run in this worker instead of being sent. That cannot wait until the result is
+        stored, because those steps run in the result writer's thread, which must not block on user code.
         """
         if isinstance(outcome, Succeeded):
             following = links.after_success(self._app, request.message, outcome.value)
@@ -85,11 +85,11 @@ class Links:
             return
         try:
             self._errbacks.call(lambda: links.call(self._app, errback, request.task_context(), exc, trace), run)
-        except BaseException as ended:  # its time is up, or it raised SystemExit; the task's outcome stands
-            logger.error("Task %s: its link_error %s was ended: %r", request, errback.task, ended)
+        except BaseException as interruption:  # it timed out or raised SystemExit; the task's outcome stands
+            logger.error("Task %s: its link_error %s was interrupted: %r", request, errback.task, interruption)
 
     def _fail_chain(self, request: Request, exc: BaseException, trace: str | None) -> None:
-        """Store failures for the rest of the chain, which will not run, so that nobody waits for it for ever."""
+        """Store failures for the rest of the chain, which will not run, so that callers do not wait forever."""
         if not request.ignore_result:
             self._fail_all(request, self._steps(request, request.message.chain), exc, trace)
 
@@ -107,25 +107,28 @@ class Links:
 
     def _store(self, request: Request, meta: ResultMeta) -> None:
         try:
-            self._results.store(meta, _go_on)
+            self._results.store(meta, _do_nothing)
         except EncodeError as exc:
             logger.error(
                 "Task %s: the result of %s, next in its chain, cannot be stored: %s", request, meta.task_id, exc
             )
-            self._results.store(unstorable(meta, exc), _go_on)
+            self._results.store(unstorable(meta, exc), _do_nothing)
 
     def _links_of(self, request: Request, following: links.Next) -> list[Link]:
-        """Usually one; see Client.prepare_all."""
+        """Return the links for one signature: usually one, see ``Client.prepare_all``."""
         signature = following.signature
         try:
             args, kwargs, options = signature.merged(following.args, None, following.options)
             known = {name: value for name, value in options.items() if name in SendOptions.__annotations__}
             if len(known) < len(options):
                 logger.debug(
-                    "Task %s: options of its link %s are not here: %s", request, signature.task, {*options} - {*known}
+                    "Task %s: ignoring unsupported options of its link %s: %s",
+                    request,
+                    signature.task,
+                    {*options} - {*known},
                 )
             messages = self._app.prepare_all(signature.task, args, kwargs, known)
-        except Exception as exc:  # another program may have written anything into it, or the router may have failed
+        except Exception as exc:  # another program may have written anything into the signature, or the router failed
             logger.error("Task %s: its link %s is not sent: %s: %s", request, signature.task, type(exc).__name__, exc)
             self._fail_all(request, [signature, *self._steps(request, signature.options.get("chain"))], exc, None)
             return []
@@ -138,7 +141,7 @@ class Links:
         envelope = link.outgoing.envelope
         if not envelope.headers.get("ignore_result"):
             exc = EncodeError(
-                f"task {link.task} was not sent: the broker does not take its message, which may be too large for it"
+                f"task {link.task} was not sent: the broker does not accept its message, which may be too large"
             )
             meta = ResultMeta(link.task_id, FAILURE, exc, date_done=self._clock.utcnow())
             meta.reply_to, meta.correlation_id = envelope.properties.get("reply_to") or None, link.task_id
@@ -146,9 +149,9 @@ class Links:
 
 
 def children(following: Sequence[Link]) -> list[Any]:
-    """``following`` in the form in which Celery stores a task's children: ``((id, parent), children)`` for each."""
+    """Return ``following`` in Celery's format for a task's children: ``((id, parent), children)`` for each."""
     return [[[link.task_id, None], None] for link in following]
 
 
-def _go_on() -> None:
-    """Does nothing when such a record is stored: no delivery waits for it."""
+def _do_nothing() -> None:
+    """With a callback, ``store`` never blocks. No message waits for these results."""

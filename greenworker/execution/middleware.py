@@ -1,11 +1,10 @@
-"""Companions: what stands beside the run of each task, and is told of it at a few moments.
+"""The middleware interface: hooks that are called at fixed points in the life of each task.
 
-Limits, locks, the log, events, signals and hooks are companions. The path of a message does not know them by name: it
-calls those that are in force, in one order (worker/execution.py has the list, and the reasons for its order). Like the
-layers of an onion, the first one is the outermost: it hears first how a run begins, and last how it ends.
+Limits, locks, logging, events, signals and task hooks are all middleware. The message path does not know them by name.
+It calls the enabled ones in a single order, which worker/execution.py lists with its reasons. The first is the
+outermost layer: it is called first before a run, and last after it.
 
-The rule this file keeps: a companion costs a run only those moments that it has a method for, and nothing while it is
-off.
+Rule: a middleware costs a task only the hooks that it overrides, and nothing while it is disabled.
 """
 
 from __future__ import annotations
@@ -20,75 +19,78 @@ from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage
 
-SUCCEEDED = "succeeded"  # not a method: the ``settling`` hook with a successful outcome
+Hook = Callable[..., object]  # a hook method of the base class, such as ``Middleware.before_run``
 
 
 class Companion:
-    """Base class. A subclass overrides the moments that it wants to be told of; the others are never called.
+    """Base class of middleware. A subclass overrides the hooks that it needs; the others are never called.
 
-    An exception in ``may_start`` or ``settling`` is a fault of the worker: it puts the message back, and tries again
-    later. No other method may raise.
+    An exception in ``may_start`` or ``on_outcome`` counts as a bug in the worker, which requeues the message after a
+    delay. No other hook may raise.
     """
 
-    for_returned_only = False  # only for messages that came back to their queue, because a worker had them before
+    for_returned_only = False  # only for redelivered messages, which some worker has held before
 
     @property
     def in_force(self) -> bool:
-        """Whether it is on. It is asked at each connection to the broker, and whenever ``refresh`` is called."""
+        """Whether this middleware is enabled. Checked on each connection to the broker, and on every ``refresh``."""
         return True
 
-    def minds(self, moment: str) -> bool:
-        """Whether it is to be told of ``moment``: a method's name, or "succeeded" for ``settling`` after a success.
+    @property
+    def observes_success(self) -> bool:
+        """Whether ``on_outcome`` is also called for successful tasks."""
+        return True
 
-        It minds those that it has a method for.
-        """
-        name = "settling" if moment == SUCCEEDED else moment
-        return getattr(type(self), name) is not getattr(Companion, name)
+    def minds(self, hook: Hook) -> bool:
+        """Return whether ``hook`` should be called. By default, that is the case if it is overridden."""
+        return getattr(type(self), hook.__name__) is not hook
 
     def watch(self, refresh: Callable[[], None]) -> None:
-        """Called once. If ``in_force`` can change at any time, call ``refresh``, a method, whenever it does."""
+        """Called once. If ``enabled`` can change at any time, call ``refresh``, a bound method, whenever it does."""
 
     def refused(self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered) -> None:
-        """No request can be made of a message. It is malformed or unsigned (in the loop: this must not wait), or there
-        is no task of its name (in a slot, with ``message``).
+        """Called when a message cannot become a request.
+
+        For a malformed or unsigned message this runs in the loop, and must not block. For an unregistered task it runs
+        in a slot, with ``message``.
         """
 
     def received(self, request: Request) -> None:
-        """A request was made of a message. In the loop: this must not wait."""
+        """Called for each new request. Runs in the loop, and must not block."""
 
     def moved(self, outgoing: Outgoing) -> None:
-        """A message goes on as ``outgoing``: to another queue, or to come again later. This must not wait."""
+        """Called when a message is republished as ``outgoing``, to another queue or with a delay. Must not block."""
 
     def may_start(self, request: Request) -> bool:
-        """Whether it may run now. In its slot.
+        """Return whether the request may run now. Runs in its slot.
 
-        If not, the companion has seen to it: the request is settled, or will be given to the dispatcher again. If
-        ``request.stopping`` is set, the request runs no more, and that is its outcome.
+        A middleware that returns False must settle the request, or resubmit it to the dispatcher later. If
+        ``request.stopping`` is set, the body will not run, and that is its outcome.
         """
         raise NotImplementedError
 
     def began(self, request: Request) -> None:
-        """The body is about to run. In the slot, with the task's context."""
+        """Called before the body, in the task's slot and context."""
 
     def ended(self, request: Request, outcome: Outcome) -> None:
-        """The body is over. In the slot, with the task's context; ``began`` was called before."""
+        """Called after the body, in the task's slot and context, if ``before_run`` was called."""
 
     def dropped(self, request: Request, outcome: Outcome) -> None:
-        """The request does not run: it was revoked, has expired, or is given up. In the slot, instead of ``began``."""
+        """Called in the slot instead of ``before_run`` for a request that is revoked, expired or otherwise skipped."""
 
     def settling(self, request: Request, outcome: Outcome) -> None:
-        """This outcome counts, and nobody has been told of it yet. The body may never have run, or may still do so."""
+        """Called with the final outcome, before it is stored. The body may never have run, or may still be running."""
 
     def settled(self, request: Request, outcome: Outcome) -> None:
-        """The result is where others find it, if there is one. In any thread: this must not wait."""
+        """Called once the result, if any, is stored, and before the ack. Runs in any thread, and must not block."""
 
     def left(self, request: Request) -> None:
-        """The request has left its slot, or this worker, whatever its outcome. It may be called twice."""
+        """Called when the request leaves its slot or this worker, whatever its outcome. May be called twice."""
 
 
 @record
 class Moments:
-    """What to call at each moment, in order."""
+    """The methods to call for each hook, in order."""
 
     refused: Sequence[Callable[[Delivery, TaskMessage | None, MalformedMessage | NotRegistered], None]]
     received: Sequence[Callable[[Request], None]]
@@ -97,16 +99,16 @@ class Moments:
     began: Sequence[Callable[[Request], None]]
     ended: Sequence[Callable[[Request, Outcome], None]]
     dropped: Sequence[Callable[[Request, Outcome], None]]
-    succeeded: Sequence[Callable[[Request, Outcome], None]]  # ``settling`` with Succeeded, as nearly always
-    settling: Sequence[Callable[[Request, Outcome], None]]  # with any other outcome
+    succeeded: Sequence[Callable[[Request, Outcome], None]]  # ``on_outcome`` for Succeeded, the common case
+    settling: Sequence[Callable[[Request, Outcome], None]]  # for any other outcome
     settled: Sequence[Callable[[Request, Outcome], None]]
     left: Sequence[Callable[[Request], None]]
 
 
 class Companions:
-    """All companions of a worker. ``new`` has the moments of ordinary messages, ``returned`` those of redelivered ones.
+    """All middleware of a worker. ``new`` has the hooks for first deliveries, and ``returned`` for redeliveries.
 
-    Both are replaced as a whole by ``refresh``, which any thread may call.
+    ``refresh``, which any thread may call, replaces each of them atomically.
     """
 
     new: Moments
@@ -117,31 +119,31 @@ class Companions:
         self.refresh()
 
     def use(self, ordered: Iterable[Companion]) -> None:
-        """Have these from now on, the outermost first."""
+        """Install this middleware, outermost first."""
         self._ordered = tuple(ordered)
         self.refresh()
-        for companion in self._ordered:
-            companion.watch(self.refresh)
+        for each in self._ordered:
+            each.watch(self.refresh)
 
     def refresh(self) -> None:
-        """Look anew which companions are in force."""
-        in_force = [companion for companion in self._ordered if companion.in_force]
-        self.returned = _moments(in_force)
-        self.new = _moments([companion for companion in in_force if not companion.for_returned_only])
+        """Rebuild the hook lists from the middleware that is currently enabled."""
+        in_force = [each for each in self._ordered if each.in_force]
+        self.returned = _collect_hooks(in_force)
+        self.new = _collect_hooks([each for each in in_force if not each.for_returned_only])
 
 
-def _moments(companions: Sequence[Companion]) -> Moments:
-    inwards, outwards = companions, companions[::-1]
+def _collect_hooks(middleware: Sequence[Companion]) -> Moments:
+    inwards, outwards = middleware, middleware[::-1]
     return Moments(
-        refused=[each.refused for each in inwards if each.minds("refused")],
-        received=[each.received for each in inwards if each.minds("received")],
-        moved=[each.moved for each in inwards if each.minds("moved")],
-        may_start=[each.may_start for each in inwards if each.minds("may_start")],
-        began=[each.began for each in inwards if each.minds("began")],
-        ended=[each.ended for each in outwards if each.minds("ended")],
-        dropped=[each.dropped for each in outwards if each.minds("dropped")],
-        succeeded=[each.settling for each in outwards if each.minds(SUCCEEDED)],
-        settling=[each.settling for each in outwards if each.minds("settling")],
-        settled=[each.settled for each in outwards if each.minds("settled")],
-        left=[each.left for each in outwards if each.minds("left")],
+        refused=[each.refused for each in inwards if each.minds(Companion.refused)],
+        received=[each.received for each in inwards if each.minds(Companion.received)],
+        moved=[each.moved for each in inwards if each.minds(Companion.moved)],
+        may_start=[each.may_start for each in inwards if each.minds(Companion.may_start)],
+        began=[each.began for each in inwards if each.minds(Companion.began)],
+        ended=[each.ended for each in outwards if each.minds(Companion.ended)],
+        dropped=[each.dropped for each in outwards if each.minds(Companion.dropped)],
+        succeeded=[each.settling for each in outwards if each.minds(Companion.settling) and each.observes_success],
+        settling=[each.settling for each in outwards if each.minds(Companion.settling)],
+        settled=[each.settled for each in outwards if each.minds(Companion.settled)],
+        left=[each.left for each in outwards if each.minds(Companion.left)],
     )

@@ -1,7 +1,7 @@
-"""The possible outcomes of a run, as data that says what it means: to whoever stores, tells, logs or repeats it.
+"""The possible outcomes of a run, as data for the code that stores, reports, logs or retries it.
 
-Each has a ``state``, by Celery's names, and what it leaves behind: a ``value``, or an ``error`` with its ``traceback``.
-``settlement`` has a table of what becomes of the delivery.
+Each has a ``state``, named as in Celery, and either a ``value`` or an ``error`` with its ``traceback``. The table in
+settlement.py says what happens to the message.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RE
 
 
 class Outcome:
-    """What all outcomes have in common.
+    """Base class of outcomes.
 
-    ``state``: what hooks and receivers of signals are told. ``result_state``: the one of the stored result; None: no
-    result is stored. ``runs_again``: whether the same work comes again, so that nobody may take it for done.
+    ``state`` is passed to task hooks and signal receivers. ``result_state`` is the state of the stored result, or None
+    if no result is stored. ``runs_again`` is true if the same work will run again, so it must not be treated as done.
     """
 
     __slots__ = ()
@@ -29,17 +29,17 @@ class Outcome:
 
     @property
     def value(self) -> Any:
-        """What the body has returned, if it has."""
+        """The body's return value, if it returned."""
         return None
 
     @property
     def error(self) -> BaseException | None:
-        """Why there is no value: what results and monitors show. None if that is no fault."""
+        """The exception that results and monitors show instead of a value, or None."""
         return None
 
     @property
     def traceback(self) -> str:
-        """Where ``error`` came from, as text; empty if that says nothing."""
+        """The formatted traceback of ``error``, or an empty string if there is no useful one."""
         return ""
 
 
@@ -54,7 +54,7 @@ class Succeeded(Outcome):
 
 @record
 class Failed(Outcome):
-    """The body raised ``error``. ``expected``: the task's ``throws`` lists such exceptions."""
+    """The body raised ``error``. ``expected`` is true if the task lists its type in ``throws``."""
 
     error: BaseException = field()
     traceback: str = field()
@@ -65,7 +65,7 @@ class Failed(Outcome):
 
 @record
 class TimedOut(Outcome):
-    """The hard limit of ``limit`` seconds ended the body."""
+    """The hard time limit of ``limit`` seconds stopped the body."""
 
     limit: float
     traceback: str = field(default="")
@@ -79,7 +79,7 @@ class TimedOut(Outcome):
 
 @record
 class Retried(Outcome):
-    """The body asked to run again; ``retry`` says when and with what."""
+    """The body asked for a retry. ``retry`` has its time and arguments."""
 
     retry: Retry
     traceback: str = field()
@@ -89,16 +89,15 @@ class Retried(Outcome):
 
     @property
     def error(self) -> BaseException:
-        """The reason, if the body gave one."""
+        """The exception that caused the retry, if the body gave one."""
         return self.retry if self.retry.exc is None else self.retry.exc
 
 
 @record
 class Rejected(Outcome):
-    """The message goes back to its queue, or to the dead-letter queue with ``reason``, because the body raised Reject.
+    """The body raised Reject: the message is requeued, or dead-lettered with ``reason``.
 
-    With ``crashes`` it was not the body: so many processes have died while it ran that the worker does not run it
-    again.
+    If ``crashes`` is not 0, the worker rejected it instead: that many processes died while running it.
     """
 
     reason: str
@@ -109,7 +108,7 @@ class Rejected(Outcome):
 
     @property
     def result_state(self) -> str | None:  # type: ignore[override]
-        """As in Celery 5.7: what never runs again has failed."""
+        """FAILURE unless the message is requeued, as in Celery 5.7."""
         return None if self.requeue else FAILURE
 
     @property
@@ -130,7 +129,7 @@ class Ignored(Outcome):
 
 @record
 class Revoked(Outcome):
-    """The task was not run, or was ended. ``reason`` is "expired", "revoked" or "terminated"."""
+    """The task was skipped or terminated. ``reason`` is "expired", "revoked" or "terminated"."""
 
     reason: str
 
@@ -143,7 +142,7 @@ class Revoked(Outcome):
 
 @record
 class PutBack(Outcome):
-    """The worker stops: the body was interrupted, and its message goes back to the queue without counting as a try."""
+    """Shutdown interrupted the body. Its message is requeued, which does not count as a retry."""
 
     state = PENDING
     runs_again = True

@@ -1,7 +1,7 @@
-"""One message on its way through this worker: what came, which task it is for, and how far it is.
+"""Request: one task message in this worker, with its task and its current stage.
 
-The rule this file keeps: everything that changes a request's stage goes through ``Request.move``, which looks it up in
-one table. An illegal move is a fault of the worker and names event and stage.
+Rule: every change of stage goes through ``Request.move``, which looks it up in one table. An illegal move is a bug in
+the worker, and its error names the move and the stage.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ if TYPE_CHECKING:
 
 
 class Stage(enum.Enum):
-    """How far a request is."""
+    """The stage of a request."""
 
-    __hash__ = object.__hash__  # Enum's own is Python code, and every move looks two members up
+    __hash__ = object.__hash__  # Enum's own is written in Python, and every move hashes two members
 
     RECEIVED = "received"
-    DEFERRED = "deferred"  # waits here for its ETA or its rate limit
-    WAITING = "waiting"  # in the pool's line
-    RUNNING = "running"  # in a slot, where its body runs unless it is unwanted
+    DEFERRED = "deferred"  # waiting in memory for its ETA or rate limit
+    WAITING = "waiting"  # queued in the pool
+    RUNNING = "running"  # in a slot, where its body runs unless it is skipped
     FINISHED = "finished"  # has an outcome that is being settled
     SETTLED = "settled"  # acked, requeued, replaced or dropped
 
 
 class Move(enum.Enum):
-    """What can happen to a request."""
+    """An event that changes a request's stage."""
 
     __hash__ = object.__hash__
 
@@ -56,16 +56,16 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
     Stage.RECEIVED: {
         Move.DEFER: Stage.DEFERRED,
         Move.SUBMIT: Stage.WAITING,
-        Move.SETTLE: Stage.SETTLED,  # parked on the broker, given back
+        Move.SETTLE: Stage.SETTLED,  # parked on the broker, or requeued
     },
     Stage.DEFERRED: {
-        Move.DEFER: Stage.DEFERRED,  # its ETA is over, now its rate limit holds it
+        Move.DEFER: Stage.DEFERRED,  # its ETA has passed, but its rate limit applies
         Move.SUBMIT: Stage.WAITING,
         Move.SETTLE: Stage.SETTLED,
     },
     Stage.WAITING: {
-        Move.START: Stage.RUNNING,  # also if it is expired or revoked: that outcome, too, needs a slot
-        Move.SETTLE: Stage.SETTLED,  # given back
+        Move.START: Stage.RUNNING,  # even if expired or revoked: settling that outcome needs a slot too
+        Move.SETTLE: Stage.SETTLED,  # requeued
     },
     Stage.RUNNING: {Move.FINISH: Stage.FINISHED},
     Stage.FINISHED: {Move.SETTLE: Stage.SETTLED},
@@ -73,33 +73,34 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
 }
 
 
-HOOKS = ("on_accepted", "on_timeout", "on_success", "on_failure", "on_retry")  # methods of a Request
+HOOKS = ("on_accepted", "on_timeout", "on_success", "on_failure", "on_retry")  # methods of Request
 
 Identity = str | tuple[str, int, str | None, int]
 
 
 def identity_of(message: TaskMessage) -> Identity:
-    """What makes two deliveries the same work: task id and retries. (A tuple only where the id is not enough.)
+    """Return the key under which two deliveries are the same work: the task id, or a tuple if that is not enough.
 
-    Celery's ``Task.replace`` keeps both, so the parent and the nesting level tell a replacement from the replaced task.
+    Retries share an id and differ in their count. Celery's ``Task.replace`` keeps both, so the parent and the nesting
+    level distinguish a replacement from the task that it replaced.
     """
     if message.retries or message.parent_id:
         return message.id, message.retries, message.parent_id, message.replaced_task_nesting
     return message.id
 
 
-# An enum's members are slow to reach in Python 3.11. These are reached for every task.
+# Looking up an enum member is slow in Python 3.11, and these are used for every task.
 WAITING, RUNNING, FINISHED, SETTLED = Stage.WAITING, Stage.RUNNING, Stage.FINISHED, Stage.SETTLED
 SUBMIT, START, FINISH, SETTLE = Move.SUBMIT, Move.START, Move.FINISH, Move.SETTLE
 _RECEIVED = Stage.RECEIVED
 
 
 class IllegalStageError(RuntimeError):
-    """A request was asked for something that its stage does not allow."""
+    """A move is not allowed in the request's current stage."""
 
 
 class RunningLimits(Protocol):
-    """The time limits of a body that runs now, as those see them who watch the loop: see interruption.TimeLimits."""
+    """The time limits of a running body, as the watchdog sees them. See ``interruption.TimeLimits``."""
 
     due_at: float
 
@@ -109,16 +110,18 @@ class RunningLimits(Protocol):
 
 
 class Request:
-    """A task's message in this worker. A task may name a subclass as its ``Request``.
+    """A task message in this worker. A task may name a subclass as its ``Request``.
 
-    Immutable: message, identity (see ``identity_of``), task, received_at, acks_late. Written by the loop: delivery (a
-    redelivery replaces it), returned (whether the message came back to a queue, be it the one it is from now, or one it
-    was in before), timer, and run, which the slot sets, too. Written by the slot that runs it: started_at, hostname,
-    limits, and runtime (seconds) when it has its outcome. ``stopping`` is written by whoever interrupts the body (time
-    limit, shutdown, revoke), or drops the request before it runs; the slot reads it. ``stage`` is written by ``move``.
+    * Immutable: ``message``, ``identity`` (see ``identity_of``), ``task``, ``received_at``, ``acks_late``.
+    * Written by the loop: ``delivery`` (a redelivery replaces it), ``returned`` (the message was redelivered, on this
+      queue or an earlier one), ``timer``, and ``run``, which the slot also sets.
+    * Written by its slot: ``started_at``, ``hostname``, ``limits``, and ``runtime`` (seconds) once there is an outcome.
+    * ``stopping`` is written by whatever interrupts the body (time limit, shutdown, revoke) or drops the request before
+      it runs. The slot reads it.
+    * ``stage`` is written by ``move``.
     """
 
-    hooks: ClassVar[frozenset[str]] = frozenset()  # those of HOOKS that a subclass overrides
+    hooks: ClassVar[frozenset[str]] = frozenset()  # the HOOKS that a subclass overrides
 
     __slots__ = (
         "_context",
@@ -160,22 +163,22 @@ class Request:
         self.run: Run | None = None
         self.timer: TimerEntry | None = None
         self.stopping: Outcome | None = None
-        self.limits: RunningLimits | None = None  # None: there are none, or its body does not run
+        self.limits: RunningLimits | None = None  # None unless the body is running with limits
         self.inflight: Entry | None = None  # its entry in the in-flight file, if it was acked early
         self.hostname = ""  # the node that runs it
         self._context: TaskContext | None = None
 
     def move(self, move: Move) -> None:
-        """Go on to the next stage. Raises IllegalStageError where the table has no way."""
+        """Advance to the next stage. Raise IllegalStageError if the table has no such move."""
         try:
             self.stage = MOVES[self.stage][move]
         except KeyError:
             raise IllegalStageError(f"{self} cannot {move.value}: it is {self.stage.value}") from None
 
     def settle(self, settlement: Settlement) -> None:
-        """Settle its delivery, and one that the loop puts in the place of that at this very moment (Ledger.adopt).
+        """Settle the delivery, and any redelivery that the loop swaps in concurrently (``Ledger.adopt``).
 
-        Nobody else settles the delivery of a request, for where slots are threads the loop may come in between.
+        Always settle a request's delivery through this method: with thread slots, the loop can run at any point.
         """
         settled = None
         while settled is not self.delivery:
@@ -183,17 +186,17 @@ class Request:
             settled.settle(settlement)
 
     def leave_inflight(self) -> None:
-        """Remove it from the in-flight file: a crash can no longer lose it."""
+        """Remove the request from the in-flight file, once a crash can no longer lose it."""
         entry, self.inflight = self.inflight, None
         if entry is not None:
             entry.remove()
 
     def moved(self) -> Envelope:
-        """The message to send in place of its own, so that the same work comes again from another queue."""
+        """Return the message to publish in place of this one, so that the same work arrives from another queue."""
         envelope = as_sent(self.delivery.envelope)
         return returned(envelope) if self.delivery.redelivered else envelope
 
-    # What receivers of the signal task_received know from Celery's request.
+    # The attributes of Celery's request that receivers of the task_received signal use.
 
     @property
     def id(self) -> str:
@@ -207,40 +210,40 @@ class Request:
 
     @property
     def args(self) -> Sequence[Any]:
-        """What the body is called with."""
+        """The body's positional arguments."""
         return self.message.args
 
     @property
     def kwargs(self) -> Mapping[str, Any]:
-        """What the body is called with, by name."""
+        """The body's keyword arguments."""
         return self.message.kwargs
 
     @property
     def time_start(self) -> float | None:
-        """When its body began, in Unix time; None if it has not."""
+        """The Unix time at which the body started, or None if it has not."""
         return time.time() - (time.monotonic() - self.started_at) if self.started_at else None
 
     @property
     def soft_time_limit(self) -> float | None:
-        """Seconds: the message's own, else the task's."""
+        """The soft time limit in seconds: the message's, or else the task's."""
         own = self.message.soft_time_limit
         return (self.task.for_runs or look_up(self.task)).soft_time_limit if own is None else own
 
     @property
     def time_limit(self) -> float | None:
-        """Seconds: the message's own, else the task's."""
+        """The hard time limit in seconds: the message's, or else the task's."""
         own = self.message.time_limit
         return (self.task.for_runs or look_up(self.task)).time_limit if own is None else own
 
     @property
     def ignore_result(self) -> bool:
-        """Whether no result is stored: the message's own word, else the task's."""
+        """Whether to skip storing the result: the message's option, or else the task's."""
         own = self.message.ignore_result
         return (self.task.for_runs or look_up(self.task)).ignore_result if own is None else own
 
     @property
     def delivery_info(self) -> dict[str, Any]:
-        """How it came, by Celery's names."""
+        """How the message was delivered, with Celery's keys."""
         delivery = self.delivery
         return {
             "exchange": delivery.exchange,
@@ -250,13 +253,13 @@ class Request:
         }
 
     def task_context(self) -> TaskContext:
-        """What the body sees as ``self.request``, made when it first looks."""
+        """Return what the body sees as ``self.request``, creating it on first use."""
         if self._context is None:
             self._context = self.context(self.hostname)
         return self._context
 
     def context(self, hostname: str) -> TaskContext:
-        """A new context for the run on the node ``hostname``."""
+        """Return a new context for a run on the node ``hostname``."""
         context = TaskContext.of(
             self.message,
             hostname=hostname,
@@ -266,37 +269,37 @@ class Request:
             ignore_result=self.ignore_result,
         )
         context.time_limit, context.soft_time_limit = self.time_limit, self.soft_time_limit
-        delivery = self.delivery  # not this request: the two would be a circle, and stay until the next collection
+        delivery = self.delivery  # capturing self would create a cycle that lasts until the next collection
         context.envelope = lambda: delivery.envelope
         return context
 
-    # What a subclass may override, with Celery's arguments. Called in the slot, as the hooks of tasks are.
+    # Hooks that a subclass may override, with Celery's arguments. Like task hooks, they are called in the slot.
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
-        """The body is about to run. ``time_accepted`` is monotonic."""
+        """Called before the body runs. ``time_accepted`` is monotonic."""
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        """The soft or the hard time limit of ``timeout`` seconds has ended the body."""
+        """Called when the soft or hard time limit of ``timeout`` seconds has stopped the body."""
 
     def on_success(self, failed__retval__runtime: tuple[bool, Any, float], **others: Any) -> None:
-        """The body has ended: whether it failed, what it returned, as text, or an ExceptionInfo, and the seconds."""
+        """Called after the body with: whether it failed, its result as text or an ExceptionInfo, and its runtime."""
         failed, value, _ = failed__retval__runtime
         if failed:
             self.on_failure(value, return_ok=True)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
-        """The body has raised something, perhaps a Retry."""
+        """Called when the body has raised an exception, which may be a Retry."""
         if isinstance(exc_info.exception, Retry):
             self.on_retry(exc_info)
 
     def on_retry(self, exc_info: ExceptionInfo) -> None:
-        """The task will run again."""
+        """Called when the task will be retried."""
 
     def __str__(self) -> str:
         return f"{self.message.task}[{self.message.id}]"
 
 
 def look_up(task: Task) -> RunOptions:
-    """The options of ``task`` as they are now, which it keeps until one is changed."""
+    """Return the current options of ``task``, and cache them on it until one changes."""
     found = task.for_runs = RunOptions(task.ignore_result, task.time_limit, task.soft_time_limit)
     return found

@@ -1,7 +1,7 @@
-"""Ends running tasks from outside: revoked ones, those that outlive their time limit, and at a shutdown all.
+"""Stops running tasks from outside their slots: on a revoke, after a time limit, and at shutdown.
 
-Where a body can be interrupted, it ends by itself, and its slot settles it. Else its request is settled at once, and
-its slot drops the late outcome.
+A body that can be interrupted exits, and its slot settles it. Otherwise the request is settled immediately, and its
+slot discards the late outcome.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ logger = logging.getLogger(__name__)
 
 
 class CannotTerminateError(GreenworkerError):
-    """Running tasks were to be ended in a pool that cannot interrupt them."""
+    """The pool cannot interrupt the running tasks that should be terminated."""
 
 
 class RunningTasks:
-    """The running tasks of a worker. Any greenlet or thread may use it; no method waits for the end of a task."""
+    """The running tasks of a worker. Thread-safe. No method waits for a task to finish."""
 
     def __init__(self, ledger: Ledger, pool: Pool, settler: Settler) -> None:
         self._ledger = ledger
@@ -36,7 +36,7 @@ class RunningTasks:
         self._settler = settler
 
     def find(self, ids: Collection[str], stamps: Collection[str] = ()) -> list[Request]:
-        """Those with one of these ids or stamps."""
+        """Return the running requests with one of these ids or stamps."""
         return [
             request
             for request in self._ledger.at(RUNNING)
@@ -44,14 +44,15 @@ class RunningTasks:
         ]
 
     def terminate(self, ids: Collection[str], stamps: Collection[str] = ()) -> int:
-        """End those with one of these ids or stamps, as REVOKED. (``Dispatcher.revoke`` keeps others from starting.)
+        """Terminate the running tasks with one of these ids or stamps as REVOKED, and return their number.
 
-        Returns how many there were. Raises CannotTerminateError where there are some and the pool cannot end them.
+        Raise CannotTerminateError if there are any and the pool cannot interrupt them. To keep other tasks from
+        starting, use ``Dispatcher.revoke``.
         """
         running = self.find(ids, stamps)
         if running and not self._pool.capabilities.terminate:
             raise CannotTerminateError(
-                f"{len(running)} running tasks are not ended, {running[0]} among them: this worker's pool cannot "
+                f"cannot terminate {len(running)} running task(s), including {running[0]}: this worker's pool cannot "
                 "interrupt a task; [worker] pool = gevent can"
             )
         return sum(
@@ -59,28 +60,28 @@ class RunningTasks:
         )
 
     def settle_overdue(self, request: Request, run: Run, outcome: TimedOut) -> None:
-        """Settle a request whose body goes on after its hard limit, and free its slot."""
+        """Settle a request whose body is still running after its hard limit, and free its slot."""
         freed = self._pool.give_up(run)
         logger.warning(
-            "Task %s goes on after its time limit of %g s: it is settled without it, and its slot is %s",
+            "Task %s is still running after its time limit of %g s: its message is settled, and its slot is %s",
             request,
             outcome.limit,
-            "replaced" if freed else "lost until it ends: too many do so",
+            "replaced" if freed else "unavailable until it exits, because too many tasks are overdue",
         )
-        # Not in the timer's greenlet: storing the result may have to wait.
-        told = with_place(outcome, run.interrupted)
-        threading.Thread(target=self._settle, args=(request, told), name="overdue", daemon=True).start()
+        # Not in the timer's greenlet, because storing the result may block.
+        located = with_place(outcome, run.interrupted)
+        threading.Thread(target=self._settle, args=(request, located), name="overdue", daemon=True).start()
 
     def drain(self) -> None:
-        """Let no more tasks start. Takes no lock."""
+        """Stop starting new tasks. Takes no lock."""
         self._pool.drain()
 
     def put_back(self, *, acked: bool = True) -> int:
-        """Put back the message of every running task; returns how many there were.
+        """Requeue the message of every running task, and return their number.
 
-        A body that can be interrupted is, and its message follows when it has cleaned up. In pools that cannot do it
-        the message goes at once: waiting would not change anything. ``acked``: also end tasks whose messages were acked
-        when they started, so that they are lost. Those that the watchdog has interrupted already are left to clean up.
+        An interruptible body is interrupted, and its message is requeued after it has cleaned up. In other pools the
+        message is requeued immediately, since waiting would change nothing. With ``acked``, also stop tasks that were
+        acked early, which loses them. Tasks that the watchdog has already interrupted are left to clean up.
         """
         running = [request for request in self._all(acked) if not isinstance(request.stopping, PutBack)]
         for request in running:
@@ -89,7 +90,7 @@ class RunningTasks:
         return len(running)
 
     def abandon(self, *, acked: bool = True) -> int:
-        """Put back the messages of bodies that swallowed their interruption; returns how many there were."""
+        """Requeue the messages of bodies that swallowed their interruption, and return their number."""
         running = self._all(acked)
         for request in running:
             self._settle(request, PutBack())
@@ -102,5 +103,5 @@ class RunningTasks:
         try:
             request.move(FINISH)
         except IllegalStageError:
-            return  # its body was faster: it has an outcome of its own
+            return  # the body finished first, with an outcome of its own
         self._settler.settle(request, outcome)

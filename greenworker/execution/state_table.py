@@ -1,7 +1,7 @@
-"""Small tables that outlive the process: what operators have revoked, paused or limited while the worker ran.
+"""Small tables that outlive the process: what operators have revoked, paused or limited at run time.
 
-Whatever has such state to keep holds a StateTable. The StateDB step (worker/state_db.py) writes each change to disk and
-restores the tables when the worker starts. Without that step they are kept in memory only.
+Each component with such state holds a StateTable. The StateDB step (worker/state_db.py) writes every change to disk and
+restores the tables at startup. Without that step they exist only in memory.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-Write = Callable[[str, Mapping[str, Any], Iterable[str]], None]  # table name, entries that were put, keys removed
+Write = Callable[[str, Mapping[str, Any], Iterable[str]], None]  # table name, entries added, keys removed
 
-LIMIT = 50_000  # entries of one table; Celery keeps as many revoked ids
+LIMIT = 50_000  # entries per table; Celery keeps the same number of revoked ids
 
 
-def _nowhere(table: str, put: Mapping[str, Any], removed: Iterable[str]) -> None:
+def _no_write(table: str, put: Mapping[str, Any], removed: Iterable[str]) -> None:
     """Write nothing."""
 
 
 class StateTable:
-    """One table: key -> value (JSON), the oldest entry first. With more than ``limit`` entries the oldest are dropped.
+    """A table of key -> JSON value, oldest entry first. Beyond ``limit`` entries, the oldest are evicted.
 
     Any greenlet or thread may change it, and may read ``entries`` with single dict operations.
     """
 
-    def __init__(self, name: str, write: Write = _nowhere, limit: int = LIMIT) -> None:
+    def __init__(self, name: str, write: Write = _no_write, limit: int = LIMIT) -> None:
         self.name = name
         self.entries: dict[str, Any] = {}
         self._write = write
@@ -34,7 +34,7 @@ class StateTable:
         self._lock = threading.Lock()  # also held while writing, so that changes reach the disk in order
 
     def put(self, entries: Mapping[str, Any]) -> None:
-        """Add or replace entries; they become the newest ones. Returns when they are written."""
+        """Add or replace entries, which become the newest. Return once they are written."""
         if not entries:
             return
         with self._lock:
@@ -47,14 +47,14 @@ class StateTable:
             self._write(self.name, {key: value for key, value in entries.items() if key in self.entries}, surplus)
 
     def remove(self, *keys: str) -> None:
-        """Remove those of ``keys`` that are in the table."""
+        """Remove ``keys``, ignoring any that are missing."""
         with self._lock:
             removed = [key for key in keys if self.entries.pop(key, None) is not None]
             if removed:
                 self._write(self.name, {}, removed)
 
     def restore(self, entries: Mapping[str, Any]) -> None:
-        """Replace everything by what was written before, the oldest first."""
+        """Replace the contents with previously written ``entries``, oldest first."""
         with self._lock:
-            self.entries.clear()  # the same object: others may hold it
+            self.entries.clear()  # keep the same dict: other objects refer to it
             self.entries.update(entries)

@@ -1,4 +1,4 @@
-"""The events that a worker sends about a task (``task-received``, ``task-succeeded``, ...), as Celery's workers do."""
+"""Middleware that sends Celery's task events (``task-received``, ``task-succeeded``, ...)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from greenworker.protocol.results import FAILURE, PENDING, REJECTED
 
 
 class TaskEvents(Companion):
-    """Sends the events of all tasks whose ``send_events`` is on."""
+    """Sends events for every task that has ``send_events`` on."""
 
     def __init__(self, events: EventDispatcher) -> None:
         self._events = events
@@ -30,7 +30,7 @@ class TaskEvents(Companion):
         self._events.on_switch = refresh
 
     def refused(self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered) -> None:
-        """Monitors know a task that is not registered here by its id, and a malformed message not at all."""
+        """Report an unregistered task as failed. A malformed message has no id to report."""
         if message is not None:
             self._events.send("task-failed", {"uuid": message.id, "exception": bounded_repr(exc)})
 
@@ -43,18 +43,18 @@ class TaskEvents(Companion):
             self._events.tell(texts.task_started(request.message.id))
 
     def settled(self, request: Request, outcome: Outcome) -> None:
-        """There is no event for a task that raised Ignore."""
+        """Send the event for the outcome. There is none for Ignore."""
         if not request.task.send_events:
             return
-        task_id, tell = request.message.id, self._events.tell
+        task_id, send = request.message.id, self._events.tell
         if isinstance(outcome, Succeeded):
-            tell(texts.task_succeeded(task_id, outcome.value, request.runtime))
+            send(texts.task_succeeded(task_id, outcome.value, request.runtime))
         elif isinstance(outcome, Retried):
-            tell(texts.task_retried(task_id, outcome.retry.exc, outcome.traceback))
+            send(texts.task_retried(task_id, outcome.retry.exc, outcome.traceback))
         elif isinstance(outcome, Revoked):
             terminated, expired = outcome.reason == "terminated", outcome.reason == "expired"
-            tell(texts.task_revoked(task_id, terminated=terminated, expired=expired))
-        elif outcome.result_state == FAILURE:  # also if it is rejected for good: it does not run again
-            tell(texts.task_failed(task_id, outcome.error, outcome.traceback))
+            send(texts.task_revoked(task_id, terminated=terminated, expired=expired))
+        elif outcome.result_state == FAILURE:  # includes a reject without requeue
+            send(texts.task_failed(task_id, outcome.error, outcome.traceback))
         if outcome.state in {REJECTED, PENDING}:
-            tell(texts.task_rejected(task_id, requeue=outcome.runs_again))
+            send(texts.task_rejected(task_id, requeue=outcome.runs_again))

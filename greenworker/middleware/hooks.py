@@ -1,12 +1,11 @@
-"""Calls the hooks of a task and of its request (``on_success`` and the like) before and after the body, in the slot and
-context of the task.
+"""Middleware that calls the hooks of a task and its request (``on_success`` etc.), in the task's slot and context.
 
-Rules this file keeps:
+Rules:
 
-* An exception in a hook is logged and changes nothing: the outcome is that of the body.
-* The task's time limits do not hold here. A hook is ended after HOOK_TIMEOUT, and also when a shutdown does not wait
-  any longer, if the pool can interrupt its jobs.
-* If ``before_start`` times out, the task fails without running: it may depend on what the hook had left to do.
+* An exception in a hook is logged, and does not change the outcome of the body.
+* The task's time limits do not apply here. If the pool can interrupt jobs, a hook is interrupted after HOOK_TIMEOUT, or
+  when the shutdown timeout passes.
+* If ``before_start`` times out, the task fails without running, since it may depend on the hook's unfinished work.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from greenworker.protocol.tracebacks import traceback_text
 
 logger = logging.getLogger(__name__)
 
-HOOK_TIMEOUT = 30.0  # seconds; hooks are meant for notes, not for work
+HOOK_TIMEOUT = 30.0  # seconds; hooks are meant for bookkeeping, not for real work
 
 
 class Hooks(Companion):
@@ -50,7 +49,7 @@ class Hooks(Companion):
         limits: bool,
         timeout: float = HOOK_TIMEOUT,
     ) -> None:
-        """``limits``: whether the pool can interrupt a running job."""
+        """``limits`` says whether the pool can interrupt a running job."""
         self._tasks = tasks
         self._calls = TimedCalls(timer, timeout, limits=limits)
         self._coroutines = coroutines
@@ -69,15 +68,15 @@ class Hooks(Companion):
     def ended(self, request: Request, outcome: Outcome) -> None:
         if not request.task.hooks and not request.hooks:
             return
-        let_throws_pass()  # a limit may have fired as the body ended
+        let_throws_pass()  # a time limit may have fired just as the body finished
         if outcome.state not in hooks.AFTER:
             return
         if request.task.hooks:
-            self._call_tasks(request, outcome)
+            self._call_task_hooks(request, outcome)
         if request.hooks:
-            self._call_all(_after(request, outcome), request)
+            self._call_all(_request_hooks(request, outcome), request)
 
-    def _call_tasks(self, request: Request, outcome: Outcome) -> None:
+    def _call_task_hooks(self, request: Request, outcome: Outcome) -> None:
         error, value, info = outcome.error, outcome.value, None
         if error is not None:
             value, info = error, ExceptionInfo(error, outcome.traceback)
@@ -92,12 +91,12 @@ class Hooks(Companion):
             try:
                 self._calls.call(lambda call=call: self._call(call), run)  # type: ignore[misc]
             except OvertimeError as exc:
-                logger.error("Task %s: its hook %s was ended: %s", request, name, exc)
+                logger.error("Task %s: its hook %s was interrupted: %s", request, name, exc)
                 if name == "before_start" and request.stopping is None:
                     error = before_start_timed_out(exc)
                     request.stopping = Failed(error, traceback_text(error, exc.__traceback__))
             except StopTask:
-                logger.warning("Task %s: its hook %s was ended: the worker stops", request, name)
+                logger.warning("Task %s: its hook %s was interrupted: the worker is shutting down", request, name)
             except BaseException:  # even SystemExit must not change the task's outcome
                 logger.exception("Task %s: its hook %s failed", request, name)
 
@@ -108,17 +107,17 @@ class Hooks(Companion):
 
 
 def before_start_timed_out(exc: OvertimeError) -> TimeoutError:
-    """The error that a task fails with if its ``before_start`` hook has timed out."""
-    return TimeoutError(f"the task was not run: its before_start hook was {exc}. Move slow work into the task's body")
+    """Return the error for a task whose ``before_start`` hook timed out."""
+    return TimeoutError(f"the task was not run: its before_start hook {exc}. Move slow work into the task's body")
 
 
 def _may_have_hooks(request_class: Any) -> bool:
-    """``request_class`` is a task's option: None, a class or the name of one."""
+    """Return whether a task's ``Request`` option (None, a class or a class name) may define hooks."""
     return isinstance(request_class, str) or bool(getattr(request_class, "hooks", ()))
 
 
-def _after(request: Request, outcome: Outcome) -> Iterator[HookCall]:
-    """The hooks of the request, in the order in which Celery's pool calls them."""
+def _request_hooks(request: Request, outcome: Outcome) -> Iterator[HookCall]:
+    """Yield the request's hook calls in the order that Celery's pool uses."""
     interrupted = None if request.run is None else request.run.interrupted
     if isinstance(interrupted, SoftTimeLimitExceeded) and request.soft_time_limit is not None:
         yield HookCall("Request.on_timeout", functools.partial(request.on_timeout, True, request.soft_time_limit))

@@ -1,18 +1,17 @@
-"""The limit ``max_running``: a task needs a place to run, and each key (a tenant, say) has only so many places.
+"""The ``max_running`` limit: a task needs a permit to run, and each key (a tenant, say) has a fixed number of them.
 
-Rules this file keeps:
+Rules:
 
-* A message for which no place is free is moved to a side queue of its key. There it blocks neither the pool nor the
-  queue that it came from. As always, it is published and confirmed there before it is acked.
-* When a task ends, its worker fetches the next message of the side queue and passes the place on to it. The place is
-  given back to the store only when the side queue is empty, or this worker takes no more messages. So each message is
-  moved only once, and tasks start in the order in which they were put aside.
-* No message is forgotten in a side queue. Whoever has put one aside looks for a free place afterwards. The store
-  refuses to take a place back if messages were put aside since the side queue was last seen to be empty
-  (limits/store.py). And all workers look through the list of side queues from time to time, for messages that a killed
-  worker has left.
-* While a key has no free place, its messages are put aside at once, without asking the store for each of them. If this
-  memory is wrong, the message only makes a detour, because of the rule above.
+* A message that gets no permit is moved to its key's side queue, where it blocks neither the pool nor its original
+  queue. As always, the copy is published and confirmed before the original is acked.
+* When a task finishes, its worker fetches the next message from the side queue and hands the permit to it. The permit
+  returns to the store only when the side queue is empty or this worker has stopped consuming. So each message is moved
+  only once, and tasks start in the order in which they were set aside.
+* No message is forgotten in a side queue. A worker that sets one aside then checks for a free permit. The store refuses
+  to release a permit if messages were set aside since the side queue was last seen empty (limits/store.py). And all
+  workers periodically sweep the list of side queues for messages left by a killed worker.
+* While a key is known to have no free permit, its messages are set aside without asking the store each time. If that
+  cached knowledge is stale, the message only takes a detour, thanks to the previous rule.
 """
 
 from __future__ import annotations
@@ -42,21 +41,21 @@ from greenworker.limits.store import EVER, FORGET_AFTER, LISTED, NEVER, Answer, 
 
 logger = logging.getLogger(__name__)
 
-# The lease of a place, as a share of lease_timeout: so others have the places of a killed worker, and have found its
-# messages, after one lease_timeout.
+# The lease of a permit, as a fraction of lease_timeout. Within one lease_timeout, other workers then have a killed
+# worker's permits and have found its messages.
 LEASE = 1 / 2
 SWEEP_INTERVAL = 1.0  # seconds
-ASK_AGAIN = 5.0  # seconds until a limit is asked for again whose store could not be reached
-LOOK_DELAY = 0.05  # seconds after a message was put aside; usually many are, and one look is enough for all of them
-MOST_AT_ONCE = 20  # places claimed in one look
-FULL_FOR = 1.0  # seconds for which a key counts as full after it was last seen to be
-REMEMBERED = 10_000  # header values for which the name of the side queue is cached
-SWEPT_AT_ONCE = 20  # side queues for which places are claimed together
-CHORES_TIME = 0.05  # seconds of the loop's time in one turn for what can wait
+STORE_RETRY_DELAY = 5.0  # seconds before retrying when the store is unreachable
+CHECK_DELAY = 0.05  # seconds after a message is set aside; they come in bursts, and one check covers them all
+MAX_CLAIMS = 20  # permits claimed per check
+FULL_TTL = 1.0  # seconds for which a key is assumed to stay full
+NAME_CACHE_SIZE = 10_000  # header values whose side queue name is cached
+SWEEP_BATCH = 20  # side queues whose permits are claimed in one call
+CHORES_TIME = 0.05  # seconds per loop iteration for low-priority work
 
 
 class SideConsumer(Protocol):
-    """What Places needs of the consumer; see consumer/consumer.py."""
+    """The part of the consumer that this middleware uses; see consumer/consumer.py."""
 
     def consumes(self, queue: str) -> bool: ...
 
@@ -66,8 +65,8 @@ class SideConsumer(Protocol):
 
 
 @record
-class Place:
-    """A place that this worker holds. ``mark``: that of its side queue when the place was claimed."""
+class Permit:
+    """A permit that this worker holds. ``mark`` is its side queue's mark at the time of the claim."""
 
     claim: Claim
     side: SideQueue
@@ -76,7 +75,7 @@ class Place:
 
 @dataclass(slots=True)
 class FullKey:
-    """A key without a free place at ``seen_at`` (monotonic). Its messages go to ``queue``."""
+    """A key that had no free permit at ``seen_at`` (monotonic). Its messages go to ``queue``."""
 
     side: SideQueue
     queue: QueueSpec
@@ -84,43 +83,45 @@ class FullKey:
 
 
 class FullKeys:
-    """Used by the loop and by slots without a lock: all are single dict operations, and may be a little late."""
+    """A cache of full keys. The loop and slots share it without a lock: it uses single dict operations and may be
+    stale.
+    """
 
     def __init__(self) -> None:
-        self._keys: dict[str, FullKey] = {}  # by the side queue's name
+        self._keys: dict[str, FullKey] = {}  # by side queue name
         self._by_header: dict[str, Key] = {}  # task name -> its key, if that is a header
-        self._side_of: Callable[[str, str, str], str] = functools.lru_cache(REMEMBERED)(self._work_out)
+        self._side_of: Callable[[str, str, str], str] = functools.lru_cache(NAME_CACHE_SIZE)(self._side_queue_name)
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
     def limit(self, task: str, key: Key) -> None:
-        """Tell that the calls of ``task`` are limited by ``key``."""
+        """Register that ``task`` is limited by ``key``."""
         if key.kind == "header":
             self._by_header[task] = key
 
     def get(self, side: SideQueue) -> FullKey | None:
-        """The full key of a side queue; None if there may be a free place."""
+        """Return the full key of a side queue, or None if a permit may be free."""
         return self._keys.get(side.name)
 
-    def note(self, key: FullKey) -> None:
-        """No place was free."""
+    def add(self, key: FullKey) -> None:
+        """Record that ``key`` has no free permit."""
         self._keys[key.side.name] = key
 
-    def end(self, side: SideQueue) -> None:
-        """No message waits any more. Harmless twice."""
+    def discard(self, side: SideQueue) -> None:
+        """Forget a key that has no more waiting messages. Idempotent."""
         self._keys.pop(side.name, None)
 
     def forget(self, before: float) -> None:
-        """Drop keys that were last seen to be full before that time (monotonic): by now there may be places again."""
+        """Forget the keys last seen full before ``before`` (monotonic), which may have free permits again."""
         for name, key in list(self._keys.items()):
             if key.seen_at < before:
                 self._keys.pop(name, None)
 
     def find(self, delivery: Delivery) -> FullKey | None:
-        """The full key that a message has, by its headers; None if it is not full, or the headers do not tell.
+        """Return the full key of a message, or None if its key is not full or cannot be derived from its headers.
 
-        Messages with an ETA do not need a place yet, and those that were fetched from the side queue must not go back.
+        A message with an ETA does not need a permit yet, and one fetched from the side queue must not go back there.
         """
         headers = delivery.envelope.headers
         task = headers.get("task")
@@ -133,16 +134,16 @@ class FullKeys:
         side = self._side_of(delivery.queue, task, value)  # type: ignore[arg-type]  # a key was found for it
         return self._keys.get(side) if side != delivery.routing_key else None
 
-    def _work_out(self, queue: str, task: str, value: str) -> str:
+    def _side_queue_name(self, queue: str, task: str, value: str) -> str:
         key = self._by_header[task]
         return SideQueue(queue, task, key.of(task, (), {}, {key.name: value})).name
 
 
 class Places(Companion):
-    """The places of all tasks that have ``max_running``.
+    """Manages the permits of all tasks that have ``max_running``.
 
-    ``set_aside``, ``received`` and ``_pass_on`` run in the loop, ``may_start`` and ``left`` in slots, and the methods
-    that call the store in the thread of LimitCalls.
+    ``set_aside``, ``on_received`` and ``_fetch_for`` run in the loop, ``may_start`` and ``on_release`` in slots, and
+    the methods that call the store in the thread of LimitCalls.
     """
 
     def __init__(
@@ -158,9 +159,10 @@ class Places(Companion):
         resume: Callable[[Request], None],
         family: str,
     ) -> None:
-        """``family``: who shares the places of scope "worker": this worker, or all of one supervisor.
+        """``family`` names who shares permits of scope "worker": this worker, or all workers of one supervisor.
 
-        ``consumer`` returns the consumer, which is made after this. ``resume`` gives a request a slot again."""
+        ``consumer`` returns the consumer, which is created later. ``resume`` resubmits a request to the pool.
+        """
         self._calls = calls
         self._settler = settler
         self._consumer = consumer
@@ -171,100 +173,100 @@ class Places(Companion):
         self._resume = resume
         self._family = family
         self._limits: dict[str, tuple[MaxRunning, bool]] = {}  # task name -> limit, and whether all workers share it
-        self._places: dict[Request, Place] = {}
-        self._passing: deque[Place] = deque()  # places for the messages that are being fetched from a side queue
-        self._to_look: set[str] = set()  # side queues that will be looked into soon
-        self._unacked: deque[tuple[Delivery, SideQueue]] = deque()  # of tasks that have left their place
-        self._chores: deque[Callable[[], None]] = deque()  # for the loop; any thread adds to them
+        self._permits: dict[Request, Permit] = {}
+        self._reserved: deque[Permit] = deque()  # permits for the messages being fetched from a side queue
+        self._checks_due: set[str] = set()  # side queues with a check scheduled
+        self._unacked: deque[tuple[Delivery, SideQueue]] = deque()  # of tasks that have released their permit
+        self._chores: deque[Callable[[], None]] = deque()  # run by the loop; any thread may append
         self._full = FullKeys()
-        self._sweep_all_at = 0.0  # monotonic; when to look through all side queues again
-        self._swept = 0  # how many of them were looked through so far
+        self._sweep_all_at = 0.0  # monotonic; the next sweep of all side queues
+        self._sweep_offset = 0  # offset of that sweep in the list of side queues
         self._forget_after = max(FORGET_AFTER, calls.lease_timeout)  # seconds
 
     def limit(self, task: str, limit: MaxRunning, *, shared: bool) -> None:
-        """Limit the task of this name; with ``shared`` over all workers together, otherwise in its family."""
+        """Limit the named task: across all workers if ``shared``, otherwise within this worker's family."""
         self._limits[task] = limit, shared
         self._full.limit(task, limit.key)
 
-    # --- a message, and its request -----------------------------------------------------------------------------
+    # --- messages and requests ----------------------------------------------------------------------------------
 
     def set_aside(self, delivery: Delivery) -> bool:
-        """Put a message aside before it is decoded, if its key is full. True: it was. Called in the loop."""
+        """Set an undecoded message aside if its key is full, and return whether it was. Runs in the loop."""
         full = self._full.find(delivery) if self._full and not delivery.redelivered else None
         if full is None:
             return False
-        self._look_soon(full.side)
-        self._settler.move(delivery, full.queue, functools.partial(self._look_soon, full.side))
+        self._check_soon(full.side)
+        self._settler.move(delivery, full.queue, functools.partial(self._check_soon, full.side))
         return True
 
     def received(self, request: Request) -> None:
-        """Give a request whose message was fetched from a side queue the place that was meant for it."""
-        if self._passing and request.delivery.routing_key == self._passing[0].side.name:
-            self._places[request] = self._passing.popleft()
+        """Give a request fetched from a side queue the permit that was reserved for it."""
+        if self._reserved and request.delivery.routing_key == self._reserved[0].side.name:
+            self._permits[request] = self._reserved.popleft()
 
     def may_start(self, request: Request) -> bool:
-        """Claim a place. If none is free, the request is put aside."""
-        if request.message.task not in self._limits or request in self._places or request.stopping is not None:
+        """Claim a permit. If none is free, set the request aside."""
+        if request.message.task not in self._limits or request in self._permits or request.stopping is not None:
             return True
         side = self._side(request)
         if side is None:
             return True
-        full = self._full.get(side)  # then it comes after those that wait already
+        full = self._full.get(side)  # if full, it queues behind the messages already waiting
         if full is None:
             claim = self._claim(side, puts_aside=True)
             try:
                 answer = self._calls.wait(self._calls.take(claim))
             except LimitStoreError as exc:
-                # Not back to its queue: there a message may be dropped that comes back too often.
-                logger.debug("Task %s waits for its limit to be known: %s", request, exc)
-                self._timer.call_later(ASK_AGAIN, functools.partial(self._resume, request))
+                # Do not requeue it: the broker may drop a message that is redelivered too often.
+                logger.debug("Task %s is waiting for the limit store: %s", request, exc)
+                self._timer.call_later(STORE_RETRY_DELAY, functools.partial(self._resume, request))
                 return False
-            place = self._place(side, claim, answer)
-            if place is not None:
-                self._places[request] = place
+            permit = self._granted(side, claim, answer)
+            if permit is not None:
+                self._permits[request] = permit
                 return True
-            full = self._is_full(side)
+            full = self._mark_full(side)
         self._move(request, full)
         return False
 
     def _side(self, request: Request) -> SideQueue | None:
-        """The side queue of its key. None if its arguments are no such key: then it needs no place, for it fails."""
+        """Return the side queue of the request's key, or fail the request and return None if it has no valid key."""
         message = request.message
         key = self._limits[message.task][0].key
         try:
             digest = key.of(message.task, message.args, message.kwargs, message.headers)
         except EncodeError as exc:
-            request.stopping = Failed(exc, "")  # settled in its slot, without its body
+            request.stopping = Failed(exc, "")  # settled in its slot, without running
             return None
         return SideQueue(request.delivery.queue, message.task, digest)
 
-    def _is_full(self, side: SideQueue) -> FullKey:
-        """Remember that no place was free."""
+    def _mark_full(self, side: SideQueue) -> FullKey:
+        """Record that the key has no free permit, and return that record."""
         full = FullKey(side, self._spec(side), self._clock.monotonic())
-        self._full.note(full)
+        self._full.add(full)
         return full
 
     def _move(self, request: Request, full: FullKey) -> None:
-        self._look_soon(full.side)
+        self._check_soon(full.side)
         request.move(Move.SETTLE)
         outgoing = Outgoing(request.moved(), full.queue.name, queue=full.queue)
-        self._settler.move_request(request, outgoing, functools.partial(self._look_soon, full.side))
+        self._settler.move_request(request, outgoing, functools.partial(self._check_soon, full.side))
 
     def left(self, request: Request) -> None:
-        """Pass its place on, if it has one."""
-        place = self._places.pop(request, None)
-        if place is None:
+        """Hand on the request's permit, if it has one."""
+        permit = self._permits.pop(request, None)
+        if permit is None:
             return
-        if request.delivery.settled is None and request.delivery.routing_key == place.side.name:
-            self._unacked.append((request.delivery, place.side))
-        if not self._calls.holds(place.claim):  # it was lost, and another worker passes it on
+        if request.delivery.settled is None and request.delivery.routing_key == permit.side.name:
+            self._unacked.append((request.delivery, permit.side))
+        if not self._calls.holds(permit.claim):  # the lease was lost, and another worker hands the permit on
             return
-        if place.mark == NEVER:
-            self._give(place)
+        if permit.mark == NEVER:
+            self._release(permit)
         else:
-            self._hand_on([place])
+            self._hand_on([permit])
 
-    # --- places -------------------------------------------------------------------------------------------------
+    # --- permits ------------------------------------------------------------------------------------------------
 
     def _claim(self, side: SideQueue, *, puts_aside: bool = False) -> Claim:
         limit, shared = self._limits[side.task]
@@ -272,147 +274,151 @@ class Places(Companion):
         lease = self._calls.lease_timeout * LEASE
         return Claim(name, uuid4().hex, lease, limit.count, side.entry, puts_aside)
 
-    def _place(self, side: SideQueue, claim: Claim, answer: Answer) -> Place | None:
-        """The place that was claimed; None if none was free."""
+    def _granted(self, side: SideQueue, claim: Claim, answer: Answer) -> Permit | None:
+        """Return the permit that ``answer`` grants, or None if none was free."""
         if answer.holder != claim.holder:
             return None
         self._calls.hold(claim)
-        return Place(claim, side, answer.mark)
+        return Permit(claim, side, answer.mark)
 
-    def _hand_on(self, places: Sequence[Place], *, swept: bool = False) -> None:
-        """Have ``_pass_on`` called in the loop; if the places were claimed in a sweep, when it has time.
+    def _hand_on(self, permits: Sequence[Permit], *, swept: bool = False) -> None:
+        """Schedule ``_fetch_for`` in the loop, with low priority if the permits were claimed in a sweep. Thread-safe.
 
-        If this worker is shutting down or has no connection, the places are given back instead, so that other workers
-        run the messages that wait. Any greenlet or thread may call it.
+        If this worker is shutting down or disconnected, release the permits instead, so that other workers run the
+        waiting messages.
         """
-        if self._consumer().consumes(places[0].side.origin):
+        if self._consumer().consumes(permits[0].side.origin):
             if swept:
-                self._call_later(functools.partial(self._pass_on, places, places[0].side.idle > self._forget_after))
+                self._call_later(functools.partial(self._fetch_for, permits, permits[0].side.idle > self._forget_after))
             else:
-                self._call_soon(functools.partial(self._pass_on, places))
+                self._call_soon(functools.partial(self._fetch_for, permits))
         else:
-            for place in places:
-                self._give(place)
+            for permit in permits:
+                self._release(permit)
 
-    def _pass_on(self, places: Sequence[Place], idle: bool = False) -> None:
-        """Fetch a message from the side queue for each place, and give back the places that are left. Runs in the loop.
+    def _fetch_for(self, permits: Sequence[Permit], idle: bool = False) -> None:
+        """Fetch one message from the side queue for each permit, and release the unused permits. Runs in the loop.
 
-        ``idle``: the side queue has not been used for so long that it can be deleted if it is empty.
+        ``idle`` means that the side queue has been unused for so long that it can be deleted if it is empty.
         """
-        consumer, side = self._consumer(), places[0].side
-        self._passing = deque(places)
+        consumer, side = self._consumer(), permits[0].side
+        self._reserved = deque(permits)
         found = None
         try:
-            while self._passing and (found := consumer.fetch(self._spec(side), len(self._passing), side.origin)):
+            while self._reserved and (found := consumer.fetch(self._spec(side), len(self._reserved), side.origin)):
                 idle = False
         finally:
-            left, self._passing = self._passing, deque()
-            for place in left:
-                self._give(place, forget=idle and found == 0)
-        if left:
-            self._full.end(side)
+            unused, self._reserved = self._reserved, deque()
+            for permit in unused:
+                self._release(permit, forget=idle and found == 0)
+        if unused:
+            self._full.discard(side)
         else:
-            self._look_soon(side)  # there may be more messages, and more places
+            self._check_soon(side)  # there may be more messages, and more permits
 
-    def _give(self, place: Place, *, forget: bool = False) -> None:
-        self._calls.let_go(place.claim)
-        answer = self._calls.give(place.claim, place.mark)
-        answer.add_done_callback(functools.partial(self._given, place, forget))
+    def _release(self, permit: Permit, *, forget: bool = False) -> None:
+        self._calls.let_go(permit.claim)
+        answer = self._calls.give(permit.claim, permit.mark)
+        answer.add_done_callback(functools.partial(self._released, permit, forget))
 
-    def _given(self, place: Place, forget: bool, answer: Future[str | None]) -> None:
-        """A place was given back, or not. Runs in the thread of LimitCalls."""
+    def _released(self, permit: Permit, forget: bool, answer: Future[str | None]) -> None:
+        """Handle the store's answer to a release. Runs in the thread of LimitCalls."""
         if answer.exception() is not None:
-            logger.warning("A place of task %s is free when its lease is over: %s", place.side.task, answer.exception())
+            logger.warning(
+                "Cannot release a permit of task %s; it is freed when its lease expires: %s",
+                permit.side.task,
+                answer.exception(),
+            )
             return
         mark = answer.result()
-        if mark is not None:  # messages were put aside since we looked
-            self._calls.hold(place.claim)
-            self._hand_on([dataclasses.replace(place, mark=mark)])
-        elif forget and self._calls.store.forget(place.side, place.mark):
-            self._call_later(functools.partial(self._consumer().discard, self._spec(place.side)))
+        if mark is not None:  # refused: messages were set aside since the last fetch
+            self._calls.hold(permit.claim)
+            self._hand_on([dataclasses.replace(permit, mark=mark)])
+        elif forget and self._calls.store.forget(permit.side, permit.mark):
+            self._call_later(functools.partial(self._consumer().discard, self._spec(permit.side)))
 
     def _call_later(self, chore: Callable[[], None]) -> None:
-        """Have the loop do something that can wait, such as one of the thousands of questions after a sweep."""
+        """Queue low-priority work for the loop, such as one of the thousands of fetches after a sweep."""
         self._chores.append(chore)
         if len(self._chores) == 1:
             self._call_soon(self._do_chores)
 
     def _do_chores(self) -> None:
-        """Do some, and go on in the next turn of the loop: RabbitMQ may take 30 ms for each."""
+        """Run chores for CHORES_TIME and leave the rest for the next iteration: RabbitMQ may take 30 ms for each."""
         until = self._clock.monotonic() + CHORES_TIME
         try:
             while self._chores:
                 self._chores.popleft()()
                 if self._clock.monotonic() >= until:
                     break
-        finally:  # also if the connection is lost
+        finally:  # even if the connection is lost
             if self._chores:
                 self._call_soon(self._do_chores)
 
     # --- side queues --------------------------------------------------------------------------------------------
 
     def _spec(self, side: SideQueue) -> QueueSpec:
-        """How to declare a side queue."""
+        """Return the declaration of a side queue."""
         return (self._queues.get(side.origin) or QueueSpec(side.origin)).beside(side.name)
 
-    def _look_soon(self, side: SideQueue) -> None:
-        """Look soon whether a place is free for the messages in ``side``. Any greenlet or thread may call it."""
-        if side.name not in self._to_look:
-            self._to_look.add(side.name)
-            look = functools.partial(self._look, side)
-            self._timer.call_later(LOOK_DELAY, functools.partial(self._calls.call, look))
+    def _check_soon(self, side: SideQueue) -> None:
+        """Schedule a check for free permits for the messages in ``side``. Thread-safe."""
+        if side.name not in self._checks_due:
+            self._checks_due.add(side.name)
+            check = functools.partial(self._check, side)
+            self._timer.call_later(CHECK_DELAY, functools.partial(self._calls.call, check))
 
-    def _look(self, side: SideQueue) -> None:
-        self._to_look.discard(side.name)
+    def _check(self, side: SideQueue) -> None:
+        self._checks_due.discard(side.name)
         self._calls.store.put_aside(side)
-        if not self._offer([side] * min(MOST_AT_ONCE, self._limits[side.task][0].count)):
-            self._is_full(side)
+        if not self._offer([side] * min(MAX_CLAIMS, self._limits[side.task][0].count)):
+            self._mark_full(side)
 
     def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
-        """Claim a place for each of ``sides``, and pass on those that were free; returns whether there were any."""
+        """Claim a permit for each of ``sides``, and hand on those granted. Return whether there were any."""
         claims = [self._claim(side) for side in sides]
-        places: defaultdict[str, list[Place]] = defaultdict(list)
+        permits: defaultdict[str, list[Permit]] = defaultdict(list)
         for side, claim, answer in zip(sides, claims, self._calls.store.take(claims), strict=True):
-            place = self._place(side, claim, answer)
-            if place is not None:
-                places[side.name].append(place)
-        for of_one_side in places.values():
+            permit = self._granted(side, claim, answer)
+            if permit is not None:
+                permits[side.name].append(permit)
+        for of_one_side in permits.values():
             self._hand_on(of_one_side, swept=swept)
-        return bool(places)
+        return bool(permits)
 
     def start(self) -> None:
-        """Begin to look for messages that wait. After the start of LimitCalls."""
+        """Start sweeping for waiting messages. LimitCalls must have been started."""
         self._calls.call(self.sweep)
 
     def sweep(self) -> None:
-        """Look every second for waiting messages that this worker could run. Runs in the thread of LimitCalls.
+        """Check for waiting messages that this worker could run. Runs every second, in the thread of LimitCalls.
 
-        Usually it looks at side queues that were used lately, and from time to time at all of them, for messages that a
-        killed worker has left.
+        It usually covers only recently used side queues. Periodically it covers all of them, to find messages left by a
+        killed worker.
         """
         if not self._limits:
             return
         self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._calls.call, self.sweep))
         now = self._clock.monotonic()
-        self._full.forget(now - FULL_FOR)
+        self._full.forget(now - FULL_TTL)
         all_due = now >= self._sweep_all_at
         unacked_from = self._unacked_from()
         if all_due:
             for side in unacked_from:
-                self._calls.store.put_aside(side)  # or it would be deleted, and the messages could not go back there
-            sides = self._calls.store.side_queues(EVER, self._swept)
-            self._swept = self._swept + LISTED if len(sides) == LISTED else 0
+                self._calls.store.put_aside(side)  # keep it from being deleted: the messages may be requeued there
+            sides = self._calls.store.side_queues(EVER, self._sweep_offset)
+            self._sweep_offset = self._sweep_offset + LISTED if len(sides) == LISTED else 0
         else:
             sides = self._calls.store.side_queues(2 * SWEEP_INTERVAL)
         ours = [side for side in sides if side.task in self._limits and self._consumer().consumes(side.origin)]
         if all_due and (ours or not sides):  # otherwise there may be no connection yet; try again in a second
             self._sweep_all_at = now + self._calls.lease_timeout / 6
-        for start in range(0, len(ours), SWEPT_AT_ONCE):
-            self._offer(ours[start : start + SWEPT_AT_ONCE], swept=True)
+        for start in range(0, len(ours), SWEEP_BATCH):
+            self._offer(ours[start : start + SWEEP_BATCH], swept=True)
 
     def _unacked_from(self) -> set[SideQueue]:
-        """The side queues of messages whose tasks have ended here, but whose results or retries are not stored yet."""
-        left = [self._unacked.popleft() for _ in range(len(self._unacked))]
-        unacked = [each for each in left if each[0].settled is None and not each[0].channel.closed]
+        """Return the side queues of messages whose tasks have finished here, but which are not acked yet."""
+        entries = [self._unacked.popleft() for _ in range(len(self._unacked))]
+        unacked = [each for each in entries if each[0].settled is None and not each[0].channel.closed]
         self._unacked.extend(unacked)
         return {side for _, side in unacked}

@@ -1,8 +1,7 @@
-"""Measures how long tasks wait and run, and how they end, for the supervisor's metrics.
+"""Middleware that measures wait times, run times and outcomes for the supervisor's metrics.
 
-Every task passes here, so the common case is a few operations on one list of numbers, without a lock or a new object.
-Where slots are native threads, two of them may add to a number at the same moment, and one be lost: these are
-statistics.
+It runs for every task, so the common case is a few operations on one list of numbers, with no lock and no allocation.
+With thread slots, concurrent updates may occasionally be lost, which is acceptable for statistics.
 """
 
 from __future__ import annotations
@@ -39,8 +38,8 @@ from greenworker.protocol.metrics import (
     WAIT_SUM,
 )
 
-LONGEST_NAME = 200  # characters
-_WORDS: Mapping[type[Outcome], str] = {
+MAX_NAME_LENGTH = 200  # characters
+_LABELS: Mapping[type[Outcome], str] = {
     Failed: "failed",
     TimedOut: "failed",
     Retried: "retried",
@@ -52,21 +51,21 @@ _WORDS: Mapping[type[Outcome], str] = {
 
 
 class Measures(Companion):
-    """``texts``: whether the texts of exceptions are kept, too, of which each task's last one is told."""
+    """Accumulates task metrics. With ``texts``, also keeps the latest message of each exception type and task."""
 
     def __init__(self, *, texts: bool) -> None:
         self._texts = texts
-        self._names: set[str] = set()  # of the tasks that are told apart
-        self._pairs: set[tuple[str, str]] = set()  # of exceptions and tasks, likewise
+        self._names: set[str] = set()  # task names that have their own series
+        self._pairs: set[tuple[str, str]] = set()  # (exception, task) pairs that have their own series
         self._tasks: dict[str, list[float]] = {}  # see protocol/metrics
-        self._failures: dict[tuple[str, str], list[Any]] = {}  # how many, when the last, its text
+        self._failures: dict[tuple[str, str], list[Any]] = {}  # count, time of the latest, its message
 
     def settling(self, request: Request, outcome: Outcome) -> None:
         message = request.message
         numbers = self._tasks.get(message.task)
         if numbers is None:
-            numbers = self._begin(message.task)
-        if type(outcome) is not Succeeded and not self._finished(numbers, request, outcome):
+            numbers = self._series_for(message.task)
+        if type(outcome) is not Succeeded and not self._count_outcome(numbers, request, outcome):
             return
         runtime, waited = request.runtime, request.started_at - request.received_at
         if message.eta is not None:
@@ -77,29 +76,29 @@ class Measures(Companion):
         numbers[WAIT_SUM] += waited
 
     def take(self) -> dict[str, Any]:
-        """What was added since the last call, for JSON."""
+        """Return the data collected since the last call, in JSON-compatible form, and reset it."""
         tasks, self._tasks = self._tasks, {}
         failures, self._failures = self._failures, {}
         return {"tasks": tasks, "failures": [[*pair, *found] for pair, found in failures.items()]}
 
-    def _begin(self, task: str) -> list[float]:
-        name = bounded_text(task, LONGEST_NAME)
+    def _series_for(self, task: str) -> list[float]:
+        name = bounded_text(task, MAX_NAME_LENGTH)
         if name not in self._names:
             if len(self._names) >= MOST_SERIES:
                 name = OTHER
             self._names.add(name)
         return self._tasks.setdefault(name, [0] * LENGTH)
 
-    def _finished(self, numbers: list[float], request: Request, outcome: Outcome) -> bool:
-        """Count an outcome that is no success. Returns whether the body came to its end."""
-        word = _WORDS[type(outcome)]
-        numbers[OUTCOME + OUTCOMES.index(word)] += 1
-        if word == "failed" and outcome.error is not None:
-            self._fail(request.message.task, outcome.error)
-        return word not in UNFINISHED
+    def _count_outcome(self, numbers: list[float], request: Request, outcome: Outcome) -> bool:
+        """Count an outcome other than success. Return whether the body ran to completion."""
+        label = _LABELS[type(outcome)]
+        numbers[OUTCOME + OUTCOMES.index(label)] += 1
+        if label == "failed" and outcome.error is not None:
+            self._count_failure(request.message.task, outcome.error)
+        return label not in UNFINISHED
 
-    def _fail(self, task: str, error: BaseException) -> None:
-        pair = bounded_text(type(error).__name__, LONGEST_NAME), bounded_text(task, LONGEST_NAME)
+    def _count_failure(self, task: str, error: BaseException) -> None:
+        pair = bounded_text(type(error).__name__, MAX_NAME_LENGTH), bounded_text(task, MAX_NAME_LENGTH)
         if pair not in self._pairs:
             if len(self._pairs) >= MOST_SERIES:
                 pair = OTHER, OTHER

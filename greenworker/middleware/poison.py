@@ -1,22 +1,22 @@
-"""Finds the task that kills its process again and again, and sends its message to the dead-letter queue.
+"""Poison-message detection: finds the task that keeps killing its process, and dead-letters its message.
 
-When a process dies, all messages of its running tasks are delivered again, and nobody knows which task was the cause.
+When a process dies, the messages of all its running tasks are redelivered, and it is unknown which one was the cause.
 So:
 
-* A task whose message has returned to its queue counts one death for each process that died while it ran. Its start
-  is recorded (broker/task_stores.py) until it ends. Once it ends in whatever way, or is put back at a shutdown, it is
-  no longer counted. For messages that are delivered for the first time there is nothing to do.
-* A task that was running at two deaths is a suspect. Suspects do not run at the same time as other suspects, while all
-  other tasks go on as usual. They run one at a time; if there are many, a group of them runs together first, and if the
-  process dies again, the tasks of that group run one by one.
-* A task is accused if it was the only suspect running when its process died, and ``[task] max_crashes`` is reached.
-  Another task that ran beside it, and was no suspect yet, may have been the cause all the same. So these run first,
-  without the accused, and without other suspects. If the process survives that, the accused is given up. If not, it is
-  a suspect again.
+* A redelivered task counts one death for each process that died while it ran. Its start is recorded
+  (broker/task_stores.py) until it finishes. The count is dropped once it has any outcome, or is requeued at shutdown.
+  First deliveries need no bookkeeping.
+* A task that was running at two deaths is a suspect, and is quarantined: suspects do not run concurrently with each
+  other, while all other tasks run as usual. They run one at a time. If there are many, a group runs together first, and
+  if the process dies again, the tasks of that group run one by one.
+* A task is presumed to be poison if it was the only suspect running when its process died, and has reached ``[task]
+  max_crashes``. Another task that ran alongside it, and was not yet a suspect, may still have been the cause. So those
+  tasks run first, without it and without other suspects. If the process survives, the presumed task is dead-lettered.
+  If not, it becomes a suspect again.
 
-The next suspects do not wait for ever for one that takes long: after WATCH_TIME, which is doubled at each further
-death, they begin beside it. So a task that runs for hours does not hold them up, and one that kills its process only
-after some minutes is still found in the end.
+Suspects do not wait forever for a slow one. After ISOLATION_TIME, which doubles with each further death, the next ones
+start alongside it. A task that runs for hours therefore does not hold them up, and one that kills its process only
+after some minutes is still found eventually.
 """
 
 from __future__ import annotations
@@ -37,35 +37,35 @@ from greenworker.execution.request import Request
 logger = logging.getLogger(__name__)
 
 SUSPECT_AFTER = 2  # deaths
-FEW = 10  # up to so many suspects are run one by one from the start
-WATCH_TIME = 10.0  # seconds for which a suspect of two deaths runs without other suspects
-VERDICT_INTERVAL = 1.0  # seconds between two looks whether those that ran beside an accused task have ended
-VERDICT_LOOKS = 10  # then it is given up, even if some of them still run
+FEW = 10  # up to this many suspects run one by one from the start
+WATCH_TIME = 10.0  # seconds for which a suspect with two deaths runs without other suspects
+VERDICT_INTERVAL = 1.0  # seconds between checks that the tasks which ran alongside presumed poison have finished
+VERDICT_LOOKS = 10  # after this many checks it is dead-lettered, even if some are still running
 
 
 @dataclass(slots=True, eq=False)
-class Case:
-    """A redelivered request, and how many processes have died while it ran.
+class CrashHistory:
+    """A redelivered request, and the number of processes that died while it ran.
 
-    ``alone``: whether it was the only suspect running at the last death, or is the only one now. ``died_in``: the last
-    process that died while it ran; None if it was delivered there for the first time, and so has no record.
-    ``is_over``: its record is to be deleted when it leaves. That is not so for one that is put back, or moved to
-    another queue, before it begins.
+    ``alone`` is true if it was the only suspect running at the last death, or is the only one now. ``died_in`` is the
+    last process that died while it ran, or None if that was its first delivery, which is not recorded.
+    ``delete_record`` is true if its start record should be deleted on release; it is false for a request that is
+    requeued or moved before it starts.
     """
 
     request: Request
     deaths: int
     alone: bool
     died_in: str | None
-    is_over: bool = False
+    delete_record: bool = False
 
-    def may_have_killed(self, accused: Case) -> bool:
-        """Whether it was running when the process of ``accused`` died."""
-        return self is not accused and self.died_in in (None, accused.died_in)
+    def may_have_killed(self, presumed: CrashHistory) -> bool:
+        """Return whether this task was running when the process of ``presumed`` died."""
+        return self is not presumed and self.died_in in (None, presumed.died_in)
 
 
 class Crashes(Companion):
-    """Watches the requests whose message has returned."""
+    """Tracks redelivered requests, and quarantines those suspected of killing their process."""
 
     for_returned_only = True
 
@@ -77,9 +77,9 @@ class Crashes(Companion):
         resume: Callable[[Request], None],
         on_deaths: Callable[[], None] = lambda: None,
     ) -> None:
-        """``resume`` gives a request a slot again, when it is its turn. ``on_deaths``: ``deaths`` has changed.
+        """``resume`` resubmits a request to the pool. ``on_deaths`` is called when ``deaths`` changes.
 
-        ``deaths``: the most that any of the requests here has seen; 0 if none of them has returned.
+        ``deaths`` is the highest count among the redelivered requests in this worker, or 0 if there are none.
         """
         self.deaths = 0
         self._on_deaths = on_deaths
@@ -87,175 +87,177 @@ class Crashes(Companion):
         self._timer = timer
         self._max_crashes = max_crashes
         self._resume = resume
-        self._lock = threading.Lock()  # for all below
-        self._cases: dict[Request, Case] = {}
-        self._suspects: list[Case] = []  # those that wait for their turn; they have no slot meanwhile
-        self._watched: list[Case] = []  # suspects whose turn it is
-        self._unwatched: list[Case] = []  # suspects that still run after their turn
-        self._accused: list[Case] = []
-        self._watch: TimerEntry | None = None
+        self._lock = threading.Lock()  # guards everything below
+        self._histories: dict[Request, CrashHistory] = {}
+        self._suspects: list[CrashHistory] = []  # waiting to run, without a slot
+        self._isolated: list[CrashHistory] = []  # suspects running in isolation
+        self._overdue: list[CrashHistory] = []  # suspects still running after their isolation time
+        self._presumed: list[CrashHistory] = []
+        self._isolation_timer: TimerEntry | None = None
         self._has_failed = False
 
     def may_start(self, request: Request) -> bool:
-        """Whether it is its turn. If the task is given up, ``request.stopping`` has the outcome."""
-        case = self._cases.get(request)
+        """Return whether the request may run now. For a poison message, ``request.stopping`` is its outcome."""
+        history = self._histories.get(request)
         if request.stopping is not None:
             return True
-        if case is None:
-            case = self._examine(request)
-            if case.deaths >= self._max_crashes and case.alone:
-                self._accuse(case)
+        if history is None:
+            history = self._load_history(request)
+            if history.deaths >= self._max_crashes and history.alone:
+                self._presume_poison(history)
                 return False
-            case.alone = False
-            if case.deaths >= SUSPECT_AFTER:
-                self._suspect(case)
+            history.alone = False
+            if history.deaths >= SUSPECT_AFTER:
+                self._quarantine(history)
                 return False
         return True
 
     def began(self, request: Request) -> None:
-        case = self._cases.get(request)
-        if case is None:
+        history = self._histories.get(request)
+        if history is None:
             return
-        case.is_over = True
+        history.delete_record = True
         with self._lock:
-            no_longer_alone = [other for other in self._unwatched if other.alone]
-        for each in (*no_longer_alone, case):
-            each.alone = each.alone and each is case
+            no_longer_alone = [other for other in self._overdue if other.alone]
+        for each in (*no_longer_alone, history):
+            each.alone = each.alone and each is history
             self._write(each, Start(each.deaths, each.alone, this_process()))
 
     def settling(self, request: Request, outcome: Outcome) -> None:
-        case = self._cases.get(request)
-        if case is not None:
-            case.is_over = True
+        history = self._histories.get(request)
+        if history is not None:
+            history.delete_record = True
             self.left(request)
 
     def left(self, request: Request) -> None:
         with self._lock:
-            case = self._cases.pop(request, None)
-            if case is None:
+            history = self._histories.pop(request, None)
+            if history is None:
                 return
-            for cases in (self._suspects, self._watched, self._unwatched, self._accused):
-                if case in cases:
-                    cases.remove(case)
-            is_last = not self._cases
+            for group in (self._suspects, self._isolated, self._overdue, self._presumed):
+                if history in group:
+                    group.remove(history)
+            is_last = not self._histories
         if is_last:
-            self._has_deaths(0)
-        if case.is_over:
+            self._set_deaths(0)
+        if history.delete_record:
             self._try(lambda: self._log.strike(_key(request)))
-        self._next()
+        self._start_next()
 
     def blame(self, task_id: str, running: Iterable[Request], log: StartLog) -> None:
-        """This process ends because of the task with that id: its death must not count for the others in ``running``.
+        """Record that the process exits because of ``task_id``, so that the death does not count for other tasks.
 
-        Nothing else runs any more, and whoever has a lock keeps it. So this takes none, and writes to a ``log`` that
-        nobody else uses.
+        Nothing else runs any more, and held locks are never released. So this takes no lock, and writes to a ``log``
+        that nothing else uses.
         """
-        for request in sorted(running, key=lambda each: each.id != task_id):  # the guilty one first
-            case = self._cases.get(request)
-            deaths = 0 if case is None else case.deaths
-            is_guilty = request.id == task_id
-            log.write(_key(request), Start(deaths if is_guilty else deaths - 1, is_guilty, this_process()))
+        for request in sorted(running, key=lambda each: each.id != task_id):  # the culprit first
+            history = self._histories.get(request)
+            deaths = 0 if history is None else history.deaths
+            is_culprit = request.id == task_id
+            log.write(_key(request), Start(deaths if is_culprit else deaths - 1, is_culprit, this_process()))
 
     def close(self) -> None:
-        """Close the log."""
+        """Close the start log."""
         self._log.close()
 
-    def _examine(self, request: Request) -> Case:
+    def _load_history(self, request: Request) -> CrashHistory:
         start = self._try(lambda: self._log.find(_key(request)))
         if start is None:
-            case = Case(request, 1, False, None)
-        elif is_alive(start.process):  # the process has only lost its connection, or stood still for a while
-            case = Case(request, start.deaths, False, start.process)
+            history = CrashHistory(request, 1, False, None)
+        elif is_alive(start.process):  # the process only lost its connection, or was paused
+            history = CrashHistory(request, start.deaths, False, start.process)
         else:
-            case = Case(request, start.deaths + 1, start.alone, start.process)
+            history = CrashHistory(request, start.deaths + 1, start.alone, start.process)
         with self._lock:
-            self._cases[request] = case
-        if case.deaths > self.deaths:
-            self._has_deaths(case.deaths)
-        return case
+            self._histories[request] = history
+        if history.deaths > self.deaths:
+            self._set_deaths(history.deaths)
+        return history
 
-    def _has_deaths(self, deaths: int) -> None:
+    def _set_deaths(self, deaths: int) -> None:
         self.deaths = deaths
         self._on_deaths()
 
-    def _accuse(self, case: Case) -> None:
-        """Give a task up when those that ran beside it at the last death have run without it."""
-        # If this process dies meanwhile, the task is found with the same number of deaths, and as a mere suspect.
-        self._write(case, Start(case.deaths - 1, False, case.died_in or this_process()))
+    def _presume_poison(self, history: CrashHistory) -> None:
+        """Dead-letter a task once those that ran alongside it at the last death have run without it."""
+        # If this process dies meanwhile, the task comes back with the same count, as an ordinary suspect.
+        self._write(history, Start(history.deaths - 1, False, history.died_in or this_process()))
         with self._lock:
-            self._accused.append(case)
-        self._judge_later(case, VERDICT_LOOKS)
+            self._presumed.append(history)
+        self._confirm_later(history, VERDICT_LOOKS)
 
-    def _judge_later(self, case: Case, looks: int) -> None:
-        self._timer.call_later(VERDICT_INTERVAL, functools.partial(self._judge, case, looks - 1))
+    def _confirm_later(self, history: CrashHistory, checks: int) -> None:
+        self._timer.call_later(VERDICT_INTERVAL, functools.partial(self._confirm, history, checks - 1))
 
-    def _judge(self, case: Case, looks: int) -> None:
+    def _confirm(self, history: CrashHistory, checks: int) -> None:
         with self._lock:
-            if case not in self._accused:
-                return  # it went back to its queue
-            in_doubt = any(other.may_have_killed(case) for other in self._cases.values())
-        if in_doubt and looks:
-            self._judge_later(case, looks)
+            if history not in self._presumed:
+                return  # it was requeued
+            in_doubt = any(other.may_have_killed(history) for other in self._histories.values())
+        if in_doubt and checks:
+            self._confirm_later(history, checks)
             return
-        reason = f"its process died {case.deaths} times while it ran"
-        case.request.stopping = Rejected(reason, requeue=False, crashes=case.deaths)
-        self._resume(case.request)
+        reason = f"its process died {history.deaths} times while it ran"
+        history.request.stopping = Rejected(reason, requeue=False, crashes=history.deaths)
+        self._resume(history.request)
 
     # --- suspects -----------------------------------------------------------------------------------------------
 
-    def _suspect(self, case: Case) -> None:
+    def _quarantine(self, history: CrashHistory) -> None:
         with self._lock:
-            is_first = not (self._suspects or self._watched)
-            self._suspects.append(case)
+            is_first = not (self._suspects or self._isolated)
+            self._suspects.append(history)
         logger.log(
             logging.WARNING if is_first else logging.DEBUG,  # there may be a thousand
-            "Task %s was running when its process died, %d times. Until the cause is known, such tasks run apart from "
-            "each other",
-            *(case.request, case.deaths),
+            "Task %s was running when its process died, %d times. Until the cause is known, such tasks run in "
+            "isolation from each other",
+            *(history.request, history.deaths),
         )
-        self._next()
+        self._start_next()
 
-    def _next(self) -> None:
-        """Let the next suspects run if none has its turn now; those with the most deaths come first."""
+    def _start_next(self) -> None:
+        """Start the next suspects, unless some are running in isolation. Those with the most deaths go first."""
         with self._lock:
-            # While one is accused, another suspect could kill the process, and clear a guilty one in that way.
-            ready = [case for case in self._suspects if all(map(case.may_have_killed, self._accused))]
-            if self._watched or not ready:
+            # While a task is presumed poison, another suspect could kill the process and wrongly clear it.
+            ready = [history for history in self._suspects if all(map(history.may_have_killed, self._presumed))]
+            if self._isolated or not ready:
                 return
-            ready.sort(key=lambda case: -case.deaths)  # those with equally many stay in the order they came
+            ready.sort(key=lambda history: -history.deaths)  # stable: ties stay in order of arrival
             many = ready[0].deaths == SUSPECT_AFTER and len(ready) > FEW
-            self._watched = ready[: math.isqrt(len(ready)) if many else 1]
-            size = len(self._watched)
-            self._suspects = [case for case in self._suspects if case not in self._watched]
-            for case in self._watched:
-                case.alone = size == 1 and not self._unwatched
-            turn = list(self._watched)
-            if self._watch is not None:
-                self._watch.cancel()
-            watch_time = WATCH_TIME * 2 ** min(turn[0].deaths - SUSPECT_AFTER, 20)
-            self._watch = self._timer.call_later(watch_time, functools.partial(self._look_away, turn))
-        for case in turn:
-            self._resume(case.request)
+            self._isolated = ready[: math.isqrt(len(ready)) if many else 1]
+            size = len(self._isolated)
+            self._suspects = [history for history in self._suspects if history not in self._isolated]
+            for history in self._isolated:
+                history.alone = size == 1 and not self._overdue
+            batch = list(self._isolated)
+            if self._isolation_timer is not None:
+                self._isolation_timer.cancel()
+            isolation_time = WATCH_TIME * 2 ** min(batch[0].deaths - SUSPECT_AFTER, 20)
+            self._isolation_timer = self._timer.call_later(
+                isolation_time, functools.partial(self._end_isolation, batch)
+            )
+        for history in batch:
+            self._resume(history.request)
 
-    def _look_away(self, turn: list[Case]) -> None:
+    def _end_isolation(self, batch: list[CrashHistory]) -> None:
         with self._lock:
-            late = [case for case in turn if case in self._watched]
-            self._watched = [case for case in self._watched if case not in late]
-            self._unwatched += late
-        self._next()
+            late = [history for history in batch if history in self._isolated]
+            self._isolated = [history for history in self._isolated if history not in late]
+            self._overdue += late
+        self._start_next()
 
-    # --- the log ------------------------------------------------------------------------------------------------
+    # --- the start log ------------------------------------------------------------------------------------------
 
-    def _write(self, case: Case, start: Start) -> None:
-        self._try(functools.partial(self._log.write, _key(case.request), start))
+    def _write(self, history: CrashHistory, start: Start) -> None:
+        self._try(functools.partial(self._log.write, _key(history.request), start))
 
     def _try(self, call: Callable[[], Start | None]) -> Start | None:
-        """Use the log. If it cannot be used, tasks run all the same, and None is returned."""
+        """Call the start log and return the result. If that fails, return None: tasks run regardless."""
         try:
             found = call()
-        except Exception as exc:  # it may be away, damaged, or written by another version
+        except Exception as exc:  # it may be unavailable, corrupt, or written by another version
             if not self._has_failed:
-                logger.error("Tasks that kill their process are not counted for now: %s", exc)
+                logger.error("Poison-message detection is unavailable for now: %s", exc)
             self._has_failed = True
             return None
         self._has_failed = False

@@ -1,16 +1,16 @@
-"""Releases Django's database connections, and whatever ``[worker] release`` names, after every task.
+"""Middleware that releases Django's database connections, and anything in ``[worker] release``, after every task.
 
-Why it is needed: a database library keeps one connection per thread, and each green thread counts as a thread. A
-thousand slots would soon hold a thousand connections, most of them idle.
+Database libraries keep one connection per thread, and each green thread counts as a thread. A thousand slots would soon
+hold a thousand connections, most of them idle.
 
-Rules this file keeps:
+Rules:
 
 * Releases run in the task's slot, after all user code (body, hooks, signals, errbacks), whatever the outcome. They do
-  not wait until the outcome has reached the results store and the broker.
-* An exception in a release is logged and changes nothing. A release that hangs is ended after RELEASE_TIMEOUT, if the
-  pool can interrupt its jobs, and its slot is not used again.
-* What belongs to an asyncio task is released within it, when the coroutine of the task or hook has ended. There it can
-  be awaited, and there ``asyncio.current_task`` is what it was.
+  not wait for the outcome to reach the result store and the broker.
+* An exception in a release is logged and otherwise ignored. If the pool can interrupt jobs, a release that hangs is
+  interrupted after RELEASE_TIMEOUT, and its slot is not reused.
+* Resources that belong to an asyncio task are released inside it, after the coroutine of the task or hook has finished.
+  There the release can be awaited, and ``asyncio.current_task`` is still the same.
 """
 
 from __future__ import annotations
@@ -22,16 +22,13 @@ import operator
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from greenworker.base.clock import Timer
 from greenworker.errors import SettingsError
 from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
 from greenworker.execution.middleware import Companion
 from greenworker.execution.request import Request
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +39,10 @@ Release = Callable[[], object]
 
 
 class AsyncRelease:
-    """A release that is awaited. ``around`` makes what a coroutine runs in; in the slot there is nothing left to do."""
+    """A release that must be awaited. ``around`` returns a context manager for the coroutine to run in.
+
+    Calling the object runs ``in_slot``, which by default does nothing.
+    """
 
     def __init__(self, around: Callable[[], AbstractAsyncContextManager[None]], in_slot: Release = int) -> None:
         self.around = around
@@ -53,10 +53,10 @@ class AsyncRelease:
 
 
 class Releases(Companion):
-    """All releases, in order."""
+    """Runs all releases, in order."""
 
     def __init__(self, named: Sequence[tuple[str, Release]], timer: Timer, *, limits: bool) -> None:
-        """``limits``: the pool can interrupt a running job."""
+        """``limits`` says whether the pool can interrupt a running job."""
         self._named = named
         self._around = [(name, release.around) for name, release in named if isinstance(release, AsyncRelease)]
         self._calls = TimedCalls(timer, RELEASE_TIMEOUT, limits=limits)
@@ -73,8 +73,8 @@ class Releases(Companion):
         return self.run_and_release if self._around else None
 
     async def run_and_release(self, body: Coroutine[Any, Any, Any], on_end: Callable[[], object]) -> Any:
-        """Run the coroutine of a task or hook, call ``on_end``, and release what it has used."""
-        import asyncio  # is there already
+        """Await the coroutine of a task or hook, call ``on_end``, and release what it used."""
+        import asyncio  # already imported by the event loop
 
         entered = []
         for name, around in self._around:
@@ -89,30 +89,30 @@ class Releases(Companion):
                 try:
                     async with asyncio.timeout(RELEASE_TIMEOUT):
                         await manager.__aexit__(None, None, None)
-                except BaseException:  # as below
+                except BaseException:  # nothing may change the task's outcome
                     logger.exception("[worker] release %s failed", name)
 
     def left(self, request: Request) -> None:
         run = request.run
-        if not request.started_at or run is None:  # it was given back, and this is not its slot
+        if not request.started_at or run is None:  # it never started, so this is not its slot
             return
-        let_throws_pass()  # a limit may have fired as the body ended
+        let_throws_pass()  # a time limit may have fired just as the body finished
         for name, release in self._named:
             try:
                 self._calls.call(release, run)
             except OvertimeError as exc:
-                logger.error("Task %s: [worker] release %s was ended: %s", request, name, exc)
-            except BaseException:  # even SystemExit, or a shutdown, must not change the task's outcome any more
+                logger.error("Task %s: [worker] release %s was interrupted: %s", request, name, exc)
+            except BaseException:  # not even SystemExit or a shutdown may change the task's outcome
                 logger.exception("Task %s: [worker] release %s failed", request, name)
 
 
 def uses_django() -> bool:
-    """Whether the project is one of Django's. Some packages, such as Sentry's, import Django without its settings."""
+    """Return whether this is a Django project. Some packages, such as Sentry's, import Django without settings."""
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
 
 
 def find_releases(names: Sequence[str]) -> list[tuple[str, Release]]:
-    """The function for each name. Raises SettingsError, which lists all names that cannot be used."""
+    """Resolve each name to its function. Raise a SettingsError that lists every invalid name."""
     found: list[tuple[str, Release]] = []
     problems: list[str] = []
     for name in names:
@@ -131,11 +131,11 @@ def _find(name: str) -> Release:
     kind, _, rest = name.partition(":")
     if kind == "sqlalchemy":
         if not rest:
-            raise ValueError("expected the scoped_session to give back, sqlalchemy:package.module:Session")
+            raise ValueError("expected the scoped_session to release, as in sqlalchemy:package.module:Session")
         return _sqlalchemy(_attribute(rest))
     release = _attribute(name)
     if not callable(release):
-        raise TypeError(f"expected something to call, got {release!r}")
+        raise TypeError(f"expected a callable, got {release!r}")
     return AsyncRelease(_afterwards(release)) if inspect.iscoroutinefunction(release) else release
 
 
@@ -154,14 +154,13 @@ def _attribute(name: str) -> Any:
 
 
 def _django() -> Release:
-    """Closes all database connections that this green thread has opened.
+    """Return a release that closes all database connections of the current green thread.
 
-    django.db.close_old_connections would not do: it keeps connections for CONN_MAX_AGE seconds, one in each slot. With
-    Django's own connection pool (OPTIONS: pool), closing returns the connection to the pool, where the next task finds
-    it.
+    ``django.db.close_old_connections`` is not enough: it keeps connections for CONN_MAX_AGE seconds, one per slot. With
+    Django's own connection pool (OPTIONS: pool), closing returns the connection to the pool for the next task.
     """
     connections = importlib.import_module("django.db").connections
-    tuple(connections)  # raises now, while the operator is there to see it, if Django's settings are missing
+    tuple(connections)  # fail at startup, where the operator sees it, if Django's settings are missing
 
     def close_all() -> None:
         for connection in connections.all(initialized_only=True):
@@ -171,7 +170,7 @@ def _django() -> Release:
 
     @asynccontextmanager
     async def in_own_thread() -> AsyncIterator[None]:
-        """Django's async ORM works in a thread (``sync_to_async``). All tasks would share one, and its connection."""
+        """Give the task its own ``sync_to_async`` thread. Otherwise all tasks share one, and its connection."""
         from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
         async with ThreadSensitiveContext() as context:
@@ -183,10 +182,10 @@ def _django() -> Release:
 
 
 def _sqlalchemy(session: Any) -> Release:
-    """``scoped_session.remove``, which rolls back what is open and returns the connection to the engine's pool.
+    """Return ``scoped_session.remove``, which rolls back and returns the connection to the engine's pool.
 
-    Sessions and connections that the task has made itself are not touched; it should close them (``with Session() as
-    s:``). An async_scoped_session is removed where the coroutine ends.
+    Sessions and connections that the task creates itself are not affected, and it should close them (``with Session()
+    as s:``). An async_scoped_session is removed when the coroutine finishes.
     """
     if not callable(getattr(session, "remove", None)):
         raise TypeError(f"expected a sqlalchemy.orm.scoped_session, got {session!r}")

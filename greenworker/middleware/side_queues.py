@@ -1,10 +1,10 @@
-"""Returns messages from side queues to their own queue when their task has no ``max_running`` any more.
+"""Returns messages from side queues to their original queue when their task no longer has ``max_running``.
 
-While a task has that limit, its workers empty its side queues (max_running.py). When the limit is removed from the code
-or the settings, or the whole task is, nobody would. So each worker that can reach a limits store looks there now and
-then, in a thread of its own, for side queues of tasks without a limit, and of tasks that it does not know but would get
-from its queues: they become dead letters like all others of that name. It leaves those alone that were in use lately:
-other workers may still have the limit.
+While a task has that limit, its workers drain its side queues (max_running.py). Once the limit or the task is removed,
+nothing would. So every worker that can reach a limit store periodically scans it, in a separate thread, for side queues
+of two kinds of task: those without a limit, and unregistered ones from the queues that it consumes. The latter are then
+dead-lettered like any unregistered task. Recently used side queues are skipped, because other workers may still have
+the limit.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ from greenworker.limits.store import FORGET_AFTER, Claim, LimitStore, SideQueue,
 
 logger = logging.getLogger(__name__)
 
-FIRST_LOOK = 5.0  # seconds beyond the time after which a side queue counts as abandoned
-LOOK_INTERVAL = 600.0
-CHUNK = 100  # messages moved together
+FIRST_SCAN_MARGIN = 5.0  # seconds added to the time after which a side queue counts as abandoned
+SCAN_INTERVAL = 600.0
+CHUNK = 100  # messages moved per batch
 
 
 class RemovedLimits:
-    """Looks from ``start`` on, for as long as ``timer`` runs."""
+    """Scans periodically, from ``start`` until ``timer`` stops."""
 
     def __init__(self, app: App, timer: Timer, discard: Callable[[QueueSpec], None]) -> None:
-        """``discard`` has a queue deleted, soon, if it is empty."""
+        """``discard`` schedules a queue for deletion if it is empty."""
         self._app = app
         self._timer = timer
         self._discard = discard
         self._limited = {task.name: limits_of(task).max_running is not None for task in app.tasks.values()}
-        self._left_after = max(FORGET_AFTER, app.settings.broker.lease_timeout)  # seconds without a change
+        self._abandoned_after = max(FORGET_AFTER, app.settings.broker.lease_timeout)  # seconds without a change
 
     def start(self) -> None:
-        """Begin to look. Does not wait."""
+        """Schedule the first scan."""
         if limit_store(self._app.settings) is not None:
-            self._look_in(self._left_after + FIRST_LOOK)
+            self._schedule_scan(self._abandoned_after + FIRST_SCAN_MARGIN)
 
-    def _look_in(self, delay: float) -> None:
-        look = threading.Thread(target=self._look, name="removed limits", daemon=True)
-        self._timer.call_later(delay, look.start)
+    def _schedule_scan(self, delay: float) -> None:
+        thread = threading.Thread(target=self._scan, name="removed limits", daemon=True)
+        self._timer.call_later(delay, thread.start)
 
-    def _look(self) -> None:
+    def _scan(self) -> None:
         store = limit_store(self._app.settings)
         assert store is not None
         try:
@@ -59,20 +59,20 @@ class RemovedLimits:
         except StateFolderError:
             pass  # there is no file, so there are no side queues
         except GreenworkerError as exc:
-            logger.warning("Messages that wait for limits which are no more are looked for again later: %s", exc)
+            logger.warning("Cannot scan for messages waiting on removed limits; retrying later: %s", exc)
         finally:
             store.close()
-            self._look_in(LOOK_INTERVAL)
+            self._schedule_scan(SCAN_INTERVAL)
 
     def give_back(self, store: LimitStore) -> None:
-        """Empty the side queues of tasks without a limit. Raises GreenworkerError."""
+        """Drain the side queues of tasks without a limit. Raise GreenworkerError on failure."""
         for side in all_side_queues(store):
             limited = self._limited.get(side.task, side.origin not in self._app.settings.worker.taken_queues)
-            if not limited and side.idle > self._left_after:
-                self._empty(store, side)
+            if not limited and side.idle > self._abandoned_after:
+                self._drain(store, side)
 
-    def _empty(self, store: LimitStore, side: SideQueue) -> None:
-        # Claiming a place, of a name that nobody else uses, is the way to learn the side queue's mark.
+    def _drain(self, store: LimitStore, side: SideQueue) -> None:
+        # The only way to read a side queue's mark is to claim a permit, so claim one under an otherwise unused name.
         [answer] = store.take([Claim(f"{side.name}@lifted", uuid4().hex, 1.0, side=side.entry)])
         settings, origin, count = self._app.settings, self._app.queue_spec(side.origin), 0
         queue = driver_for(settings).dead_queue(side.name, publisher_options(settings))
@@ -84,7 +84,7 @@ class RemovedLimits:
             queue.close()
             if count:
                 logger.warning(
-                    "Task %s has no max_running here any more: %d messages that waited for it are back on queue %s",
+                    "Task %s no longer has max_running here: %d waiting message(s) moved back to queue %s",
                     *(side.task, count, origin.name),
                 )
         if store.forget(side, answer.mark):

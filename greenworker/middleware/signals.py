@@ -1,8 +1,8 @@
-"""Sends the signals of greenworker/signals.py that are about a task (``task_prerun``, ``task_success``, ...).
+"""Middleware that sends the task signals of greenworker/signals.py (``task_prerun``, ``task_success``, ...).
 
-Those around the body are sent in the task's slot and context, so that receivers have its ``self.request``, its log
-labels and its database connections. They come before the result is stored, and there is a ``task_postrun`` for every
-``task_prerun``. The task's time limits do not hold for receivers.
+Signals around the body are sent in the task's slot and context, so receivers see its ``self.request``, log labels and
+database connections. They are sent before the result is stored, and every ``task_prerun`` has a ``task_postrun``. The
+task's time limits do not apply to receivers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from greenworker.app.hooks import ExceptionInfo
 from greenworker.base.clock import Clock
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import Ignore, MalformedMessage, NotRegistered
-from greenworker.execution.middleware import Companion
+from greenworker.execution.middleware import Companion, Hook
 from greenworker.execution.outcome import Ignored, Outcome, Retried, Revoked
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage
@@ -37,42 +37,41 @@ from greenworker.signals import (
 
 logger = logging.getLogger(__name__)
 
-# By the state of the result: a task that rejects its message for good counts as failed. For one that was put back or
-# ignored there is no signal.
-OF_STATES: Mapping[str | None, Signal] = {
+# Keyed by result state, so a reject without requeue counts as a failure. A requeued or ignored task has no signal.
+SIGNALS_BY_STATE: Mapping[str | None, Signal] = {
     SUCCESS: task_success,
     FAILURE: task_failure,
     RETRY: task_retry,
     REVOKED: task_revoked,
 }
-OF_TASKS = (task_rejected, task_unknown, task_received, task_prerun, task_postrun, *OF_STATES.values())
-OF_MOMENTS: Mapping[str, Sequence[Signal]] = {
-    "refused": (task_rejected, task_unknown),
-    "received": (task_received,),
-    "began": (task_prerun,),
-    "ended": (task_postrun, *OF_STATES.values()),
-    "dropped": (*OF_STATES.values(),),
+TASK_SIGNALS = (task_rejected, task_unknown, task_received, task_prerun, task_postrun, *SIGNALS_BY_STATE.values())
+SIGNALS_BY_HOOK: Mapping[Hook, Sequence[Signal]] = {
+    Companion.refused: (task_rejected, task_unknown),
+    Companion.received: (task_received,),
+    Companion.began: (task_prerun,),
+    Companion.ended: (task_postrun, *SIGNALS_BY_STATE.values()),
+    Companion.dropped: (*SIGNALS_BY_STATE.values(),),
 }
 
 
 class Signals(Companion):
-    """Sends those signals that have receivers."""
+    """Sends the task signals that have receivers."""
 
     def __init__(self, clock: Clock, consumer: Callable[[], Any]) -> None:
-        """``consumer`` returns the sender of ``task_received``, which is made after this."""
+        """``consumer`` returns the sender of ``task_received``, which is created later."""
         self._clock = clock
         self._consumer = consumer
 
     @property
     def in_force(self) -> bool:
-        return any(signal.receivers for signal in OF_TASKS)
+        return any(signal.receivers for signal in TASK_SIGNALS)
 
-    def minds(self, moment: str) -> bool:
-        """Only if a signal of that moment has receivers: there are some for refused messages in all Celery projects."""
-        return any(signal.receivers for signal in OF_MOMENTS.get(moment, ()))
+    def minds(self, hook: Hook) -> bool:
+        """Enable only hooks whose signals have receivers. Every Celery project has some for refused messages."""
+        return any(signal.receivers for signal in SIGNALS_BY_HOOK.get(hook, ()))
 
     def watch(self, refresh: Callable[[], None]) -> None:
-        for signal in OF_TASKS:
+        for signal in TASK_SIGNALS:
             signal.watch(refresh)
 
     def refused(self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered) -> None:
@@ -80,11 +79,11 @@ class Signals(Companion):
             if task_rejected.receivers:
                 _send(task_rejected, self._consumer(), message=delivery.envelope, exc=exc)
         elif task_unknown.receivers:
-            of_task = {"name": message.task, "id": message.id}
-            _send(task_unknown, self._consumer(), message=delivery.envelope, exc=exc, **of_task)
+            fields = {"name": message.task, "id": message.id}
+            _send(task_unknown, self._consumer(), message=delivery.envelope, exc=exc, **fields)
 
     def received(self, request: Request) -> None:
-        """For receivers the request is the current task."""
+        """Send ``task_received``, with the request as the current task."""
         if task_received.receivers:
             copy_context().run(self._received, request)
 
@@ -94,21 +93,28 @@ class Signals(Companion):
 
     def began(self, request: Request) -> None:
         if task_prerun.receivers:
-            _send(task_prerun, request.task, **_call_of(request), task=request.task)
+            _send(task_prerun, request.task, **_call_fields(request), task=request.task)
 
     def ended(self, request: Request, outcome: Outcome) -> None:
-        self._tell(request, outcome)
+        self._send_outcome(request, outcome)
         if task_postrun.receivers:
-            value = _returned(outcome)
-            _send(task_postrun, request.task, **_call_of(request), task=request.task, retval=value, state=outcome.state)
+            value = _retval(outcome)
+            _send(
+                task_postrun,
+                request.task,
+                **_call_fields(request),
+                task=request.task,
+                retval=value,
+                state=outcome.state,
+            )
 
     def dropped(self, request: Request, outcome: Outcome) -> None:
         CURRENT.set(request)
-        self._tell(request, outcome)
+        self._send_outcome(request, outcome)
 
-    def _tell(self, request: Request, outcome: Outcome) -> None:
-        """Send the signal of the outcome."""
-        signal = OF_STATES.get(outcome.result_state)
+    def _send_outcome(self, request: Request, outcome: Outcome) -> None:
+        """Send the signal for the outcome."""
+        signal = SIGNALS_BY_STATE.get(outcome.result_state)
         if signal is None or not signal.receivers:
             return
         fields: dict[str, Any]
@@ -124,17 +130,17 @@ class Signals(Companion):
         else:
             assert error is not None
             info = ExceptionInfo(error, outcome.traceback)
-            fields = {**_call_of(request), "exception": error, "traceback": error.__traceback__, "einfo": info}
+            fields = {**_call_fields(request), "exception": error, "traceback": error.__traceback__, "einfo": info}
         _send(signal, request.task, **fields)
 
 
-def _call_of(request: Request) -> dict[str, Any]:
+def _call_fields(request: Request) -> dict[str, Any]:
     message = request.message
     return {"task_id": message.id, "args": message.args, "kwargs": message.kwargs}
 
 
-def _returned(outcome: Outcome) -> Any:
-    """``retval`` for ``task_postrun``: what was returned, or else the exception, if the task raised any."""
+def _retval(outcome: Outcome) -> Any:
+    """Return ``retval`` for ``task_postrun``: the return value, or the exception that the task raised."""
     if isinstance(outcome, Retried):
         return outcome.retry
     if isinstance(outcome, Ignored):
@@ -145,5 +151,5 @@ def _returned(outcome: Outcome) -> Any:
 def _send(signal: Signal, sender: Any, **arguments: Any) -> None:
     try:
         signal.send(sender, **arguments)
-    except BaseException:  # even SystemExit, or a timeout of the receiver's own, must not end the slot or the loop
-        logger.exception("a receiver of the signal %s ended it; those after it were not called", signal.name)
+    except BaseException:  # even SystemExit, or a receiver's own timeout, must not kill the slot or the loop
+        logger.exception("A receiver aborted the signal %s; the remaining receivers were not called", signal.name)

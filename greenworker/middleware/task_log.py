@@ -1,10 +1,10 @@
-"""The two log lines of each task: one when it is received, one when it is done."""
+"""Middleware that logs two lines per task: when it is received, and when it finishes."""
 
 from __future__ import annotations
 
 import logging
 
-from greenworker.execution.middleware import Companion
+from greenworker.execution.middleware import Companion, Hook
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -24,28 +24,32 @@ logger = logging.getLogger("greenworker.task")
 
 
 class TaskLog(Companion):
-    """Writes the lines. ``level`` is for ordinary lines; failures are always logged as errors.
+    """Logs routine lines at ``level``, and failures always as errors.
 
-    Whether ordinary lines are logged at all is looked up once, so that tasks are faster where they are not.
+    Whether ``level`` is enabled is checked only once, so that tasks run faster when it is not.
     """
 
     def __init__(self, level: int) -> None:
         self._level = level
         self.listening = logger.isEnabledFor(level)
 
-    def minds(self, moment: str) -> bool:
-        return super().minds(moment) and (self.listening or moment == "settling")
+    @property
+    def observes_success(self) -> bool:
+        return self.listening
+
+    def minds(self, hook: Hook) -> bool:
+        return super().minds(hook) and (self.listening or hook is Companion.settling)
 
     def received(self, request: Request) -> None:
-        logger.log(self._level, "Task %s received", request, extra=_names(request))
+        logger.log(self._level, "Task %s received", request, extra=_log_fields(request))
 
     def settling(self, request: Request, outcome: Outcome) -> None:
         level = self._level_of(outcome)
         if level is not None:
-            logger.log(level, "Task %s %s", request, describe(request, outcome), extra=_names(request))
+            logger.log(level, "Task %s %s", request, describe(request, outcome), extra=_log_fields(request))
 
     def _level_of(self, outcome: Outcome) -> int | None:
-        """The level of an outcome's line; None if it is not to be logged."""
+        """Return the log level for an outcome, or None if it is not logged."""
         match outcome:
             case Failed(expected=False) | TimedOut():
                 return logging.ERROR
@@ -54,13 +58,13 @@ class TaskLog(Companion):
         return self._level if self.listening else None
 
 
-def _names(request: Request) -> dict[str, str]:
-    """The fields that ``service/logs.TaskFilter`` gives to lines from inside a task; these lines come from outside."""
+def _log_fields(request: Request) -> dict[str, str]:
+    """Return the fields that ``service/logs.TaskFilter`` adds inside a task. These lines are logged outside it."""
     return {"task_id": request.message.id, "task_name": request.message.task}
 
 
 def describe(request: Request, outcome: Outcome) -> str:
-    """The outcome as the rest of a sentence that begins with the task's name."""
+    """Describe the outcome, as the rest of a sentence that begins with the task's name."""
     text: str
     match outcome:
         case Succeeded(value):
@@ -68,16 +72,16 @@ def describe(request: Request, outcome: Outcome) -> str:
         case Failed(exc, _, True):
             text = f"raised expected {type(exc).__name__}: {shortened(text_of(exc))}"
         case Failed(exc, traceback):
-            where = shortened(traceback, MAX_TRACEBACK_CHARS)  # Celery's tracer makes endless ones
-            text = f"raised {type(exc).__name__}: {shortened(text_of(exc))}\n{where}".rstrip()
+            trace = shortened(traceback, MAX_TRACEBACK_CHARS)  # Celery's tracer does not limit their length
+            text = f"raised {type(exc).__name__}: {shortened(text_of(exc))}\n{trace}".rstrip()
         case TimedOut(limit):
-            text = f"was ended by its time limit of {limit:g} s"
+            text = f"exceeded its time limit of {limit:g} s"
         case Retried(retry):
-            text = f"is tried again: {shortened(text_of(retry))}"
+            text = f"will be retried: {shortened(text_of(retry))}"
         case Rejected(reason, _, crashes) if crashes:
-            text = f"is not run again: {reason}"
+            text = f"will not run again: {reason}"
         case Rejected(reason, True):
-            text = f"rejected its message, which goes back to its queue: {reason}"
+            text = f"rejected its message, which is requeued: {reason}"
         case Rejected(reason):
             text = f"rejected its message: {reason}"
         case Ignored():
@@ -85,7 +89,7 @@ def describe(request: Request, outcome: Outcome) -> str:
         case Revoked("terminated"):
             text = "was terminated"
         case Revoked(reason):
-            text = f"is not run: {reason}"
+            text = f"was skipped: {reason}"
         case PutBack():
-            text = f"is put back on queue {request.delivery.queue}: the worker stops"
+            text = f"is requeued to {request.delivery.queue}: the worker is shutting down"
     return text

@@ -1,1 +1,1 @@
-"""The pools that tasks run in: their interface, their implementations and their size."""
+"""The pools that run tasks: their interface, implementations and size."""

@@ -1,7 +1,7 @@
-"""The interface of pools, and what each kind of pool can do.
+"""The pool interface, and the capabilities of each kind of pool.
 
-``worker/pool.py`` makes the pools. A job is a callable that is given its own Run; pools know nothing of tasks or
-messages.
+Pools are created in ``worker/pool.py``. A job is a callable that receives its own Run; pools know nothing about tasks
+or messages.
 """
 
 from __future__ import annotations
@@ -17,20 +17,19 @@ from greenworker.errors import GreenworkerError
 
 @record
 class Capabilities:
-    """What a pool can do. Code that depends on such an ability checks it here, and not the pool's name."""
+    """What a pool can do. Check these flags rather than the pool's name."""
 
-    green: bool  # jobs are greenlets of one thread
-    limits: bool  # an exception can be raised in a running job, so that time limits work
-    put_back: bool  # a running job can be ended at shutdown, and its message requeued
-    terminate: bool  # a running job can be ended on request
-    resize: bool  # it can grow and shrink
+    green: bool  # jobs are greenlets in one thread
+    limits: bool  # an exception can be raised in a running job, so time limits work
+    put_back: bool  # a running job can be stopped at shutdown, and its message requeued
+    terminate: bool  # a running job can be terminated on request
+    resize: bool  # the pool can grow and shrink
 
 
 CAPABILITIES: Mapping[str, Capabilities] = {
     "gevent": Capabilities(green=True, limits=True, put_back=True, terminate=True, resize=True),
     "eventlet": Capabilities(green=True, limits=True, put_back=True, terminate=True, resize=True),
-    # CPython can raise in another thread only between two bytecodes, so never in a blocking call, where tasks mostly
-    # are
+    # CPython can raise in another thread only between bytecodes, not in a blocking call, where tasks mostly are.
     "threads": Capabilities(green=False, limits=False, put_back=False, terminate=False, resize=True),
     "solo": Capabilities(green=False, limits=False, put_back=False, terminate=False, resize=False),
 }
@@ -41,21 +40,21 @@ class PoolClosedError(GreenworkerError):
 
 
 class RunState(enum.Enum):
-    """Where a run is: WAITING, then RUNNING, then ENDED; or WAITING, then CANCELLED."""
+    """The state of a run: WAITING -> RUNNING -> ENDED, or WAITING -> CANCELLED."""
 
-    WAITING = "waiting"  # for a slot, or for its slot to begin
+    WAITING = "waiting"  # for a slot, or for its slot to start it
     RUNNING = "running"
     ENDED = "ended"
-    CANCELLED = "cancelled"  # before it began; its job is never called
+    CANCELLED = "cancelled"  # before it started; its job is never called
 
 
 class Run(Protocol):
-    """One job on its way through the pool.
+    """A handle on one submitted job.
 
-    ``interruptible`` is written by the job itself: True just before the code that may be interrupted, False just after
-    it. ``interrupted`` is the last exception that ``throw`` has raised in the job, or None. If there is one, it is the
-    cause of any exception that leaves the job later, even if that has another class: some waits raise an error of their
-    own when they are interrupted. ``subject`` is what was given to ``submit`` for the job.
+    The job itself sets ``interruptible`` just before the code that may be interrupted, and clears it just after.
+    ``interrupted`` is the last exception that ``throw`` raised in the job, or None. If set, it is the cause of any
+    exception that leaves the job later, even one of another class: some blocking calls raise their own error when
+    interrupted. ``subject`` is the value that was passed to ``submit``.
     """
 
     interruptible: bool
@@ -72,86 +71,86 @@ class Run(Protocol):
     def interrupted(self) -> BaseException | None: ...
 
     def throw(self, exc: BaseException) -> bool:
-        """Have ``exc`` raised in the running job, soon, where it waits. Does not wait for that.
+        """Schedule ``exc`` to be raised in the running job, wherever it is waiting. Does not block.
 
-        If the run has left its slot by then, or is not ``interruptible``, ``exc`` is dropped. Returns False, and does
-        nothing, if the run is not running now or the pool cannot interrupt jobs.
+        ``exc`` is discarded if the run has left its slot by then or is not ``interruptible``. Return False, and do
+        nothing, if the run is not running or the pool cannot interrupt jobs.
         """
 
     def raise_here(self, exc: BaseException) -> None:
-        """Raise ``exc`` in the caller. Only the job itself may call it, while it is ``interruptible``."""
+        """Raise ``exc`` in the caller, which must be the job itself, while it is ``interruptible``."""
 
     def frame(self) -> FrameType | None:
-        """The innermost frame of the job; None if it is not running, or is the greenlet that runs at this moment."""
+        """Return the job's innermost frame, or None if it is not running or is the current greenlet."""
 
     def cancel(self) -> bool:
-        """Cancel the run if it has not begun. Returns False if it has begun, ended or been cancelled before."""
+        """Cancel the run. Return False if it has already started or been cancelled."""
 
 
 Job = Callable[[Run], None]
 
 
 class Pool(Protocol):
-    """Runs jobs, at most ``size`` at once. Green pools may be used in one hub only, others by any thread."""
+    """Runs at most ``size`` jobs at once. A green pool must be used from one hub; others are thread-safe."""
 
     @property
     def capabilities(self) -> Capabilities: ...
 
     @property
     def size(self) -> int:
-        """How many slots there may be."""
+        """The maximum number of slots."""
 
     @property
     def busy(self) -> int:
-        """How many slots have a job."""
+        """The number of slots that have a job."""
 
     @property
     def waiting(self) -> int:
-        """How many jobs wait for a slot."""
+        """The number of jobs waiting for a slot."""
 
     def start(self) -> None: ...
 
     def submit(self, job: Job, subject: Any = None) -> Run:
-        """Run ``job`` as soon as a slot is free; its Run has the ``subject``. Never waits.
+        """Run ``job`` as soon as a slot is free, and return its Run, which carries ``subject``. Never blocks.
 
-        Any number of jobs may wait for a slot, so the caller has to limit them (by its prefetch). The subject is there
-        to avoid a ``functools.partial``, which would cost each running task 1 KB of stack. Raises PoolClosedError after
-        ``close`` and before ``start``.
+        The queue is unbounded, so the caller must limit it (by its prefetch). ``subject`` avoids a
+        ``functools.partial``, which would cost each running task 1 KB of stack. Raise PoolClosedError before ``start``
+        and after ``close``.
         """
 
     def run_waiting(self) -> bool:
-        """For the solo pool, which runs jobs in the loop's thread: run one waiting job. The loop calls it each turn.
+        """Run one waiting job in the calling thread, and return whether there was one.
 
-        Returns whether there was one. Other pools run jobs by themselves, and always return False.
+        The consumer loop calls this on every iteration, for the solo pool. Other pools run their jobs themselves, and
+        always return False.
         """
 
     def grow(self, n: int) -> None:
         """Add ``n`` slots."""
 
     def shrink(self, n: int) -> None:
-        """Remove ``n`` slots, but leave at least one. A slot that has a job finishes it first."""
+        """Remove ``n`` slots, but keep at least one. A busy slot finishes its job first."""
 
     def runs(self) -> Sequence[Run]:
-        """The jobs that are running now."""
+        """Return the running jobs."""
 
     def give_up(self, run: Run) -> bool:
-        """Replace the slot of a running job that does not end. The old slot ends with its job, whenever that is.
+        """Replace the slot of a job that does not exit. The old slot exits with its job, whenever that is.
 
-        Returns False, and does nothing, if as many slots as the pool has were replaced already, or the pool cannot do
-        it.
+        Return False, and do nothing, if ``size`` slots have already been replaced or the pool cannot do this.
         """
 
     def drain(self) -> None:
-        """Start no more jobs that have a subject: they wait until they are cancelled. Any thread may call it."""
+        """Stop starting jobs that have a subject; they wait until they are cancelled. Thread-safe."""
 
     def close(self) -> None:
-        """Take no more jobs; waiting ones still run. Harmless twice."""
+        """Stop accepting jobs. Those already waiting still run. Idempotent."""
 
     def join(self, timeout: float) -> bool:
-        """Wait until every job has ended, for up to ``timeout`` seconds; returns whether they have."""
+        """Wait up to ``timeout`` seconds for all jobs to finish, and return whether they have."""
 
     def terminate(self, exc: BaseException) -> int:
-        """Cancel all waiting jobs, and raise ``exc`` in all running ones; returns in how many."""
+        """Cancel all waiting jobs and raise ``exc`` in all running ones. Return how many were interrupted."""
 
     def stop(self) -> None:
-        """Close, cancel waiting jobs, and wait a few seconds for running ones. Harmless twice."""
+        """Close the pool, cancel waiting jobs, and wait a few seconds for running ones. Idempotent."""

@@ -1,7 +1,7 @@
 """The size of the pool, which settings, autoscaling, remote control and the throttle agent all influence.
 
-``wanted`` is the number of slots that settings, autoscaling or remote control ask for. ``ceiling`` is the number that
-the process can bear, as the throttle agent finds. The pool gets the smaller one.
+``wanted`` is the number of slots requested by settings, autoscaling or remote control. ``ceiling`` is the number that
+the throttle agent finds the process can sustain. The pool gets the smaller of the two.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from greenworker.settings.kinds import MOST_SLOTS, SlotRange
 
 
 class ResizeError(GreenworkerError):
-    """The pool cannot get the size that was asked for; the message says why."""
+    """The pool cannot be resized as requested. The message says why."""
 
 
 class PoolSize:
-    """Everything that resizes the pool while it runs does it through this, from any greenlet or thread.
+    """The only way to resize a running pool. Thread-safe.
 
-    ``span`` is the range of autoscaling; None if that is off.
+    ``span`` is the autoscaling range, or None if autoscaling is off.
     """
 
     def __init__(self, pool: Pool, span: SlotRange | None, on_change: Callable[[], None]) -> None:
-        """``on_change`` is called when the size has changed, so that the consumer adapts its prefetch."""
+        """``on_change`` is called after a resize, so that the consumer can adjust its prefetch."""
         self.wanted = pool.size
         self.ceiling: int | None = None
         self.span = span
@@ -34,30 +34,30 @@ class PoolSize:
         self._lock = threading.Lock()
 
     def set_wanted(self, slots: int) -> None:
-        """Ask for so many slots."""
+        """Request this number of slots."""
         with self._lock:
             self.wanted = slots
             self._apply()
 
     def set_ceiling(self, ceiling: int | None) -> None:
-        """Allow no more than ``ceiling`` slots, whatever is wanted; None: any number."""
+        """Cap the pool at ``ceiling`` slots, or remove the cap with None."""
         with self._lock:
             self.ceiling = ceiling
             self._apply()
 
     def grow(self, slots: int = 1) -> int:
-        """Ask for more slots; returns the new number of wanted ones. Raises ResizeError.
+        """Request more slots, and return the new ``wanted``. Raise ResizeError if that is not possible.
 
-        If the new number is outside the range of autoscaling, the range is extended.
+        The autoscaling range is extended to include the new number.
         """
-        return self._move(slots, +1)
+        return self._resize_by(slots, +1)
 
     def shrink(self, slots: int = 1) -> int:
-        """Ask for fewer slots, otherwise as ``grow``. Running tasks are finished before their slots end."""
-        return self._move(slots, -1)
+        """Request fewer slots, like ``grow``. A busy slot finishes its task first."""
+        return self._resize_by(slots, -1)
 
     def update(self, maximum: int | None = None, minimum: int | None = None) -> SlotRange:
-        """Change the range of autoscaling; returns the new one. None leaves a value as it is. Raises ResizeError."""
+        """Change the autoscaling range and return it. None keeps a bound. Raise ResizeError if that is not possible."""
         with self._lock:
             if self.span is None:
                 raise ResizeError("autoscaling is off: start the worker with --autoscale MAX,MIN, or use pool_grow")
@@ -73,13 +73,13 @@ class PoolSize:
             self._apply()
             return span
 
-    def _move(self, slots: int, direction: int) -> int:
+    def _resize_by(self, slots: int, direction: int) -> int:
         with self._lock:
             if not self._pool.capabilities.resize:
-                raise ResizeError("this pool has one slot, whatever is asked for: it runs tasks in the loop itself")
-            asked = slots if type(slots) is int and slots > 0 else 0  # remote control passes on whatever was sent
-            wanted = self.wanted + direction * asked
-            if not asked or not 1 <= wanted <= MOST_SLOTS:
+                raise ResizeError("this pool always has one slot: it runs tasks in the consumer loop")
+            step = slots if type(slots) is int and slots > 0 else 0  # remote control passes its input unchecked
+            wanted = self.wanted + direction * step
+            if not step or not 1 <= wanted <= MOST_SLOTS:
                 raise ResizeError(
                     f"expected a whole number that leaves from 1 to {MOST_SLOTS} slots, got {slots!r}; "
                     f"the pool has {self.wanted}"
@@ -92,7 +92,7 @@ class PoolSize:
 
     def _apply(self) -> None:
         size = self.wanted if self.ceiling is None else min(self.wanted, self.ceiling)
-        more = size - self._pool.size
-        if more:
-            self._pool.grow(more) if more > 0 else self._pool.shrink(-more)
+        delta = size - self._pool.size
+        if delta:
+            self._pool.grow(delta) if delta > 0 else self._pool.shrink(-delta)
             self._on_change()

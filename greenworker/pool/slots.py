@@ -1,12 +1,12 @@
-"""The pool of slots: parked greenlets (or threads) that wait for a job, and jobs that wait for a slot.
+"""The slot pool: greenlets (or threads) that are parked until they get a job, and a queue of waiting jobs.
 
-Rules this file keeps:
+Rules:
 
-* A slot is in exactly one place: parked, or with a job. Whatever its job raised, it leaves through ``_finish`` or
-  ``_lose`` alone, and is replaced as long as jobs wait. A parked one also ends when the pool shrinks or closes.
-* A slot that was given up counts no more, and ends with its job. There are never more of them than slots.
-* What is thrown into a job reaches that job or nobody: see ``JobRun._admit``. A greenlet that was thrown into is not
-  used again, because waits that were broken off may leave a late switch behind.
+* A slot is either parked or has a job. Whatever its job raises, it leaves the pool only through ``_finish`` or
+  ``_discard``, and is replaced while jobs are waiting. A parked slot also exits when the pool shrinks or closes.
+* An abandoned slot no longer counts, and exits with its job. There are never more than ``size`` of them.
+* An exception thrown at a job reaches that job or is discarded: see ``JobRun._admit``. A greenlet that was interrupted
+  is not reused, because an interrupted wait may leave a pending switch behind.
 """
 
 from __future__ import annotations
@@ -25,29 +25,29 @@ from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run, RunSt
 
 logger = logging.getLogger(__name__)
 
-# An enum's members are slow to reach in Python 3.11, and these are reached six times a job.
+# Looking up an enum member is slow in Python 3.11, and these are used six times per job.
 WAITING, RUNNING, ENDED, CANCELLED = RunState.WAITING, RunState.RUNNING, RunState.ENDED, RunState.CANCELLED
-STOP_TIMEOUT = 5.0  # seconds that `stop` waits for jobs that nobody ended before
+STOP_TIMEOUT = 5.0  # seconds that `stop` waits for jobs that are still running
 
 
-class Line(Protocol):
-    """The pool, as far as its runs know it."""
+class RunOwner(Protocol):
+    """The part of a pool that its runs use."""
 
     def take_out(self, run: JobRun) -> bool:
-        """Cancel a run that has not begun. False if it has."""
+        """Cancel a run. Return False if it has already started."""
 
 
 class JobRun:
-    """Implements pool/base.Run.
+    """Implements ``pool.base.Run``.
 
-    ``state`` is written by the pool, under its lock. ``interruptible`` is written by the job, in its slot.
-    ``handle`` is the slot it runs in, and None before and after.
+    The pool writes ``state``, under its lock. The job writes ``interruptible``, in its slot. ``handle`` is its slot
+    while it runs, and None before and after.
     """
 
-    __slots__ = ("_line", "handle", "interrupted", "interruptible", "job", "state", "subject")
+    __slots__ = ("_queue", "handle", "interrupted", "interruptible", "job", "state", "subject")
 
-    def __init__(self, line: Line, job: Job, subject: Any) -> None:
-        self._line = line
+    def __init__(self, owner: RunOwner, job: Job, subject: Any) -> None:
+        self._queue = owner
         self.job = job
         self.subject = subject
         self.state = WAITING
@@ -72,10 +72,10 @@ class JobRun:
         return None if handle is None else handle.frame()
 
     def cancel(self) -> bool:
-        return self._line.take_out(self)
+        return self._queue.take_out(self)
 
     def _admit(self, exc: BaseException) -> bool:
-        """Asked at the very moment of delivery, with the slot switched out: is it still this run, and interruptible?"""
+        """Return whether to deliver ``exc``. Called at the moment of delivery, while the slot is switched out."""
         if self.handle is None or not self.interruptible:
             return False
         self.interrupted = exc
@@ -83,13 +83,14 @@ class JobRun:
 
 
 class SlotPool:
-    """Implements pool/base.Pool for green threads; ``ThreadPool`` adds what real ones need.
+    """Implements ``pool.base.Pool`` for green threads. ``ThreadPool`` adds locking for native ones.
 
-    A slot's ``run`` is set by whoever hands it a job; the slot itself clears it.
-    ``_slots`` are all of them, ``_parked`` those without a job, the last one used is used next (its stack is warm, and
-    the others stay untouched). ``_line`` is filled only while every slot has a job. There is no lock: all of this runs
-    in one hub, and nothing here is switched out but in ``park`` and ``join``. (A green lock costs 1 us each time, which
-    is a third of what starting a job may cost.)
+    A slot's ``run`` is set by the code that hands it a job, and cleared by the slot itself. ``_slots`` holds all slots,
+    and ``_parked`` the idle ones. The most recently used slot is reused first, since its stack is warm and the others
+    stay untouched. ``_queue`` fills only while every slot is busy.
+
+    There is no lock: all of this runs in one hub, and only ``park`` and ``join`` yield. (A green lock takes 1 us, a
+    third of the budget for starting a job.)
     """
 
     def __init__(self, runner: SlotRunner, size: int, capabilities: Capabilities, *, reuse: bool = True) -> None:
@@ -102,9 +103,9 @@ class SlotPool:
         self._open = False
         self._draining = False
         self._slots: set[SlotHandle] = set()
-        self._given_up: set[SlotHandle] = set()
+        self._abandoned: set[SlotHandle] = set()
         self._parked: list[SlotHandle] = []
-        self._line: deque[JobRun] = deque()
+        self._queue: deque[JobRun] = deque()
         self._drained: threading.Event | None = None
 
     @property
@@ -117,14 +118,14 @@ class SlotPool:
 
     @property
     def waiting(self) -> int:
-        return len(self._line)
+        return len(self._queue)
 
     def start(self) -> None:
         self._open = True
 
     def submit(self, job: Job, subject: Any = None) -> JobRun:
         if not self._open:
-            raise PoolClosedError("the pool takes no jobs: it was not started, or was closed")
+            raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
         run = JobRun(self, job, subject)
         if self._parked:
             slot = self._parked.pop()
@@ -133,7 +134,7 @@ class SlotPool:
         elif len(self._slots) < self._size:
             self._spawn(run)
         else:
-            self._line.append(run)
+            self._queue.append(run)
         return run
 
     def run_waiting(self) -> bool:
@@ -145,30 +146,30 @@ class SlotPool:
 
     def shrink(self, n: int) -> None:
         self._size = max(1, self._size - n)
-        self._end_parked(len(self._slots) - self._size)
+        self._stop_parked(len(self._slots) - self._size)
 
     def runs(self) -> list[JobRun]:
         runs = [slot.run for slot in self._slots]
         return [run for run in runs if run is not None and run.state is RUNNING]
 
     def take_out(self, run: JobRun) -> bool:
-        """See JobRun.cancel. One that was handed to a slot already stays there, and is passed over."""
+        """See ``Run.cancel``. A run that was already handed to a slot stays there, and is skipped."""
         if run.state is not WAITING:
             return False
         run.state = CANCELLED
         with contextlib.suppress(ValueError):
-            self._line.remove(run)
-        self._tell_if_drained()
+            self._queue.remove(run)
+        self._notify_if_drained()
         return True
 
     def give_up(self, run: Run) -> bool:
         slot = next((slot for slot in self._slots if slot.run is run), None)
-        if slot is None or len(self._given_up) >= self._size:
+        if slot is None or len(self._abandoned) >= self._size:
             return False
-        self._given_up.add(slot)
+        self._abandoned.add(slot)
         self._slots.discard(slot)
         self._fill()
-        self._tell_if_drained()
+        self._notify_if_drained()
         return True
 
     def drain(self) -> None:
@@ -176,25 +177,25 @@ class SlotPool:
 
     def close(self) -> None:
         self._open = False
-        self._end_parked(len(self._parked))
+        self._stop_parked(len(self._parked))
 
     def join(self, timeout: float) -> bool:
         drained = self._watch_drain()
         return drained is None or drained.wait(timeout)
 
     def terminate(self, exc: BaseException) -> int:
-        self._cancel_line()
+        self._cancel_queued()
         return sum(run.throw(exc) for run in self.runs())
 
     def stop(self) -> None:
         self.close()
-        self._cancel_line()
+        self._cancel_queued()
         if not self.join(STOP_TIMEOUT):
-            logger.warning("%d jobs still run after %g s; they are left behind", self.busy, STOP_TIMEOUT)
+            logger.warning("%d job(s) still running after %g s; abandoning them", self.busy, STOP_TIMEOUT)
 
     def serve(self, slot: SlotHandle) -> None:
-        """A slot's life, run inside it."""
-        while (run := slot.run) is not None:  # None: woken to end
+        """Run jobs until the slot has to exit. This is the slot's main function."""
+        while (run := slot.run) is not None:  # None: woken up to exit
             if self._begin(run, slot):
                 if slot.renew_context():
                     self._run_job(run)
@@ -204,7 +205,7 @@ class SlotPool:
                 return
 
     def _begin(self, run: JobRun, slot: SlotHandle) -> bool:
-        """False if it was cancelled since it was handed over, or is about to be."""
+        """Mark the run as started. Return False if it was cancelled after the handover, or is about to be."""
         if run.state is not WAITING or (self._draining and run.subject is not None):
             return False
         run.state = RUNNING
@@ -215,113 +216,113 @@ class SlotPool:
     def _run_job(run: JobRun) -> None:
         try:
             run.job(run)
-        except BaseException:  # whatever it is (SystemExit, GreenletExit): the slot outlives its jobs
+        except BaseException:  # a slot survives anything, even SystemExit and GreenletExit
             run.interruptible = False
-            logger.critical("an exception escaped from a job of the pool", exc_info=True)
+            logger.critical("Unhandled exception in a pool job", exc_info=True)
         finally:
             run.interruptible = False
             run.handle = None
-            run.subject = None  # it may know its run: two that know each other only the garbage collector can free
+            run.subject = None  # it may refer to its run, and the cycle would need the garbage collector
 
     def _finish(self, slot: SlotHandle, run: JobRun) -> bool:
-        """Give up the job; take the next, or park, or leave. Returns False to leave."""
+        """Finish the job, then take the next one or park. Return False if the slot must exit instead."""
         if run.state is RUNNING:
             run.state = ENDED
         slot.run = None
-        clean = slot.clean()  # in any case, as it also ends the timeouts that the job has left running
-        given_up = slot in self._given_up
+        clean = slot.clean()  # always called: it also cancels timeouts that the job left running
+        abandoned = slot in self._abandoned
         stays = (
             self._reuse
-            and not given_up
+            and not abandoned
             and run.interrupted is None
             and len(self._slots) <= self._size
-            and (self._open or bool(self._line))
+            and (self._open or bool(self._queue))
             and clean
         )
-        if given_up:
-            self._given_up.discard(slot)
+        if abandoned:
+            self._abandoned.discard(slot)
         elif not stays:
             self._slots.discard(slot)
             self._fill()
-        elif self._line:
-            # Through the hub and not at once: a line of short jobs would keep the loop from its socket.
-            slot.run = self._line.popleft()
+        elif self._queue:
+            # Go through the hub: a queue of short jobs would otherwise keep the loop from its socket.
+            slot.run = self._queue.popleft()
             slot.wake()
         else:
-            slot.renew_context()  # the old one has the request, whose arguments may be large
+            slot.renew_context()  # the old context holds the request, whose arguments may be large
             self._parked.append(slot)
         if self._drained is not None:
-            self._tell_if_drained()
+            self._notify_if_drained()
         return stays
 
     def _wait(self, slot: SlotHandle) -> bool:
-        """Park until there is a job. False: the slot must leave."""
+        """Park until there is a job. Return False if the slot must exit."""
         while True:
             try:
                 alive = slot.park()
-            except BaseException as exc:  # thrown late by code of a task that is over; the slot must not be lost by it
-                logger.warning("a parked slot got a %s that was meant for a task before; it is replaced", repr(exc))
+            except BaseException as exc:  # thrown late by code of a finished task; the pool must not lose a slot
+                logger.warning("An idle slot received %s, meant for an earlier task; replacing the slot", repr(exc))
                 alive = False
             if not alive:
-                self._lose(slot)
+                self._discard(slot)
                 return False
             if slot.run is not None or slot not in self._slots:
                 return True
 
-    def _lose(self, slot: SlotHandle) -> None:
-        """Give up a slot whose greenlet must not go on, and find another one for the job it may have been handed."""
+    def _discard(self, slot: SlotHandle) -> None:
+        """Discard a slot whose greenlet must not continue, and requeue any job that it was handed."""
         self._slots.discard(slot)
         if slot in self._parked:
             self._parked.remove(slot)
         if slot.run is not None:
-            self._line.appendleft(slot.run)
+            self._queue.appendleft(slot.run)
             slot.run = None
         self._fill()
 
     def _fill(self) -> None:
-        """Start slots for those that wait, as many as may be."""
-        while self._line and len(self._slots) < self._size:
+        """Spawn slots for waiting jobs, up to the pool's size."""
+        while self._queue and len(self._slots) < self._size:
             before = len(self._slots)
-            self._spawn(self._line.popleft())
+            self._spawn(self._queue.popleft())
             if len(self._slots) == before:
-                return  # there is none to be had, and the job is back in the line
+                return  # no slot could be spawned, and the job is back in the queue
 
     def _spawn(self, run: JobRun) -> None:
         self._slots.add(self._runner.spawn(SlotPool.serve, self, run))
 
-    def _end_parked(self, count: int) -> None:
-        """End up to ``count`` parked slots, those longest unused first."""
+    def _stop_parked(self, count: int) -> None:
+        """Stop up to ``count`` parked slots, least recently used first."""
         count = min(max(0, count), len(self._parked))
         for slot in self._parked[:count]:
             self._slots.discard(slot)
             slot.wake()
         del self._parked[:count]
 
-    def _cancel_line(self) -> None:
-        for run in list(self._line):
+    def _cancel_queued(self) -> None:
+        for run in list(self._queue):
             run.cancel()
 
     def _is_drained(self) -> bool:
-        return not self._line and len(self._slots) == len(self._parked)
+        return not self._queue and len(self._slots) == len(self._parked)
 
     def _watch_drain(self) -> threading.Event | None:
-        """An event that is set when every job has ended; None if they have."""
+        """Return an event that is set when all jobs have finished, or None if they already have."""
         if self._is_drained():
             return None
         self._drained = self._drained or threading.Event()
         return self._drained
 
-    def _tell_if_drained(self) -> None:
+    def _notify_if_drained(self) -> None:
         if self._drained is not None and self._is_drained():
             drained, self._drained = self._drained, None
             drained.set()
 
 
 class ThreadPool(SlotPool):
-    """The same for threads, with a lock around everything that several may do at once; any thread may call it.
+    """A thread-safe SlotPool for native threads.
 
-    Threads that wait in ``park`` and ``join`` do not hold the lock. It is reentrant, because the methods call each
-    other.
+    Threads do not hold the lock while they wait in ``park`` or ``join``. The lock is reentrant because the methods call
+    each other.
     """
 
     def __init__(self, runner: SlotRunner, size: int, capabilities: Capabilities, *, reuse: bool = True) -> None:
@@ -364,22 +365,22 @@ class ThreadPool(SlotPool):
         with self._lock:
             return super()._finish(slot, run)
 
-    def _lose(self, slot: SlotHandle) -> None:
+    def _discard(self, slot: SlotHandle) -> None:
         with self._lock:
-            super()._lose(slot)
+            super()._discard(slot)
 
     def _spawn(self, run: JobRun) -> None:
         try:
             super()._spawn(run)
-        except RuntimeError:  # the system gives no more threads
+        except RuntimeError:  # the system has run out of threads
             self._size = max(1, len(self._slots))
-            self._line.appendleft(run)  # for one of the running threads, or the next one that can be started
-            logger.exception("no new thread can be started; the pool goes on with %d", len(self._slots))
+            self._queue.appendleft(run)  # for a running thread, or the next one that can be started
+            logger.exception("Cannot start a new thread; the pool continues with %d", len(self._slots))
 
     def _watch_drain(self) -> threading.Event | None:
         with self._lock:
             return super()._watch_drain()
 
-    def _cancel_line(self) -> None:
+    def _cancel_queued(self) -> None:
         with self._lock:
-            super()._cancel_line()
+            super()._cancel_queued()

@@ -1,4 +1,4 @@
-"""The solo pool: runs one job at a time in the thread of the consumer's loop, between two turns of the loop."""
+"""The solo pool: runs one job at a time in the consumer loop's thread, between iterations of the loop."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from greenworker.pool.slots import JobRun
 
 logger = logging.getLogger(__name__)
 
-ALIVE_INTERVAL = 0.25  # seconds between two calls of ``keep_alive``, which sends a sign of life only when one is due
+KEEP_ALIVE_INTERVAL = 0.25  # seconds between calls of ``keep_alive``, which sends a heartbeat only when one is due
 STOP_TIMEOUT = 1.0
 
 
 class SoloRun(JobRun):
-    """A run without a slot. ``thread`` is the identity of the thread that runs it."""
+    """A run without a slot. ``thread`` is the identifier of the thread that runs it."""
 
     __slots__ = ("thread",)
 
@@ -34,26 +34,26 @@ class SoloRun(JobRun):
 
 
 class SoloPool:
-    """Implements pool/base.Pool.
+    """Implements ``pool.base.Pool``.
 
-    ``submit`` only queues the job; the loop runs it with ``run_waiting``. If ``submit`` ran it, a job that the timer
-    submits would run in the timer's thread, beside another job.
+    ``submit`` only queues the job, and the loop runs it with ``run_waiting``. If ``submit`` ran it, a job submitted by
+    the timer would run in the timer's thread, concurrently with another job.
 
-    While a job runs, the loop stands still. So a second thread sends the broker signs of life; without them a task that
-    takes longer than two heartbeats, or than a lease, would be delivered to another worker.
+    The loop is blocked while a job runs, so a second thread sends heartbeats to the broker. Without them, a task that
+    outlasts two heartbeats or a lease would be redelivered to another worker.
     """
 
     size = 1
 
     def __init__(self, capabilities: Capabilities, wake: Callable[[], None], keep_alive: Callable[[], None]) -> None:
-        """``keep_alive`` is called a few times a second while a job runs, in a thread of its own."""
+        """``keep_alive`` is called from a separate thread a few times per second while a job runs."""
         self.capabilities = capabilities
         self._wake = wake
         self._keep_alive = keep_alive
         self._stopping = threading.Event()
-        self._companion: threading.Thread | None = None
+        self._heartbeat_thread: threading.Thread | None = None
         self._open = False
-        self._line: deque[SoloRun] = deque()
+        self._queue: deque[SoloRun] = deque()
         self._current: SoloRun | None = None
 
     @property
@@ -62,22 +62,22 @@ class SoloPool:
 
     @property
     def waiting(self) -> int:
-        return len(self._line)
+        return len(self._queue)
 
     def start(self) -> None:
         self._open = True
-        if self._companion is None:
+        if self._heartbeat_thread is None:
             self._stopping.clear()
-            self._companion = threading.Thread(
-                target=keep_running, args=("heartbeats", self._show_life), name="signs of life", daemon=True
+            self._heartbeat_thread = threading.Thread(
+                target=keep_running, args=("heartbeats", self._send_heartbeats), name="heartbeats", daemon=True
             )
-            self._companion.start()
+            self._heartbeat_thread.start()
 
     def submit(self, job: Job, subject: Any = None) -> SoloRun:
         if not self._open:
-            raise PoolClosedError("the pool takes no jobs: it was not started, or was closed")
+            raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
         run = SoloRun(self, job, subject)
-        self._line.append(run)
+        self._queue.append(run)
         self._wake()
         return run
 
@@ -85,7 +85,7 @@ class SoloPool:
         if self._current is not None:  # called from within a job
             return False
         try:
-            run = self._line.popleft()
+            run = self._queue.popleft()
         except IndexError:
             return False
         run.thread = threading.get_ident()
@@ -93,20 +93,20 @@ class SoloPool:
         self._current = run
         try:
             Context().run(run.job, run)
-        except BaseException:  # as in any pool: the slot outlives its jobs
-            logger.critical("an exception escaped from a job of the pool", exc_info=True)
+        except BaseException:  # as in every pool, the slot survives its jobs
+            logger.critical("Unhandled exception in a pool job", exc_info=True)
         finally:
             run.interruptible = False
-            run.subject = None  # as in pool_slots
+            run.subject = None  # break the reference cycle, as in slots.py
             run.state = RunState.ENDED
             self._current = None
         return True
 
     def grow(self, n: int) -> None:
-        """Does nothing: there is always one slot."""
+        """Do nothing: there is always one slot."""
 
     def shrink(self, n: int) -> None:
-        """Does nothing: there is always one slot."""
+        """Do nothing: there is always one slot."""
 
     def runs(self) -> list[JobRun]:
         current = self._current
@@ -116,44 +116,44 @@ class SoloPool:
         return False
 
     def take_out(self, run: JobRun) -> bool:
-        """See JobRun.cancel."""
+        """See ``Run.cancel``."""
         try:
-            self._line.remove(run)  # type: ignore[arg-type]  # whatever it is, ours are found by identity
+            self._queue.remove(run)  # type: ignore[arg-type]  # compared by identity
         except ValueError:
             return False
         run.state = RunState.CANCELLED
         return True
 
     def drain(self) -> None:
-        """Does nothing: the consumer's loop, which runs the jobs, closes before it runs the next one."""
+        """Do nothing: the consumer loop, which runs the jobs, stops before the next one."""
 
     def close(self) -> None:
         self._open = False
 
     def join(self, timeout: float) -> bool:
-        """Runs the waiting jobs in the calling thread, since the loop does not run them any more."""
+        """Run the waiting jobs in the calling thread, since the loop no longer does."""
         deadline = time.monotonic() + timeout
-        while self._line and time.monotonic() < deadline:
+        while self._queue and time.monotonic() < deadline:
             self.run_waiting()
-        return not self._line and self._current is None
+        return not self._queue and self._current is None
 
     def terminate(self, exc: BaseException) -> int:
-        self._cancel_line()
+        self._cancel_queued()
         return 0
 
     def stop(self) -> None:
         self.close()
-        self._cancel_line()
+        self._cancel_queued()
         self._stopping.set()
-        companion, self._companion = self._companion, None
-        if companion is not None:
-            companion.join(STOP_TIMEOUT)
+        thread, self._heartbeat_thread = self._heartbeat_thread, None
+        if thread is not None:
+            thread.join(STOP_TIMEOUT)
 
-    def _show_life(self) -> None:
-        while not self._stopping.wait(ALIVE_INTERVAL):
+    def _send_heartbeats(self) -> None:
+        while not self._stopping.wait(KEEP_ALIVE_INTERVAL):
             if self._current is not None:
                 self._keep_alive()
 
-    def _cancel_line(self) -> None:
-        for run in list(self._line):
+    def _cancel_queued(self) -> None:
+        for run in list(self._queue):
             run.cancel()

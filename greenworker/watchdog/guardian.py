@@ -1,16 +1,16 @@
-"""The guardian: a native thread that receives every signal first, and ends the process if it does not end in time.
+"""The guardian: a native thread that receives every signal first, and kills the process if it does not exit in time.
 
-Why a native thread: in a green process the signal listener, the shutdown and every timer run in green threads. A task
-that computes without ever yielding, or that blocks in C, keeps all of them from running. Native threads still get their
-turn, because the interpreter switches between threads every 5 ms, and whenever C code releases the GIL.
+Why a native thread: in a green process the signal listener, the shutdown and all timers run in green threads. A
+CPU-bound task that never yields, or one that blocks in C, keeps them all from running. Native threads still run,
+because the interpreter switches threads every 5 ms and whenever C code releases the GIL.
 
 Alternatives that do not work: ``signal.alarm`` needs the main thread for its handler, and without a handler its exit
-status says nothing; ``faulthandler.dump_traceback_later(exit=True)`` exits with 1, and people may need it for
-debugging. C code that never releases the GIL (a regular expression gone wild) cannot be ended by any thread of this
-process; for that there is systemd's TimeoutStopSec.
+status is meaningless. ``faulthandler.dump_traceback_later(exit=True)`` exits with 1, and users may need it for
+debugging. No thread of this process can stop C code that never releases the GIL (a runaway regular expression); that is
+left to systemd's TimeoutStopSec.
 
-The rule this file keeps: nothing here takes a lock that a green thread may hold (logging's locks included) or waits in
-a patched function, for it could wait for ever for a green thread that cannot run.
+Rule: nothing here takes a lock that a green thread may hold (including logging's) or waits in a patched function. It
+could wait forever for a green thread that cannot run.
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ from greenworker.watchdog.preemption import body_on
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL = 60.0  # seconds in one wait; a signal or a new deadline ends it at once
+MAX_WAIT = 60.0  # seconds; a signal or a new deadline ends the wait early
 _NAMED = frozenset(signal.Signals)
-ANSWER_TIMEOUT = 1.0  # seconds for the signal listener to hear a SIGUSR1
+ANSWER_TIMEOUT = 1.0  # seconds for the signal listener to handle a SIGUSR1
 NO_SIGNAL = b"\0"  # wakes the thread for a new deadline
 
-Patience = Callable[[signal.Signals], float | None]
+TimeoutFor = Callable[[signal.Signals], float | None]
 
 
 class Guardian:
-    """Reads the descriptor to which the interpreter's signal handler writes the numbers of signals.
+    """Reads the wakeup descriptor to which the interpreter's signal handler writes signal numbers.
 
-    ``exit_code`` is what the process exits with if the guardian has to end it; the controller sets it once the worker's
-    own exit code is known. Any thread may set the deadline, under ``_lock``; it can only become earlier.
+    ``exit_code`` is used if the guardian has to kill the process; the controller sets it once the worker's own exit
+    code is known. Any thread may set the deadline, under ``_lock``, but only to an earlier time.
     """
 
-    def __init__(self, library: Library, patience: Patience) -> None:
-        """``patience`` returns how many seconds the process may live on after a signal; None if it does not end by it.
+    def __init__(self, library: Library, timeout_for: TimeoutFor) -> None:
+        """``timeout_for`` returns the seconds within which a signal must stop the process, or None if it need not.
 
         It is called in the native thread.
         """
         self.exit_code = EXIT_PUT_BACK
         self._library = library
-        self._patience = patience
+        self._timeout_for = timeout_for
         self._lock = library.original("_thread", "allocate_lock")()
         self._start_thread = library.original("_thread", "start_new_thread")
         self._thread_ident = library.original("_thread", "get_ident")
@@ -60,46 +60,46 @@ class Guardian:
         self._read = library.original("os", "read")
         self._write = library.original("os", "write")
         self._deadline: float | None = None
-        self._asked_at: float | None = None  # monotonic; when a SIGUSR1 came that the signal listener has not heard yet
-        self._writing = -1
+        self._usr1_at: float | None = None  # monotonic; arrival of a SIGUSR1 that the listener has not handled yet
+        self._write_fd = -1
 
     @property
     def counting(self) -> bool:
-        """Whether there is a deadline, that is, whether the process has been told to end."""
+        """Whether a deadline is set, which means that the process has been asked to exit."""
         return self._deadline is not None
 
     def start(self, pass_on: int) -> int:
-        """Begin to listen; returns the descriptor for ``signal.set_wakeup_fd``.
+        """Start listening, and return the descriptor for ``signal.set_wakeup_fd``.
 
-        The guardian writes the numbers of signals on to the descriptor ``pass_on``, and closes it at its end.
+        The guardian forwards signal numbers to the descriptor ``pass_on``, and closes it when it stops.
         """
-        reading, self._writing = os.pipe()
-        os.set_blocking(self._writing, False)
+        read_fd, self._write_fd = os.pipe()
+        os.set_blocking(self._write_fd, False)
         os.set_blocking(pass_on, False)
-        self._start_thread(self._serve, (reading, pass_on, self._thread_ident()))
-        return self._writing
+        self._start_thread(self._serve, (read_fd, pass_on, self._thread_ident()))
+        return self._write_fd
 
     def end_within(self, seconds: float) -> None:
-        """End the process after so many seconds if it has not ended by itself. Any thread may call it, at any time."""
+        """Kill the process unless it exits within ``seconds``. Safe to call from any thread, at any time."""
         self._bring_forward(time.monotonic() + seconds)
-        if self._writing >= 0:
-            self._write(self._writing, NO_SIGNAL)
+        if self._write_fd >= 0:
+            self._write(self._write_fd, NO_SIGNAL)
 
     def heard(self) -> None:
-        """The signal listener gets its turn."""
-        self._asked_at = None
+        """Record that the signal listener has been able to run."""
+        self._usr1_at = None
 
     def pass_on(self, signum: int) -> None:
-        """Do as if the signal had just come. Takes no lock, so signal handlers may call it."""
-        if self._writing >= 0:
-            with contextlib.suppress(BlockingIOError):  # full of other signals, which do as well
-                self._write(self._writing, bytes([signum]))
+        """Act as if the signal had just arrived. Takes no lock, so signal handlers may call it."""
+        if self._write_fd >= 0:
+            with contextlib.suppress(BlockingIOError):  # the pipe is full of other signals, which will do
+                self._write(self._write_fd, bytes([signum]))
 
     def stop(self) -> None:
-        """End the thread, unless there is a deadline: then it stays until the process has ended. Harmless twice."""
-        if self._writing >= 0 and not self.counting:
-            writing, self._writing = self._writing, -1
-            os.close(writing)
+        """Stop the thread, unless a deadline is set: then it runs until the process exits. Idempotent."""
+        if self._write_fd >= 0 and not self.counting:
+            write_fd, self._write_fd = self._write_fd, -1
+            os.close(write_fd)
 
     def _bring_forward(self, deadline: float) -> None:
         with self._lock:
@@ -107,71 +107,71 @@ class Guardian:
 
     # --- in the native thread -----------------------------------------------------------------------------------
 
-    def _serve(self, reading: int, pass_on: int, main_thread: int) -> None:
-        keep_running_natively(self._library, "guardian", lambda: self._listen(reading, pass_on, main_thread))
-        os.close(reading)
+    def _serve(self, read_fd: int, pass_on: int, main_thread: int) -> None:
+        keep_running_natively(self._library, "guardian", lambda: self._listen(read_fd, pass_on, main_thread))
+        os.close(read_fd)
         os.close(pass_on)
 
-    def _listen(self, reading: int, pass_on: int, main_thread: int) -> None:
+    def _listen(self, read_fd: int, pass_on: int, main_thread: int) -> None:
         poll = self._poll()
-        poll.register(reading)
+        poll.register(read_fd)
         while True:
-            left = LOOK_INTERVAL if self._deadline is None else self._deadline - time.monotonic()
-            if left <= 0:
+            remaining = MAX_WAIT if self._deadline is None else self._deadline - time.monotonic()
+            if remaining <= 0:
                 end_process(self.exit_code, main_thread, self._poll)
-            if self._asked_at is not None:
-                left = min(left, self._answer(self._asked_at, main_thread))
-            if not poll.poll(min(left, LOOK_INTERVAL) * 1e3 + 1):
+            if self._usr1_at is not None:
+                remaining = min(remaining, self._check_usr1(self._usr1_at, main_thread))
+            if not poll.poll(min(remaining, MAX_WAIT) * 1e3 + 1):
                 continue
-            numbers = self._read(reading, 64)
+            numbers = self._read(read_fd, 64)
             if not numbers:
                 return  # stopped
-            self._hear(numbers.replace(NO_SIGNAL, b""), pass_on)
+            self._forward(numbers.replace(NO_SIGNAL, b""), pass_on)
 
-    def _answer(self, asked_at: float, main_thread: int) -> float:
-        """Log what the main thread does, if it keeps the others from telling where tasks are.
+    def _check_usr1(self, usr1_at: float, main_thread: int) -> float:
+        """Log the main thread's stack if it keeps the signal listener from answering a SIGUSR1.
 
-        Returns in how many seconds to look again.
+        Return the seconds until the next check.
         """
-        left = asked_at + ANSWER_TIMEOUT - time.monotonic()
-        if left > 0:
-            return left
-        self._asked_at = None
+        remaining = usr1_at + ANSWER_TIMEOUT - time.monotonic()
+        if remaining > 0:
+            return remaining
+        self._usr1_at = None
         stack = stack_of(main_thread)
         found = body_on(stack)
         who = describe_task("", "") if found is None else describe_task(found[0].name, found[0].id)
         log_without_locks(
-            *(self._poll, logger, logging.WARNING, "Nothing else can run because of %s. The main thread is at:\n%s"),
+            *(self._poll, logger, logging.WARNING, "Event loop blocked by %s. The main thread is at:\n%s"),
             *(who, text_of(stack)),
         )
-        return LOOK_INTERVAL
+        return MAX_WAIT
 
-    def _hear(self, numbers: bytes, pass_on: int) -> None:
+    def _forward(self, numbers: bytes, pass_on: int) -> None:
         for number in numbers:
             if number not in _NAMED:
-                continue  # a real-time signal of the app's
+                continue  # a real-time signal that the app uses
             if number == signal.SIGUSR1:
-                self._asked_at = time.monotonic()
-            seconds = self._patience(signal.Signals(number))
+                self._usr1_at = time.monotonic()
+            seconds = self._timeout_for(signal.Signals(number))
             if seconds is not None:
                 self._bring_forward(time.monotonic() + seconds)
         try:
             self._write(pass_on, numbers)
         except OSError:
-            pass  # the reader is too slow or has gone; the deadline holds all the same
+            pass  # the reader is too slow or gone; the deadline still applies
 
 
 def end_process(exit_code: int, main_thread: int, poll: Callable[[], Any]) -> NoReturn:
-    """Log where the main thread is, and exit at once. The broker delivers again what is not acked.
+    """Log the main thread's stack and exit immediately. The broker redelivers unacked messages.
 
-    ``poll`` as for ``log_without_locks``.
+    ``poll`` is as in ``log_without_locks``.
     """
     try:
         log_without_locks(
             poll,
             logger,
             logging.CRITICAL,
-            "The worker does not end by itself: ending the process. The main thread is at:\n%s",
+            "The worker did not exit in time: terminating the process. The main thread is at:\n%s",
             text_of(stack_of(main_thread)),
         )
     finally:

@@ -1,11 +1,11 @@
-"""Finds out that the loop hangs: something waits where green threads cannot help, and will perhaps do so for ever.
+"""Detects a hung event loop: a blocking call that does not yield, and may never return.
 
-No task of the worker can end then, and nobody replaces a process that looks alive. So the task is named again and
-again; what it has started is stopped for good after the task's own ``time_limit``; and if the loop still stands after
-``[guardian] hang_after``, the process ends, to be replaced. While something computes, here or in a child process, all
-this waits, for that will end some time.
+No task can finish then, and nothing restarts a process that looks alive. So the watchdog escalates. It logs the task
+repeatedly. After the task's ``time_limit``, it permanently suspends a blocking greenlet that the task spawned. After
+``[guardian] hang_after``, it exits the process so that it is restarted. All this is postponed while this process or a
+child uses the CPU, because a computation will end eventually.
 
-The rule this file keeps is that of blocks.py, whose native thread calls it.
+The native thread of blocking.py calls this code, so the rules of that file apply.
 """
 
 from __future__ import annotations
@@ -26,24 +26,22 @@ from greenworker.watchdog.preemption import SIGNAL, Occupant, TaskRun, body_on
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL = 1.0  # seconds
-NAME_AFTER = (
-    10.0  # seconds; blocks.py has named the task before. From then on at intervals that grow up to NAME_INTERVAL
-)
-NAME_INTERVAL = 60.0  # seconds
-COMPUTING = 0.1  # share of the CPU; the threads that watch need a hundredth
-LAST_WORDS_TIMEOUT = 10.0  # seconds for ``blame``
+CHECK_INTERVAL = 1.0  # seconds
+FIRST_LOG_DELAY = 10.0  # seconds; blocking.py has already logged the task once
+MAX_LOG_INTERVAL = 60.0  # seconds; the interval between log lines grows up to this
+BUSY_CPU_SHARE = 0.1  # share of a CPU that counts as computing; the watchdog threads use 0.01
+BLAME_TIMEOUT = 10.0  # seconds for ``blame``
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
 class HangWatch:
-    """Written and read by the native thread alone."""
+    """The state of the current hang. Only the native thread uses it."""
 
     def __init__(self, library: Library, limit: float, occupant: Occupant, blame: Callable[[str], None]) -> None:
-        """``limit``: seconds that the loop may hang. ``occupant``: what the handler of SIGNAL finds out.
+        """``limit`` is how many seconds the loop may hang. The handler of SIGNAL fills in ``occupant``.
 
-        ``blame`` records that this process ends because of the task with that id. It is called in a native thread of
-        its own, which may wait, and take locks that nobody else has.
+        ``blame`` records that this process exits because of the task with the given id. It is called in a separate
+        native thread, which may block, and may take locks that no other thread holds.
         """
         self._limit = limit
         self._occupant = occupant
@@ -51,28 +49,28 @@ class HangWatch:
         self._poll = library.original("select", "poll")
         self._sleep = library.original("time", "sleep")
         self._start_thread = library.original("_thread", "start_new_thread")
-        self._due = 0.0  # see ``look``; this and the next are monotonic
-        self._looked_at = self._look_at = self._began = self._idle_since = self._name_at = 0.0
-        self._used = 0.0  # CPU seconds until the last look
+        self._due = 0.0  # see ``check``; this and the following times are monotonic
+        self._checked_at = self._check_at = self._started_at = self._idle_since = self._log_at = 0.0
+        self._used = 0.0  # CPU seconds used up to the last check
 
     def look(self, thread: int, now: float, due: float) -> None:
-        """Called again and again while ``thread``, the loop's, keeps the loop from turning.
+        """Check for a hang. Called repeatedly while the loop, which runs in ``thread``, is blocked.
 
-        ``due`` is when it should have turned. A loop that has much to do is always late, but it turns.
+        ``due`` is when its next beat was due. A busy loop is always late too, but its ``due`` advances.
         """
-        gap, self._looked_at = now - self._looked_at, now
-        if due != self._due or gap > LOOK_INTERVAL:  # a new hang; or the process was stopped, and may go on
+        gap, self._checked_at = now - self._checked_at, now
+        if due != self._due or gap > CHECK_INTERVAL:  # a new hang, or the process was suspended and may recover
             self._due = due
-            self._began = self._idle_since = now
-            self._look_at, self._name_at = now + LOOK_INTERVAL, now + NAME_AFTER
+            self._started_at = self._idle_since = now
+            self._check_at, self._log_at = now + CHECK_INTERVAL, now + FIRST_LOG_DELAY
             self._used = _cpu_seconds()
             self._occupant.forget()
             return
-        if now < self._look_at:
+        if now < self._check_at:
             return
-        self._look_at = now + LOOK_INTERVAL
+        self._check_at = now + CHECK_INTERVAL
         used, self._used = self._used, _cpu_seconds()
-        if self._used - used > COMPUTING * LOOK_INTERVAL:
+        if self._used - used > BUSY_CPU_SHARE * CHECK_INTERVAL:
             self._idle_since = now
         stack = stack_of(thread)
         found = body_on(stack)
@@ -80,47 +78,45 @@ class HangWatch:
             self._occupant.run = TaskRun.of(found[0])
             stack = stack[: found[1]]
         else:
-            self._ask(thread, now)
+            self._identify_blocker(thread, now)
         if now - self._idle_since >= self._limit:
-            self._end(stack, now - self._began)
-        elif now >= self._name_at:
-            self._name_at = now + min(now - self._began, NAME_INTERVAL)
-            self._name(stack, now - self._began)
+            self._exit_process(stack, now - self._started_at)
+        elif now >= self._log_at:
+            self._log_at = now + min(now - self._started_at, MAX_LOG_INTERVAL)
+            self._log_hang(stack, now - self._started_at)
 
-    def _ask(self, thread: int, now: float) -> None:
-        """Have the handler of SIGNAL find out which task has started the greenlet that runs."""
+    def _identify_blocker(self, thread: int, now: float) -> None:
+        """Send SIGNAL, whose handler finds out which task spawned the running greenlet."""
         run = self._occupant.run
         limit = None if run is None else run.time_limit
         if limit is not None and now - self._idle_since > limit and self._occupant.unwanted != run:
             self._occupant.unwanted = run
-            self._log(
-                logging.ERROR, "%s keeps everything else from running for longer than its time_limit, and is stopped"
-            )
+            self._log(logging.ERROR, "%s has blocked the event loop for longer than its time_limit, and is stopped")
         signal.pthread_kill(thread, SIGNAL)
 
-    def _name(self, stack: Sequence[FrameType], seconds: float) -> None:
-        place = next(map(describe, stack), "its end")
+    def _log_hang(self, stack: Sequence[FrameType], seconds: float) -> None:
+        location = next(map(describe, stack), "an unknown location")
         text = (
-            "%s has kept everything else from running for {:.0f} s, at {}{}. Set a time_limit, which ends such a task. "
-            "When nothing was computed for {:g} s, the process ends"
+            "%s has blocked the event loop for {:.0f} s, at {}{}. Set a time_limit to stop such a task. "
+            "After {:g} s without CPU activity, the process exits"
         )
-        self._log(logging.WARNING, text.format(seconds, place, remedy(place), self._limit))
+        self._log(logging.WARNING, text.format(seconds, location, remedy(location), self._limit))
 
-    def _end(self, stack: Sequence[FrameType], seconds: float) -> None:
+    def _exit_process(self, stack: Sequence[FrameType], seconds: float) -> None:
         run = self._occupant.run
         text = (
-            "Nothing has run for {:.0f} s because of %s, which waits where green threads cannot help. Ending the "
-            "process with exit code {}, to be replaced; its messages go back to their queues. Set a time_limit for "
-            "that task, or run it in a worker with the pool 'threads'. It is at:\n{}"
+            "Event loop hung for {:.0f} s because of %s, which is in a blocking call that does not yield. Exiting with "
+            "code {} to be restarted; this worker's messages return to their queues. Set a time_limit for that task, "
+            "or run it in a worker with the pool 'threads'. It is at:\n{}"
         )
         try:
             self._log(logging.CRITICAL, text.format(seconds, EXIT_PUT_BACK, text_of(stack).replace("%", "%%")))
             if run is not None:
-                self._say_last_words(run.id)
+                self._record_blame(run.id)
         finally:
             os._exit(EXIT_PUT_BACK)
 
-    def _say_last_words(self, task_id: str) -> None:
+    def _record_blame(self, task_id: str) -> None:
         done: list[bool] = []
 
         def blame() -> None:
@@ -130,12 +126,12 @@ class HangWatch:
                 done.append(True)
 
         self._start_thread(blame, ())
-        deadline = time.monotonic() + LAST_WORDS_TIMEOUT
+        deadline = time.monotonic() + BLAME_TIMEOUT
         while not done and time.monotonic() < deadline:
             self._sleep(0.01)
 
     def _log(self, level: int, text: str) -> None:
-        """``text`` with the task in the place of its %s."""
+        """Log ``text``, with the task substituted for its %s."""
         run = self._occupant.run
         who = describe_task("", "") if run is None else describe_task(run.name, run.id)
         extra = None if run is None else {"task_name": run.name, "task_id": run.id}
@@ -143,14 +139,14 @@ class HangWatch:
 
 
 def _cpu_seconds() -> float:
-    """What this process and its children have used, without the calling thread."""
+    """Return the CPU seconds used by this process and its children, excluding the calling thread."""
     return time.process_time() - time.thread_time() + _used_by_children(os.getpid())
 
 
 def _used_by_children(pid: int) -> float:
     ticks = 0.0
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError, IndexError):  # it has just ended
+        with contextlib.suppress(OSError, IndexError):  # it has just exited
             for child in children.read_text().split():
                 fields = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()
                 ticks += int(fields[11]) + int(fields[12])  # utime and stime

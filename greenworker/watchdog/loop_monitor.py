@@ -1,4 +1,4 @@
-"""What the worker knows of its own loop: how late it is, which tasks block it, which tasks run and where they are."""
+"""The worker's view of its event loop: its lag, the tasks that block it, and the running tasks and their stacks."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from greenworker.watchdog.lag import WINDOW, Lag, percentile
 
 logger = logging.getLogger(__name__)
 
-SHOWN_TASKS = 20  # of those that are at the same place
-NO_LOOP = "not known: only tasks of the pools gevent and eventlet share a loop that can be watched"
+SHOWN_TASKS = 20  # task names logged per distinct stack
+NO_LOOP = "not available: only the gevent and eventlet pools have an event loop to watch"
 
 
 class LoopWatch:
-    """Watches the hub of the thread that starts it. If the pool is not green, there is nothing to watch."""
+    """Watches the hub of the thread that starts it. Does nothing if the pool is not green."""
 
     def __init__(self, library: Library, ledger: Ledger, timer: Timer, clock: Clock, block_policy: BlockPolicy) -> None:
         self._green = library.green
@@ -37,25 +37,25 @@ class LoopWatch:
         self.blocks = BlockWatch(library, self.lag, clock, block_policy)
 
     def start(self) -> None:
-        """Begin to watch. Harmless twice."""
+        """Start watching. Idempotent."""
         if self._green:
             self.lag.start()
             self.blocks.start()
 
     def stop(self) -> None:
-        """Stop watching; what was recorded stays. Harmless before ``start``, and twice."""
+        """Stop watching, but keep what was recorded. Idempotent, and safe before ``start``."""
         self.lag.stop()
         self.blocks.stop()
 
     @property
     def looks(self) -> bool:
-        """Whether a loop that hangs would be noticed, as far as it can be. Any thread may ask."""
+        """False if the watchdog thread has stalled, so that a hang would go unnoticed. Thread-safe."""
         return self.blocks.looks
 
     def snapshot(self) -> dict[str, Any]:
-        """The lag of the last minute and the longest block of each task, in seconds; ready for JSON.
+        """Return the last minute's lag and each task's longest block, in seconds, as JSON-compatible data.
 
-        Without a green loop ``lag`` is None, and ``note`` says why.
+        Without a green loop, ``lag`` is None and ``note`` says why.
         """
         if not self._green:
             return {"lag": None, "blocks": [], "note": NO_LOOP}
@@ -81,7 +81,7 @@ class LoopWatch:
         }
 
     def running(self, at_most: int = 100) -> list[dict[str, Any]]:
-        """The running tasks, the oldest first: id, name, queue and age in seconds."""
+        """Return the id, name, queue and age in seconds of the running tasks, oldest first."""
         now = self._clock.monotonic()
         oldest = heapq.nsmallest(at_most, self._ledger.at(Stage.RUNNING), key=lambda request: request.started_at)
         return [
@@ -95,43 +95,41 @@ class LoopWatch:
         ]
 
     def stack_of(self, request: Request) -> str:
-        """Where a running task is, as the text of a traceback, outermost line first; empty if it does not run."""
+        """Format a task's stack like a traceback, outermost frame first. Return "" if it is not running."""
         return "".join(traceback.StackSummary.extract(reversed(_stack(request))).format())
 
     def log_stacks(self) -> None:
-        """Log where all running tasks are. Those at the same place share an entry."""
+        """Log the stacks of all running tasks. Tasks with the same stack share one entry."""
         running = self._ledger.at(Stage.RUNNING)
-        places: dict[tuple[Any, ...], list[Request]] = {}
+        by_stack: dict[tuple[Any, ...], list[Request]] = {}
         for request in running:
-            place = tuple((frame.f_code, line) for frame, line in _stack(request))
-            places.setdefault(place, []).append(request)
+            key = tuple((frame.f_code, line) for frame, line in _stack(request))
+            by_stack.setdefault(key, []).append(request)
         logger.warning("Running tasks: %d", len(running))
-        for requests in sorted(places.values(), key=len, reverse=True):
+        for requests in sorted(by_stack.values(), key=len, reverse=True):
             names = ", ".join(map(str, requests[:SHOWN_TASKS]))
             more = len(requests) - SHOWN_TASKS
-            stack = (
-                self.stack_of(requests[0]).rstrip() or "  (between two places: it runs at this moment, or has ended)"
-            )
+            stack = self.stack_of(requests[0]).rstrip() or "  (no stack: it is running right now, or has finished)"
             logger.warning("%s%s:\n%s", names, f" and {more} more" if more > 0 else "", stack)
 
     def _on_beat(self) -> None:
         self.blocks.tell()
 
     def _was_busy(self) -> bool:
-        """Whether there was a task since the last call."""
+        """Return whether there was a task since the last call."""
         worked, self._ledger.worked = self._ledger.worked, False
         return worked or len(self._ledger) > 0
 
     def _on_idle(self) -> None:
-        self._ledger.on_work = self._hurry
+        self._ledger.on_work = self._wake
 
-    def _hurry(self) -> None:
+    def _wake(self) -> None:
         self.lag.hurry()
         self.blocks.hurry()
 
 
 def _stack(request: Request) -> list[tuple[FrameType, int]]:
-    """The frames of a running task's own code and their lines, the innermost first."""
+    """Return the frames and line numbers of a running task's own code, innermost first."""
     frames = stack_from(None if request.run is None else request.run.frame())
     own = takewhile(lambda frame: frame.f_code.co_filename not in AROUND_BODIES, frames)
     stack = [(frame, frame.f_lineno) for frame in own]
@@ -140,7 +138,7 @@ def _stack(request: Request) -> list[tuple[FrameType, int]]:
 
 
 def _awaited(coroutine: Any) -> list[tuple[FrameType, int]]:
-    """The same of a coroutine, which awaits another one, and so on."""
+    """Return the frames and line numbers of a chain of awaiting coroutines, innermost first."""
     stack: list[tuple[FrameType, int]] = []
     while (frame := _frame_of(coroutine, "cr_frame") or _frame_of(coroutine, "gi_frame")) is not None:
         stack.insert(0, (frame, frame.f_lineno))

@@ -1,14 +1,15 @@
-"""A signal that interrupts a task that blocks the loop, to raise its time limit or the end of a shutdown there.
+"""Interrupts a task that blocks the event loop with a signal, to raise its time limit or the shutdown timeout in it.
 
 Python runs signal handlers in the main thread, between two bytecodes or after an interrupted system call, on the stack
-of the greenlet that runs at that moment. So the handler finds the blocking task on its own stack, and an exception that
-it raises hits that task and no other. If it finds the loop or a settlement there, it does nothing.
+of the current greenlet. The handler therefore finds the blocking task on its own stack, and an exception that it raises
+reaches that task and no other. If it finds the loop or settlement code there, it does nothing.
 
-The task may be inside code that holds a lock which everybody needs: a transaction, a log handler. Such code has to get
-to its end, and the next signal may find the task outside.
+The task may be in code that holds a shared lock, such as a transaction or a log handler. That code must run to
+completion; a later signal may find the task outside it.
 
-The handler never switches out a task that may still finish: code for green threads relies on nothing else running
-between two waits. Only a task in which StopTask was raised, and whose outcome is thereby fixed, is made to yield.
+The handler never switches away from a task that may still succeed, because code written for green threads relies on not
+being preempted between waits. Only a task that has received StopTask, and whose outcome is therefore fixed, is made to
+yield.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import local_of
 from greenworker.pool.base import Run
 
-SIGNAL = signal.SIGURG  # hardly used by anybody, and ignored where it has no handler
-TURN = 0.05  # seconds for which other greenlets may run
-STUCK_INTERVAL = 3_600.0  # seconds of one sleep of a greenlet that is stopped for good
+SIGNAL = signal.SIGURG  # rarely used by other code, and ignored by default
+YIELD_TIME = 0.05  # seconds for which other greenlets may run
+STUCK_INTERVAL = 3_600.0  # seconds per sleep of a permanently suspended greenlet
 
 # Named by strings because they import asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
 LOOP_ISOLATION = "greenworker.green.aio.loops"
@@ -45,7 +46,7 @@ LOCKING = (*(f"{package.__name__}." for package in (broker, limits, results, log
 
 
 class TaskRun(NamedTuple):
-    """What is remembered of a request from one look to the next, for a native thread must not finalize its objects."""
+    """The details of a request that the watchdog keeps between samples. A native thread must not finalize a Request."""
 
     name: str
     id: str
@@ -57,10 +58,10 @@ class TaskRun(NamedTuple):
 
 
 class Occupant:
-    """Whose code keeps the loop from turning: ``run``, or None if that is not known. See hangs.py, which sets
-    ``unwanted`` to have the greenlet that this task has started, and that is in the way, stopped for good.
+    """The task whose code blocks the loop: ``run``, or None if it is unknown.
 
-    ``expired``: the shutdown timeout has passed for all running tasks. Written by the watchdog thread.
+    hangs.py sets ``unwanted`` to permanently suspend the blocking greenlet that this task spawned. ``expired`` means
+    that the shutdown timeout has passed for all running tasks; the watchdog thread writes it.
     """
 
     def __init__(self) -> None:
@@ -68,17 +69,17 @@ class Occupant:
         self.forget()
 
     def forget(self) -> None:
-        """The loop has turned."""
+        """Reset after the loop has run."""
         self.run: TaskRun | None = None
         self.unwanted: TaskRun | None = None
 
 
 @contextlib.contextmanager
 def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> Iterator[None]:
-    """Handle SIGNAL as told above within the block, which must be entered in the main thread.
+    """Install the handler of SIGNAL for the duration of the block, which must be entered in the main thread.
 
-    ``ending`` returns whether the worker is about to end. ``occupant`` is told which task has started the greenlet that
-    is found, if it is no task's own.
+    ``ending`` returns whether the worker is about to exit. If the blocking greenlet is not a task's own, the task that
+    spawned it is recorded in ``occupant``.
     """
 
     def interrupt(signum: int, frame: FrameType | None) -> None:
@@ -86,7 +87,7 @@ def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> 
         found = body_on(stack)
         if found is None:
             if occupant is not None:
-                _interrupt_started(stack, occupant)
+                _interrupt_spawned(stack, occupant)
             return
         request, executor = found
         locking = any(map(_is_locking, stack[:executor]))
@@ -100,29 +101,29 @@ def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> 
         elif ending() and isinstance(request.stopping, PutBack):  # see Shutdown.expire
             run.raise_here(StopTask(request.stopping))
 
-    old = signal.signal(SIGNAL, interrupt)
+    previous = signal.signal(SIGNAL, interrupt)
     try:
         yield
     finally:
-        signal.signal(SIGNAL, old)
+        signal.signal(SIGNAL, previous)
 
 
 def _yield_to_others(request: Request, run: Run) -> None:
-    """Suspend a task that keeps computing after StopTask: briefly, or for good once a shutdown has abandoned it."""
+    """Suspend a task that keeps computing after StopTask: briefly, or forever once a shutdown has abandoned it."""
     run.interruptible = False  # another StopTask would only wake it up
     try:
-        time.sleep(TURN)
+        time.sleep(YIELD_TIME)
         while isinstance(request.stopping, PutBack) and request.stage is not Stage.RUNNING:
             time.sleep(STUCK_INTERVAL)
     finally:
         run.interruptible = True
 
 
-def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant) -> None:
-    """Called in a greenlet that is no task's own, or in the loop.
+def _interrupt_spawned(stack: Sequence[FrameType], occupant: Occupant) -> None:
+    """Handle SIGNAL in a greenlet that is not a task's own, or in the loop.
 
-    It may be working for any task, as the threads of a shared executor do, so a shutdown stops it only when no task may
-    still finish.
+    The greenlet may be working for any task, as the threads of a shared executor do. A shutdown therefore suspends it
+    only when no task may still finish.
     """
     request = CURRENT.get()  # inherited from the task
     if not isinstance(request, Request) or any(map(_is_worker_code, stack)):
@@ -134,7 +135,9 @@ def _interrupt_started(stack: Sequence[FrameType], occupant: Occupant) -> None:
 
 
 def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
-    """The request whose task is on ``stack`` (innermost frame first), and the index of the executor's frame there."""
+    """Return the request whose task is on ``stack`` (innermost first) and the index of the executor's frame, or
+    None.
+    """
     # By code object, not by name: database cursors have an ``execute`` too, and their locals must not be read.
     executors: list[type[TaskExecutor]] = [TaskExecutor, *TaskExecutor.__subclasses__()]
     codes = {id(executor.execute.__code__) for executor in executors}
@@ -145,7 +148,7 @@ def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
 
 
 def is_interruptible(request: Request, frame: FrameType | None) -> bool:
-    """Whether the body of ``request`` is on the stack of ``frame``, and an exception may be raised in it there."""
+    """Return whether the body of ``request`` is on the stack of ``frame``, and can be interrupted there."""
     stack = [each for each, _ in traceback.walk_stack(frame)]
     found = body_on(stack)
     if found is None or found[0] is not request or request.run is None:
@@ -154,7 +157,7 @@ def is_interruptible(request: Request, frame: FrameType | None) -> bool:
 
 
 def _is_worker_code(frame: FrameType) -> bool:
-    """Also the event loop that all async tasks share, which must not be stopped for good because of one of them."""
+    """Return whether ``frame`` must never be suspended. That includes the event loop that all async tasks share."""
     return frame.f_globals.get("__name__") in (executing.__name__, ASYNC_TASKS) or _is_locking(frame)
 
 

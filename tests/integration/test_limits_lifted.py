@@ -38,7 +38,7 @@ def test_they_go_back_to_their_queue(broker: str, request: pytest.FixtureRequest
         assert store is not None
         limits.give_back(store)
         assert waiting_on(url, lifted.name) == COUNT, "it was in use a moment ago"
-        limits._left_after = 0.0
+        limits._abandoned_after = 0.0
         limits.give_back(store)
         assert {side.task for side in store.side_queues(EVER)} == {limited.task, elsewhere.task}
         store.close()

@@ -160,7 +160,7 @@ def test_usr1_logs_where_all_tasks_are_and_the_others_do_no_harm(shop: Shop) -> 
         worker.wait_for_line(r'shop/tasks.py", line \d+, in pause$')
         assert pausing.get(timeout=20) is None
         spinning = shop.call("spin")
-        worker.wait_for_line("Nothing else has run")
+        worker.wait_for_line("Event loop blocked")
         worker.send(signal.SIGUSR1)
         worker.wait_for_line(r'shop/tasks.py", line \d+, in spin')
         assert spinning.get(timeout=20) is None

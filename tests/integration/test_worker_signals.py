@@ -37,7 +37,7 @@ def test_receivers_that_raise_stop_nothing(pool: str, tmp_path: Path) -> None:
     output = worker.output
     for name in (*ONCE_A_RUN, "task_success", "task_retry", "task_unknown", "before_task_publish", "worker_shutdown"):
         assert f"receiver of {name}" in output
-    assert "goes back to queue" not in output
+    assert "could not be settled" not in output
 
 
 def test_a_receiver_that_waits_keeps_no_signal_from_being_heard(tmp_path: Path) -> None:

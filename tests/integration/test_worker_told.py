@@ -32,7 +32,7 @@ def test_what_a_worker_is_told_holds(scene: Scene) -> None:
         worker.kill()
     with scene.worker() as worker:
         worker.wait_for_line(r"Queue celery is not consumed: it was paused at 20")
-        worker.wait_for_line(r"Task tests.tidy: soft_time_limit = None, time_limit = 0.2, as set by remote control")
+        worker.wait_for_line(r"Task tests.tidy: soft_time_limit = None, time_limit = 0.2, set by remote control")
         assert list(scene.tell("consumer.queues.paused")) == ["celery"]
         assert scene.events(paused) == scene.events(cancelled) == []
         scene.tell("consumer.resume_queue", "celery")

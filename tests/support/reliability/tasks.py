@@ -77,12 +77,14 @@ def swallowed_limit(trial: Trial) -> Figures:
             (id,) = scene.send("swallow", str(released), kwargs={"computes": computes}, time_limit=LIMIT)
             slowest = max(slowest, _timed_out_after(trial, id) - LIMIT)
             # What computes is interrupted wherever it is, which may be where it catches nothing.
-            ended = "|was ended by its time limit" if computes else ""
-            worker.wait_for_line(rf"{id}\] (goes on after its time limit of 0.5 s: .* its slot is replaced{ended})")
+            ended = "|exceeded its time limit" if computes else ""
+            worker.wait_for_line(
+                rf"{id}\] (is still running after its time limit of 0.5 s: .* its slot is replaced{ended})"
+            )
             trial.wait_for_ends(trial.send(0.0, 10))
             released.touch()
             if not computes:  # one that computes is never let on
-                worker.wait_for_line(rf"{id}\] ended after it was settled; dropped")
+                worker.wait_for_line(rf"{id}\] finished after it was settled; discarding")
                 released.unlink()
             assert isinstance(_outcome(scene, id), TimeLimitExceeded), "its late outcome is its result"
         worker.stop()

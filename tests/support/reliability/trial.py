@@ -193,7 +193,7 @@ def block_all(scene: Scene, worker: Worker, task: str, seconds: float) -> None:
     scene.send("work", 1.0, count=20)
     wait_until(lambda: len(scene.ids("begin")) == 20, what="the neighbours run")
     (id,) = scene.send(task, seconds)
-    named = json.loads(worker.wait_for_line(rf"Nothing else has run for .*{id}\] is at .*hard_tasks.py:\d+ ", 20.0))
+    named = json.loads(worker.wait_for_line(rf"Event loop blocked for .*{id}\] is at .*hard_tasks.py:\d+ ", 20.0))
     assert scene.ids("end") == [], "it was named when all was over"
     assert (named["task_name"], named["task_id"]) == (f"tests.{task}", id)
     wait_until(lambda: len(scene.ids("end")) == 21, seconds + 30.0, "all have ended")

@@ -41,7 +41,7 @@ def test_a_rate_holds_at_once_and_after_a_restart(kept: StateTable, caplog: pyte
     assert not caplog.records
     node = Node(kept)
     assert node.delays() == [0.0, 0.5, 1.0]
-    assert "Task tests.add: rate_limit = 2/s, as set by remote control; this counts over its code" in caplog.text
+    assert "Task tests.add: rate_limit = 2/s, set by remote control; this overrides its code" in caplog.text
     node.limits.set_rate("tests.add", 0)
     assert node.delays() == [0.0] * 3
 

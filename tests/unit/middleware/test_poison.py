@@ -240,9 +240,7 @@ def test_a_log_that_cannot_be_used_stops_no_task(caplog: pytest.LogCaptureFixtur
     for number in range(3):
         process.take(f"id-{number}")
     assert len(process.running) == 3
-    assert [record.message for record in caplog.records] == [
-        "Tasks that kill their process are not counted for now: away"
-    ]
+    assert [record.message for record in caplog.records] == ["Poison-message detection is unavailable for now: away"]
 
 
 def test_a_process_is_told_from_all_others() -> None:

@@ -49,7 +49,7 @@ def test_all_that_cannot_be_had_is_told_at_once(module: types.ModuleType) -> Non
     assert [problem.split(": ")[1] for problem in told] == names
     assert "No module named 'nowhere_at_all'" in told[0]
     assert "has no attribute 'missing'" in told[1]
-    assert "expected something to call, got 5" in told[2]
+    assert "expected a callable, got 5" in told[2]
     assert "expected a sqlalchemy.orm.scoped_session, got 5" in told[3]
     assert "ImproperlyConfigured" in told[4]
 

@@ -36,7 +36,7 @@ def test_jobs_are_kept_when_no_thread_can_be_started(left: int, caplog: pytest.L
     pool.start()
     with caplog.at_level(logging.ERROR):
         runs = [pool.submit(gate) for _ in range(5)]
-    assert "no new thread can be started" in caplog.text
+    assert "Cannot start a new thread" in caplog.text
     wait_until(lambda: gate.inside == left)
     runner.left = 5
     runs.append(pool.submit(gate))

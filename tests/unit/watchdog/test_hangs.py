@@ -23,7 +23,7 @@ def watch(monkeypatch):
 def test_a_loop_that_stands_still_is_named(watch, capfd):
     for tenth in range(SECONDS * 10):
         watch.look(threading.get_ident(), 1_000.0 + tenth / 10, due=1_000.0)
-    assert "has kept everything else from running for 10 s" in capfd.readouterr().err
+    assert "has blocked the event loop for 10 s" in capfd.readouterr().err
 
 
 def test_a_loop_that_is_always_late_but_turns_is_not(watch, capfd):

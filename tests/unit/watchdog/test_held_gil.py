@@ -46,4 +46,4 @@ def test_c_code_is_named_in_time_after_an_idle_time(pool: str) -> None:
 def test_without_a_timer_the_worker_starts_all_the_same(pool: str) -> None:
     no_timers = "import resource; resource.setrlimit(resource.RLIMIT_SIGPENDING, (0, 0))\n"
     printed = run_patched(pool, no_timers + load_program("held_interpreter/no_timer"))
-    assert "will not be named" in printed
+    assert "will not be reported" in printed
