@@ -27,7 +27,7 @@ from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of, new_message, send_options, sender_name, serializer_of
 from greenworker.app.send.overrides import KEEPER, Call, calls_made, is_overridden, original
 from greenworker.app.send.routes import Router, queue_spec, route
-from greenworker.app.send.stale_locks import LostWork
+from greenworker.app.send.stale_locks import StaleLocks
 from greenworker.app.send.templates import Drafts
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
 from greenworker.base.clock import Clock, SystemClock
@@ -79,7 +79,7 @@ class Client(ABC):
         self._project: tuple[Settings | None, Project | None] = None, None  # what is true with these settings
         self._reply_to = str(uuid.uuid4())
         self._drafts = Drafts()
-        self.lost_work = LostWork(self)
+        self.lost_work = StaleLocks(self)
         if settings is not None:
             self._resources.use_settings(settings)
 

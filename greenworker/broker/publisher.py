@@ -7,22 +7,13 @@ the loop's connection stays free for consuming, and a thousand tasks that publis
 from __future__ import annotations
 
 import dataclasses
-import logging
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.errors import PublishError
-
-logger = logging.getLogger(__name__)
-
-CLOCKS_DIFFER = 1.0  # seconds, at most, between two machines
-LATE = 2.0  # seconds by which a message may reach its queue later than its lock says
-SEARCH_TIMEOUT = 2.0  # seconds for which a queue is searched for a task
-PEEK_TIMEOUT = 5.0  # seconds for that with all before and after it
 
 
 @dataclass(slots=True, eq=False)
@@ -63,55 +54,10 @@ class Replacement:
     moves: bool = False
 
 
-@record
-class Sought:
-    """A task that was put on ``queue`` at ``sent_at`` (Unix time), and is asked for since ``asked_at`` (monotonic)."""
-
-    queue: QueueSpec
-    task_id: str
-    sent_at: float
-    asked_at: float
-
-
-#: Waits so many seconds for the sole right to look into a queue. The block is told whether it has come.
-Turn = Callable[[float], AbstractContextManager[bool]]
-
-
-class Peek(Protocol):
-    def __call__(self, sought: Sought, turn: Turn, /) -> bool:
-        """As ``Publisher.may_wait``, of a broker that shows messages only by handing them over.
-
-        It does so for a moment, about PEEK_TIMEOUT at most, if that cannot cost any. Meanwhile nobody else sees or
-        counts them.
-        """
-
-
-class Doubts:
-    """Says once for each queue that it could not be searched for a task."""
-
-    def __init__(self) -> None:
-        self._told: set[str] = set()
-
-    def tell(self, queue: str, reason: str) -> None:
-        if queue not in self._told:
-            self._told.add(queue)
-            logger.warning(
-                "A unique task counts as waiting in queue %s, although that cannot be checked: %s. If others have "
-                "deleted it, equal calls are not sent all the same. Delete by `greenworker purge`, which tells senders",
-                queue,
-                reason,
-            )
-
-
 class Publisher(Protocol):
     """Publishes everything: new tasks, retries, dead letters, events."""
 
     can_park: bool  # whether the broker can hold a message back for Outgoing.delay seconds
-    shows_messages: bool  # whether ``may_wait`` looks at them; otherwise it is False only while the queue is empty
-
-    @property
-    def peek(self) -> Peek | None:
-        """None if nothing knows more than ``may_wait``."""
 
     @property
     def blocked(self) -> str | None:
@@ -134,10 +80,10 @@ class Publisher(Protocol):
         it is short of memory or disk, the ``timeout`` is suspended.
         """
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        """Whether the message of a task that was put on ``queue`` at ``sent_at`` (Unix time) may still wait there.
+    def is_empty(self, queue: str) -> bool:
+        """Return True if ``queue`` is gone, or has no message that is ready or due. When in doubt, return False.
 
-        Only False is sure: then no message waits there, or only other ones. Raises BrokerError or StateFolderError.
+        No message is taken off the queue. Raises BrokerError or StateFolderError.
         """
 
     def close(self) -> None:

@@ -36,7 +36,6 @@ LISTED = 1_000  # side queues in one answer
 HORIZON = 0.5  # seconds that starts of a rate are given out in advance at most
 NEVER = ""  # the mark of a side queue that is not on the list
 WAITS, TAKEN, RUNS = "waits", "taken", "runs"  # the states of Work
-ON_ITS_WAY = 0.25  # seconds after its lock was taken in which a message may not have reached its queue yet
 REMEMBERED = 50_000  # revoked tasks, and emptied queues, of which a store knows; if there are more, it drops the oldest
 
 
@@ -106,8 +105,7 @@ class Answer:
     """``holder``: the holder of the claim if it has got a place, otherwise one of the others who have all places.
 
     ``mark`` is that of the side queue. ``work`` is that of the other holder, if the store knows where it is;
-    ``revoked``: whether it was revoked, ``emptied``: whether its queue was emptied since, and ``passed``: whether the
-    queue was seen to have no message left of the time when it was put there.
+    ``revoked``: whether it was revoked, ``emptied``: whether its queue was emptied since.
     """
 
     holder: str
@@ -115,7 +113,6 @@ class Answer:
     work: Work | None = None
     emptied: bool = False
     revoked: bool = False
-    passed: bool = False
 
 
 @record
@@ -152,9 +149,6 @@ class LimitStore(Protocol):
 
     def emptied(self, queues: Sequence[str]) -> None:
         """Tell that all messages were deleted that waited in these queues."""
-
-    def seen_empty(self, queues: Sequence[str], ago: float = 0.0) -> None:
-        """Tell that no message waits in these queues that was there ``ago`` seconds ago. Workers may have some."""
 
     def revoked(self, ids: Sequence[str]) -> None:
         """Tell that these tasks will not run, unless they do already."""

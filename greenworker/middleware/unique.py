@@ -10,16 +10,14 @@ The store is told wherever the task goes, for the senders of equal calls (app/se
 from __future__ import annotations
 
 import logging
-import math
 from concurrent.futures import Future
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from greenworker.app.send.unique import claim_in, lock_claim, queue_of, with_own_lock
 from greenworker.base.clock import Clock, due
 from greenworker.broker.delivery import Settlement
-from greenworker.broker.publisher import CLOCKS_DIFFER, Outgoing
+from greenworker.broker.publisher import Outgoing
 from greenworker.errors import LimitStoreError
 from greenworker.execution.middleware import Companion
 from greenworker.execution.outcome import Outcome, PutBack, Retried
@@ -32,7 +30,6 @@ logger = logging.getLogger(__name__)
 # The lease of a running task's lock, as a share of lease_timeout. The message of a killed worker is delivered again
 # after about two thirds of lease_timeout. That is usually before the lock is free, so the task keeps its lock.
 LEASE = 0.9
-PROGRESS_INTERVAL = 1.0  # seconds
 
 
 class UniqueLocks(Companion):
@@ -122,36 +119,6 @@ class UniqueLocks(Companion):
     def _running(self, request: Request, claim: Claim) -> Claim:
         lease = self._calls.lease_timeout * LEASE
         return replace(claim, lease=lease, work=Work(RUNS, request.delivery.queue))
-
-
-class QueueProgress(Companion):
-    """Tells the store up to which time a queue of RabbitMQ is worked off, since senders cannot look into every one.
-
-    An older task that no worker has is gone then, although the queue may never be empty.
-    """
-
-    def __init__(self, calls: LimitCalls, clock: Clock, publish_timeout: float) -> None:
-        self._calls = calls
-        self._clock = clock
-        self._overtakes = publish_timeout + CLOCKS_DIFFER  # seconds by which a message may be ahead of an older one
-        self._tell_at: dict[str, float] = {}  # by queue, monotonic. Never while the store is yet to be told
-
-    def received(self, request: Request) -> None:
-        queue = request.delivery.queue
-        if request.received_at < self._tell_at.get(queue, 0.0):
-            return
-        sent_at, properties = request.message.sent_at, request.delivery.envelope.properties
-        if isinstance(sent_at, int) and not properties.get("priority"):  # else it may have overtaken others
-            self._tell_at[queue] = math.inf
-            self._calls.call(partial(self._tell, queue, sent_at))
-
-    def _tell(self, queue: str, sent_at: int) -> None:
-        try:
-            ago = self._clock.utcnow().timestamp() - sent_at
-            if ago > -CLOCKS_DIFFER:  # else its sender's clock is wrong
-                self._calls.store.seen_empty([queue], ago + self._overtakes)
-        finally:
-            self._tell_at[queue] = self._clock.monotonic() + PROGRESS_INTERVAL
 
 
 def _next_queue(request: Request, outcome: Outcome) -> str:

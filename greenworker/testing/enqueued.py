@@ -7,7 +7,7 @@ from typing import Any
 
 from greenworker.app.send.publishers import SignallingPublisher
 from greenworker.app.task import Task
-from greenworker.broker.publisher import Outgoing, Peek, Publisher, Replacement
+from greenworker.broker.publisher import Outgoing, Publisher, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.protocol.serialization import decode, encode
 from greenworker.settings.model import SERIALIZERS
@@ -17,8 +17,6 @@ class RecordingPublisher:
     """Implements broker/publisher.Publisher; ``sent`` has the published messages, in order."""
 
     can_park = True
-    shows_messages = True
-    peek: Peek | None = None
 
     def __init__(self) -> None:
         self.sent: list[Outgoing] = []
@@ -35,8 +33,8 @@ class RecordingPublisher:
         for each in replacements:
             each.delivery.ack()
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return True
+    def is_empty(self, queue: str) -> bool:
+        return False
 
     def close(self) -> None:
         """Nothing to do."""

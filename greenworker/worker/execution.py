@@ -37,7 +37,7 @@ from greenworker.middleware.release import DJANGO, Releases, find_releases, uses
 from greenworker.middleware.side_queues import RemovedLimits
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.started import StartedResults
-from greenworker.middleware.unique import QueueProgress, UniqueLocks
+from greenworker.middleware.unique import UniqueLocks
 from greenworker.settings.state import state_directory
 from greenworker.worker.recovery import Recovery, inflight_key
 
@@ -167,8 +167,6 @@ class Execution:
             yield self._places
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # freed before the log or anybody else tells the end
-            if app.publisher.peek is not None and not app.publisher.shows_messages:
-                yield QueueProgress(self._limit_calls, worker.clock, worker.settings.broker.publish_timeout)
         yield TaskEvents(self.events)
         if worker.measures is not None:
             yield worker.measures

@@ -151,22 +151,10 @@ def test_who_finds_the_place_taken_learns_where_the_work_is(store: LimitStore) -
     store.renew([runs])
     [started] = store.take([asks])
     assert started.work == runs.work
-    store.seen_empty(["mail"])
-    assert not store.take([asks])[0].passed  # it has left the queue, and it runs
     store.give([(holds, NEVER)])
     assert store.take([Claim("name", "", LONG, places=0)]) == [Answer("", NEVER)]  # it only looked
     store.take([Claim("name", "c", LONG)])
     assert store.take([asks]) == [Answer("c", NEVER)]
-
-
-def test_older_news_of_a_queue_does_not_replace_newer(store: LimitStore) -> None:
-    asks = Claim("name", "b", LONG)
-    store.take([Claim("name", "a", LONG, work=Work(WAITS, "mail", 60.0))])
-    passed = []
-    for ago in (90.0, 30.0, 90.0):
-        store.seen_empty(["mail"], ago)
-        passed.append(store.take([asks])[0].passed)
-    assert passed == [False, True, True]
 
 
 def test_the_list_of_side_queues(store: LimitStore) -> None:

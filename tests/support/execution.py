@@ -9,7 +9,7 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
-from greenworker.broker.publisher import Outgoing, Peek, Replacement
+from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import Companion, Companions
@@ -57,8 +57,6 @@ class RecordingPublisher:
     """Confirms at once, or raises what ``errors`` holds first."""
 
     can_park = True
-    shows_messages = True
-    peek: Peek | None = None
     blocked: str | None = None
 
     def __init__(self) -> None:
@@ -77,8 +75,8 @@ class RecordingPublisher:
         for replacement in replacements:
             replacement.delivery.ack()
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return True
+    def is_empty(self, queue: str) -> bool:
+        return False
 
     def close(self) -> None:
         pass

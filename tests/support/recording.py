@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from greenworker import App
-from greenworker.broker.publisher import Outgoing, Peek, Replacement
+from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.protocol.message import TaskMessage, decode_task
 from greenworker.settings.model import Settings
 
@@ -18,8 +18,6 @@ class RecordingPublisher:
     """Keeps the Publisher protocol; ``sent`` has what was published."""
 
     can_park = True
-    shows_messages = True
-    peek: Peek | None = None
 
     def __init__(self) -> None:
         self.sent: list[Outgoing] = []
@@ -31,8 +29,8 @@ class RecordingPublisher:
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         raise AssertionError("producers replace nothing")
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return True
+    def is_empty(self, queue: str) -> bool:
+        return False
 
     def close(self) -> None:
         self.closed += 1

@@ -14,7 +14,7 @@ from typing import Any
 
 from greenworker.app.remote.broadcast import Broadcast, ask, by_node, node_queue
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, NO_COMMAND
-from greenworker.app.send.stale_locks import tell_emptied
+from greenworker.app.send.stale_locks import record_purged
 from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options
 from greenworker.base.records import record
 from greenworker.broker.delivery import QueueSpec
@@ -85,7 +85,7 @@ class Purge:
         names = [name for name, count in self.waiting.items() if count is not None]
         for name, count in zip(names, self._purger.purge(names), strict=True):
             deleted[Place(name)] += count
-        tell_emptied(self._settings, list(dict.fromkeys([*self._queues, *(place.queue for place in +deleted)])))
+        record_purged(self._settings, list(dict.fromkeys([*self._queues, *(place.queue for place in +deleted)])))
         return +deleted
 
     def _side_queues(self) -> list[str]:

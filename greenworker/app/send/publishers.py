@@ -50,7 +50,7 @@ class SignallingPublisher:
     def __init__(self, publisher: Publisher, keys: Sequence[str] = ()) -> None:
         self._publisher = publisher
         self._keys = keys
-        self.can_park, self.shows_messages, self.peek = publisher.can_park, publisher.shows_messages, publisher.peek
+        self.can_park = publisher.can_park
 
     @property
     def blocked(self) -> str | None:
@@ -87,8 +87,8 @@ class SignallingPublisher:
             if not moved:
                 signal_after(outgoing)
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return self._publisher.may_wait(queue, task_id, sent_at)
+    def is_empty(self, queue: str) -> bool:
+        return self._publisher.is_empty(queue)
 
     def close(self) -> None:
         self._publisher.close()
@@ -167,7 +167,7 @@ class EventfulPublisher:
         self._publisher = publisher
         self._exchange_type = driver_behind(broker_url).events_exchange
         self._clock = LamportClock()
-        self.can_park, self.shows_messages, self.peek = publisher.can_park, publisher.shows_messages, publisher.peek
+        self.can_park = publisher.can_park
 
     @property
     def blocked(self) -> str | None:
@@ -194,8 +194,8 @@ class EventfulPublisher:
         except BrokerError as exc:
             logger.info("The event task-sent of %d retries is lost: %s", len(sent), exc)
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return self._publisher.may_wait(queue, task_id, sent_at)
+    def is_empty(self, queue: str) -> bool:
+        return self._publisher.is_empty(queue)
 
     def close(self) -> None:
         self._publisher.close()

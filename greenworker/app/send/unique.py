@@ -20,9 +20,8 @@ from greenworker.app.limits import Limited, LimitedTask, limits_of
 from greenworker.app.project import Project
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
-from greenworker.app.send.stale_locks import LostWork, Met
+from greenworker.app.send.stale_locks import LockConflict, StaleLocks
 from greenworker.base.clock import Clock
-from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
 from greenworker.limits.store import NEVER, WAITS, Answer, Claim, LimitStore, Work
@@ -47,7 +46,7 @@ class HasStores(Protocol):
         """Keeps the locks."""
 
     @property
-    def lost_work(self) -> LostWork:
+    def lost_work(self) -> StaleLocks:
         """Finds out whose task is gone."""
 
 
@@ -155,19 +154,18 @@ def publish_locked(
     anything is published. If anything fails, the locks of unsent ones are freed. Raises as Publisher.publish does,
     and LimitStoreError, and AppError if there is no store for locks. ``timeout``: see ``Client.outage_timeout``.
     """
-    locking = [(claim, outgoing.queue) for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
+    locking = [claim for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
     if not locking:
         outages.publish(app.publisher, prepared, timeout)
         return
     others.update(_of_no_project(app, locking))
-    claims = [claim for claim, _ in locking if claim.holder not in others]
-    queues = [queue for claim, queue in locking if claim.holder not in others]
-    limits, marks = app.limits, app.lost_work.marks_for(claims)
+    claims = [claim for claim in locking if claim.holder not in others]
+    limits, marks = app.limits, app.lost_work.sending_markers(claims, timeout)
     try:
         # If this fails, some may be taken all the same: the answer is what was lost.
         take = partial(limits.take, [*marks, *claims])
         answers = outages.retry(take, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(marks) :]
-        for claim, answer in zip(claims, _take_over(app, claims, queues, answers), strict=True):
+        for claim, answer in zip(claims, _take_over(app, claims, answers), strict=True):
             if answer.holder != claim.holder:
                 others[claim.holder] = answer.holder
         first = [outgoing for outgoing in prepared if id_of(outgoing) not in others]
@@ -183,33 +181,31 @@ def publish_locked(
             logger.info("Task %s[%s] is not sent, for an equal one waits or runs: %s", name, id_of(outgoing), equal)
 
 
-def _of_no_project(app: HasStores, locking: Sequence[tuple[Claim, QueueSpec | None]]) -> dict[str, str]:
+def _of_no_project(app: HasStores, locking: Sequence[Claim]) -> dict[str, str]:
     """For calls of a project, the ids of equal tasks whose lock names none, as those of earlier versions do not.
 
     Any project's worker runs these.
     """
     plain = [
-        (replace(claim, name=name, places=0), queue)
-        for claim, queue in locking
+        replace(claim, name=name, places=0)
+        for claim in locking
         if (name := ":".join(claim.name.split(":")[:2])) != claim.name
     ]
-    answers = app.limits.take([replace(claim, holder="") for claim, _ in plain]) if plain else []
-    met = [Met(claim, answer, queue) for (claim, queue), answer in zip(plain, answers, strict=True) if answer.holder]
+    answers = app.limits.take([replace(claim, holder="") for claim in plain]) if plain else []
+    met = [LockConflict(claim, answer) for claim, answer in zip(plain, answers, strict=True) if answer.holder]
     lost = app.lost_work.among(met) if met else []
     _give(app, [replace(each.claim, holder=each.answer.holder) for each in lost])
     gone = {each.answer.holder for each in lost}
     return {each.claim.holder: each.answer.holder for each in met if each.answer.holder not in gone}
 
 
-def _take_over(
-    app: HasStores, claims: Sequence[Claim], queues: Sequence[QueueSpec | None], answers: list[Answer]
-) -> list[Answer]:
-    """Claim those locks of calls that go to ``queues`` again whose task is gone. Returns the last answers."""
+def _take_over(app: HasStores, claims: Sequence[Claim], answers: list[Answer]) -> list[Answer]:
+    """Release the stale locks among ``answers`` and claim them again. Return the final answers."""
     limits = app.limits
     ours = {claim.holder for claim in claims}
     met = {
-        claim.name: Met(claim, answer, queue)
-        for claim, answer, queue in zip(claims, answers, queues, strict=True)
+        claim.name: LockConflict(claim, answer)
+        for claim, answer in zip(claims, answers, strict=True)
         if answer.holder not in ours
     }
     lost = app.lost_work.among(list(met.values())) if met else []
@@ -228,7 +224,7 @@ def _drop_marks(limits: LimitStore, marks: Sequence[Claim]) -> None:
         if marks:
             limits.give([(mark, NEVER) for mark in marks])
     except GreenworkerError as exc:
-        logger.warning("Equal tasks may be sent once more, for the store is not told that these were: %s", exc)
+        logger.warning("Cannot clear the sending markers of unique tasks, which will expire instead: %s", exc)
 
 
 def _unsent(claims: Sequence[Claim], exc: BaseException) -> list[Claim]:

@@ -17,11 +17,11 @@ import dataclasses
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, takewhile
-from typing import Any, TypeVar
+from typing import Any
 
-from amqp.exceptions import AMQPError, ChannelError, PreconditionFailed
+from amqp.exceptions import AMQPError, ChannelError, NotFound, PreconditionFailed
 from amqp.spec import Basic
 
 from greenworker.base.clock import backoff
@@ -30,11 +30,9 @@ from greenworker.broker.amqp.connection import Connection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
-from greenworker.broker.amqp.peek import Peeker
-from greenworker.broker.amqp.search import Searches
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.connection_pool import Blockade, Links, not_confirmed, not_published
-from greenworker.broker.publisher import PEEK_TIMEOUT, Outgoing, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.round_trips import RoundTrips
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import shown
@@ -50,14 +48,11 @@ LARGE_BYTES = 1_048_576
 ALARM_INTERVAL = 10.0  # seconds in one wait during an alarm; as many are left for the confirms after it
 NO_MORE: Iterator[list[Outgoing]] = iter(())
 
-Answer = TypeVar("Answer")
-
 
 class AmqpPublisher:
     """The Publisher of a failover list of RabbitMQ URLs. Any greenlet or thread may call it."""
 
     can_park = True
-    shows_messages = False
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = tuple(urls)
@@ -68,7 +63,6 @@ class AmqpPublisher:
         self._timeout = options.timeout
         self._links: Links[Link] = Links(options.connections)
         self._trips = RoundTrips(options.connections, self._publish)
-        self.peek = Searches(self._ask).may_wait
 
     @property
     def blocked(self) -> str | None:
@@ -137,17 +131,14 @@ class AmqpPublisher:
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
         self._publish(messages, deadline, patient=True)
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return self._ask(queue, lambda peeker: peeker.waiting(queue).messages > 0)
-
-    def _ask(self, queue: str, question: Callable[[Peeker], Answer]) -> Answer:
-        deadline = time.monotonic() + min(self._timeout, PEEK_TIMEOUT)
+    def is_empty(self, queue: str) -> bool:
+        deadline = time.monotonic() + self._timeout
         while True:
             link = self._links.take(deadline)
             was_open = link is not None
             try:
                 link = link or Link(self._urls, self._connecting, deadline)
-                found = question(link.peeker(deadline))
+                depth = link.queue_depth(queue, deadline)
             except (OSError, AMQPError) as exc:
                 self._links.give_back(link, usable=False)
                 if not was_open:  # else it may have died while it was idle
@@ -157,7 +148,7 @@ class AmqpPublisher:
                 raise
             else:
                 self._links.give_back(link, usable=True)
-                return found
+                return depth == 0
 
     def close(self) -> None:
         self._links.close()
@@ -245,7 +236,7 @@ class Link:
         self._declared: set[str] = set()  # queues
         self._exchanges: set[str] = set()
         self._delays = DelayTopology(self._connection)
-        self._peeker: Peeker | None = None
+        self._query_channel: Any = None  # a separate channel, because asking about a missing queue closes it
 
     @property
     def unconfirmed(self) -> list[Outgoing]:
@@ -315,12 +306,15 @@ class Link:
             raise refusal
         self._forget()  # so that an idle connection does not keep them in memory
 
-    def peeker(self, deadline: float) -> Peeker:
-        """For questions about queues, which are answered by the monotonic ``deadline``. Raises AMQPError, OSError."""
+    def queue_depth(self, queue: str, deadline: float) -> int:
+        """Return the number of ready messages in ``queue``, or 0 if it does not exist. Raises AMQPError and OSError."""
         self._connection.reply_timeout = _left(deadline)
-        if self._peeker is None:
-            self._peeker = Peeker(self._connection)
-        return self._peeker
+        if self._query_channel is None:
+            self._query_channel = self._connection.channel()
+        try:
+            return int(self._query_channel.queue_declare(queue, passive=True).message_count)
+        except NotFound:  # py-amqp has reopened the channel
+            return 0
 
     def drop(self) -> None:
         """Close the connection without waiting for the broker."""

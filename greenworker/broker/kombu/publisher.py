@@ -18,7 +18,7 @@ from kombu.messaging import Producer
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.connection_pool import not_confirmed, not_published
 from greenworker.broker.kombu.source import kombu_queue
-from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -33,8 +33,6 @@ class KombuPublisher:
     """
 
     can_park = False
-    shows_messages = False
-    peek: Peek | None = None
     blocked: str | None = None  # these transports do not tell
 
     def __init__(self, connect: Callable[[float], Any], options: PublisherOptions) -> None:
@@ -74,11 +72,11 @@ class KombuPublisher:
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         publish_then_ack(self.publish, replacements, timeout)
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+    def is_empty(self, queue: str) -> bool:
         with self._lock:
             try:
                 self._ensure_connection(time.monotonic() + self._timeout)
-                return bool(queue_depth(self._connection, queue))
+                return not queue_depth(self._connection, queue)
             except BaseException:
                 self._drop()
                 raise

@@ -4,7 +4,7 @@
 * ``rate:NAME``, a string: when the next start is free (microseconds)
 * ``side_queues``, a sorted set: entry of a side queue -> its mark (microseconds of the last change)
 * ``work:NAME``, a hash: the Work of the holder of a unique task's place, and when that was told and is true from
-* ``emptied``, ``seen_empty`` and ``given_up``, sorted sets: a queue, or a revoked task's id -> when that was told
+* ``emptied`` and ``given_up``, sorted sets: a queue, or a revoked task's id -> when that was told
   (microseconds)
 
 If Redis is not the broker, it may keep the limits of several. The first of them, which ``broker`` names, has the keys
@@ -32,7 +32,6 @@ from greenworker.limits.store import (
     HORIZON,
     IN_USE_AFTER,
     LISTED,
-    ON_ITS_WAY,
     REMEMBERED,
     Answer,
     Claim,
@@ -45,7 +44,6 @@ CONNECTIONS = 4
 CALL_TIMEOUT = 5.0  # seconds that Redis may take to answer
 SIDE_QUEUES = f"{OWN_PREFIX}side_queues"
 EMPTIED = f"{OWN_PREFIX}emptied"
-SEEN_EMPTY = f"{OWN_PREFIX}seen_empty"
 GIVEN_UP = f"{OWN_PREFIX}given_up"  # revokes are also in ``revoked``, but only if Redis is the broker
 RENEWED = 1_000  # places renewed in one write
 NOTED = 1_000  # names in one script
@@ -76,11 +74,10 @@ local function tell(state, queue, delay)
 end
 """
 
-# KEYS: places, side queues, work, emptied, given up, seen empty. ARGV: holder, how many places, lease (ms), side queue
-# or '', whether its mark changes if there is no place; the work's state or '', its queue, and in how many ms it is
-# there; for how long a message may be on its way (ms).
+# KEYS: places, side queues, work, emptied, given up. ARGV: holder, how many places, lease (ms), side queue or '',
+# whether its mark changes if there is no place; the work's state or '', its queue, and in how many ms it is there.
 # Returns who holds a place, and the mark; for another's work also its state, queue and age (ms), whether the queue was
-# emptied since, whether the work was revoked, and whether the queue was seen to be empty since it was there.
+# emptied since, and whether the work was revoked.
 TAKE = Script(
     _CLOCK
     + _MARK
@@ -93,13 +90,9 @@ if not redis.call('ZSCORE', KEYS[1], holder) and redis.call('ZCARD', KEYS[1]) >=
   local other = redis.call('ZRANGE', KEYS[1], 0, 0)[1] or ''
   local revoked = redis.call('ZSCORE', KEYS[5], other) and 1 or 0
   local work = redis.call('HMGET', KEYS[3], 'holder', 'state', 'queue', 'told', 'from')
-  if work[1] ~= other then return {other, found or '', '', '', 0, 0, revoked, 0} end
+  if work[1] ~= other then return {other, found or '', '', '', 0, 0, revoked} end
   local emptied = (redis.call('ZSCORE', KEYS[4], work[3]) or 0) - work[4]
-  local passed = (redis.call('ZSCORE', KEYS[6], work[3]) or 0) / 1000 - work[5]
-  return {
-    other, found or '', work[2], work[3], now - work[5],
-    emptied >= 0 and 1 or 0, revoked, work[2] == 'waits' and passed > tonumber(ARGV[9]) and 1 or 0
-  }
+  return {other, found or '', work[2], work[3], now - work[5], emptied >= 0 and 1 or 0, revoked}
 end
 redis.call('ZADD', KEYS[1], now + ARGV[3], holder)
 redis.call('PEXPIRE', KEYS[1], math.max(redis.call('PTTL', KEYS[1]), ARGV[3]))
@@ -138,13 +131,12 @@ redis.call('ZREM', KEYS[1], ARGV[1])
 if redis.call('HGET', KEYS[3], 'holder') == ARGV[1] then redis.call('DEL', KEYS[3]) end
 """)
 
-# KEYS: emptied, seen empty, or given up. ARGV: how many are remembered, how long (ms), since how long it is true
-# (us), and the names.
+# KEYS: emptied or given up. ARGV: how many are remembered, how long (ms), and the names.
 NOTE = Script(
     _CLOCK
     + """
-for index = 4, #ARGV do
-  redis.call('ZADD', KEYS[1], math.max(now_us - ARGV[3], redis.call('ZSCORE', KEYS[1], ARGV[index]) or 0), ARGV[index])
+for index = 3, #ARGV do
+  redis.call('ZADD', KEYS[1], math.max(now_us, redis.call('ZSCORE', KEYS[1], ARGV[index]) or 0), ARGV[index])
 end
 redis.call('ZREMRANGEBYRANK', KEYS[1], 0, -ARGV[1] - 1)
 redis.call('PEXPIRE', KEYS[1], ARGV[2])
@@ -228,7 +220,7 @@ class RedisLimits:
         replies = self._call(
             [
                 TAKE(
-                    [*self._keys_of(claim), *map(self._own, (EMPTIED, GIVEN_UP, SEEN_EMPTY))],
+                    [*self._keys_of(claim), *map(self._own, (EMPTIED, GIVEN_UP))],
                     claim.holder,
                     claim.places,
                     _milliseconds(claim.lease),
@@ -236,7 +228,6 @@ class RedisLimits:
                     int(claim.puts_aside),
                     *_told(claim),
                     0 if claim.work is None else int(-1000 * claim.work.age),
-                    _milliseconds(ON_ITS_WAY),
                 )
                 for claim in claims
             ]
@@ -270,16 +261,13 @@ class RedisLimits:
     def emptied(self, queues: Sequence[str]) -> None:
         self._note(EMPTIED, queues)
 
-    def seen_empty(self, queues: Sequence[str], ago: float = 0.0) -> None:
-        self._note(SEEN_EMPTY, queues, ago)
-
     def revoked(self, ids: Sequence[str]) -> None:
         self._note(GIVEN_UP, ids)
 
-    def _note(self, key: str, names: Sequence[str], ago: float = 0.0) -> None:
+    def _note(self, key: str, names: Sequence[str]) -> None:
         for start in range(0, len(names), NOTED):
             some = names[start : start + NOTED]
-            self._call([NOTE([self._own(key)], REMEMBERED, _milliseconds(KEPT), int(ago * 1e6), *some)])
+            self._call([NOTE([self._own(key)], REMEMBERED, _milliseconds(KEPT), *some)])
 
     def put_aside(self, side: SideQueue) -> None:
         self._call([PUT_ASIDE([self._own(SIDE_QUEUES)], side.entry)])
@@ -343,9 +331,9 @@ def _answer(reply: Sequence[Any]) -> Answer:
     holder, mark, *others = reply
     if not others:
         return Answer(holder.decode(), mark.decode())
-    state, queue, age, emptied, revoked, passed = others
+    state, queue, age, emptied, revoked = others
     work = Work(state.decode(), queue.decode(), age / 1000) if state else None
-    return Answer(holder.decode(), mark.decode(), work, bool(emptied), bool(revoked), bool(passed))
+    return Answer(holder.decode(), mark.decode(), work, bool(emptied), bool(revoked))
 
 
 def _milliseconds(seconds: float) -> int:

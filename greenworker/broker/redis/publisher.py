@@ -32,7 +32,7 @@ from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.connection_pool import Blockade, Links, not_confirmed, not_published
 from greenworker.broker.delivery import Delivery, Settlement
-from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement
+from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.broker.redis.connection import (
     LINK_ERRORS,
     TEMPORARY,
@@ -53,11 +53,11 @@ from greenworker.broker.redis.keys import (
     fanout_channel,
     published_key,
     queue_key,
+    queue_keys,
 )
 from greenworker.broker.redis.message import pack, priority_of
 from greenworker.broker.redis.routing import FANOUT, bind_calls, matching_queues
 from greenworker.broker.redis.scripts import PUBLISH, Argument
-from greenworker.broker.redis.search import Searches
 from greenworker.broker.round_trips import RoundTrips
 from greenworker.errors import BrokerError, PublishError
 
@@ -126,8 +126,6 @@ class RedisPublisher:
     """Implements broker/publisher.Publisher for a failover list of Redis URLs. Any greenlet or thread may call it."""
 
     can_park = True
-    shows_messages = True
-    peek: Peek | None = None
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = list(urls)  # the one that worked last comes first; replaced as a whole, never changed
@@ -136,7 +134,6 @@ class RedisPublisher:
         self._links: Links[_Producer] = Links(options.connections)
         self._trips = RoundTrips(options.connections, self._publish_together)
         self._blockade = Blockade()
-        self._searches = Searches()
 
     @property
     def blocked(self) -> str | None:
@@ -165,14 +162,14 @@ class RedisPublisher:
             _origin(replacements),
         )
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
+    def is_empty(self, queue: str) -> bool:
         batch = _Batch((), time.monotonic() + self._timeout, None)
         while True:
             idle = self._links.take(batch.deadline)
             producer = idle
             try:
                 producer = self._connected(idle, batch)
-                found = self._searches.may_wait(producer.link, queue, task_id, sent_at, batch.timeout)
+                empty = _is_empty(producer.link, queue, batch.timeout)
             except LINK_ERRORS as exc:
                 self._links.give_back(producer, usable=False)
                 if producer is not idle or idle is None:  # else it may have died while it was idle
@@ -182,7 +179,7 @@ class RedisPublisher:
                 raise
             else:
                 self._links.give_back(producer, usable=True)
-                return found
+                return empty
 
     def close(self) -> None:
         self._links.close()
@@ -272,6 +269,18 @@ class RedisPublisher:
 
 def _pack(message: Outgoing) -> bytes:
     return pack(message.envelope, message.exchange, message.routing_key)
+
+
+def _is_empty(link: Link, queue: str, timeout: float) -> bool:
+    """Return True if the queue's lists are empty and no parked message is due. Raises LINK_ERRORS and BrokerError.
+
+    A due message stays parked until a worker moves it to its queue. All queues share one set of parked messages.
+    """
+    due = ("ZCOUNT", PARKED, "-inf", int(time.time() * 1000))
+    try:
+        return not any(checked(link.call([due, *(("LLEN", key) for key in queue_keys(queue, link.layout))], timeout)))
+    except ResponseError as exc:
+        raise BrokerError(f"queue {queue!r}: Redis refused the command: {meaning_of(exc)}") from exc
 
 
 def _origin(replacements: Sequence[Replacement]) -> str | None:

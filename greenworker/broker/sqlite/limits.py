@@ -21,7 +21,6 @@ from greenworker.limits.store import (
     IN_USE_AFTER,
     LISTED,
     NEVER,
-    ON_ITS_WAY,
     REMEMBERED,
     WAITS,
     Answer,
@@ -67,7 +66,6 @@ LEASES = (
     """CREATE TRIGGER IF NOT EXISTS work_goes AFTER DELETE ON leases
         BEGIN DELETE FROM work WHERE name = old.name AND holder = old.holder; END""",
     "CREATE TABLE IF NOT EXISTS emptied (name TEXT PRIMARY KEY, told_at REAL NOT NULL)",
-    "CREATE TABLE IF NOT EXISTS seen_empty (name TEXT PRIMARY KEY, told_at REAL NOT NULL)",
     "CREATE TABLE IF NOT EXISTS given_up (name TEXT PRIMARY KEY, told_at REAL NOT NULL)",  # ids of revoked tasks
 )
 
@@ -129,18 +127,15 @@ class SqliteLimits:
     def emptied(self, queues: Sequence[str]) -> None:
         self._note("emptied", queues)
 
-    def seen_empty(self, queues: Sequence[str], ago: float = 0.0) -> None:
-        self._note("seen_empty", queues, ago)
-
     def revoked(self, ids: Sequence[str]) -> None:
         self._note("given_up", ids)
 
-    def _note(self, table: str, names: Sequence[str], ago: float = 0.0) -> None:
-        since = time.time() - ago
+    def _note(self, table: str, names: Sequence[str]) -> None:
+        now = time.time()
         with self._opened().transaction() as tx:
             tx.executemany(
                 f"INSERT OR REPLACE INTO {table} SELECT ?1, max(?2, total(told_at)) FROM {table} WHERE name = ?1",
-                [(name, since) for name in names],
+                [(name, now) for name in names],
             )
             tx.execute(
                 f"DELETE FROM {table} WHERE rowid IN (SELECT rowid FROM {table} ORDER BY rowid DESC LIMIT -1 OFFSET ?)",
@@ -218,15 +213,14 @@ def _others(tx: sqlite3.Connection, claim: Claim, holder: str) -> Answer:
     mark = _mark_of(tx, claim.side)
     revoked = tx.execute("SELECT 1 FROM given_up WHERE name = ?", (holder,)).fetchone() is not None
     row = tx.execute(
-        "SELECT state, queue, true_from, told_at <= (SELECT told_at FROM emptied WHERE name = queue),"
-        " state = ? AND true_from + ? < (SELECT told_at FROM seen_empty WHERE name = queue) FROM work"
+        "SELECT state, queue, true_from, told_at <= (SELECT told_at FROM emptied WHERE name = queue) FROM work"
         " WHERE name = ? AND holder = ?",
-        (WAITS, ON_ITS_WAY, claim.name, holder),
+        (claim.name, holder),
     ).fetchone()
     if row is None:
         return Answer(holder, mark, revoked=revoked)
-    state, queue, true_from, emptied, passed = row
-    return Answer(holder, mark, Work(state, queue, time.time() - true_from), bool(emptied), revoked, bool(passed))
+    state, queue, true_from, emptied = row
+    return Answer(holder, mark, Work(state, queue, time.time() - true_from), bool(emptied), revoked)
 
 
 def _give(tx: sqlite3.Connection, claim: Claim, mark: str) -> str | None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 from greenworker.broker.delivery import Delivery, Settlement
-from greenworker.broker.publisher import Outgoing, Peek, PublisherOptions, Replacement, publish_then_ack
+from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
 from greenworker.broker.sqlite.database import FILES_CLOSED
 from greenworker.broker.sqlite.source import SqliteSource
@@ -29,8 +30,6 @@ class SqlitePublisher:
     """Implements broker/publisher.Publisher. It opens the queue file when first used, and never creates it."""
 
     can_park = True
-    shows_messages = True
-    peek: Peek | None = None
     blocked: str | None = None  # the embedded broker always takes messages
 
     def __init__(self, path: Path, options: PublisherOptions | None = None) -> None:
@@ -72,8 +71,10 @@ class SqlitePublisher:
         if others:
             publish_then_ack(self.publish, others, timeout)
 
-    def may_wait(self, queue: str, task_id: str, sent_at: float) -> bool:
-        return self._open()[0].has_unique_task(queue, task_id)
+    def is_empty(self, queue: str) -> bool:
+        store = self._open()[0]
+        due_at = store.look([queue])[0].due_at  # a due message stays parked until a worker moves it to its queue
+        return (due_at is None or due_at > time.time()) and not store.size(queue, at_most=1)
 
     def close(self) -> None:
         """Close the file. Harmless twice; a later ``publish`` opens it again."""

@@ -26,7 +26,6 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Column, Database, Opening, TransactionBlock
 from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.errors import BrokerError
-from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.settings.state_files import BROKER_FILE
 
 CHUNK = 100  # rows that one transaction changes at most
@@ -38,8 +37,6 @@ READY, PARKED = "owner IS NULL AND visible_at IS NULL", "visible_at IS NOT NULL"
 # No index has owned messages by queue, but they are few: what consumers have prefetched. Left to itself, SQLite might
 # read all messages instead.
 OWNED = "messages INDEXED BY messages_owned WHERE owner IS NOT NULL"
-IS_UNIQUE = f"head GLOB '*{LOCK_HEADER}*'"
-TASK_ID = "iif(json_valid(head), json_extract(head, '$.headers.id'), NULL)"  # Python's JSON may have a NaN
 BODIES = Column("contents", "body")
 
 Transaction = sqlite3.Connection
@@ -146,7 +143,6 @@ class QueueStore:
             ),
         )
         self.read, self.write = self._database.read, self._database.write
-        self._has_index = False
 
     def transaction(self, timeout: float | None = None) -> TransactionBlock:
         """See Database.transaction."""
@@ -268,23 +264,6 @@ class QueueStore:
                 (queue, -1 if at_most is None else at_most, queue + SIDE, queue + AFTER_SIDE),
             )[0][0]
         )
-
-    def index_unique_tasks(self) -> None:
-        """Only once there are any, since the index costs every message 2 microseconds."""
-        if not self._has_index and not self.read("SELECT 1 FROM sqlite_schema WHERE name = 'contents_unique'"):
-            create = f"CREATE INDEX IF NOT EXISTS contents_unique ON contents ({TASK_ID}) WHERE {IS_UNIQUE}"
-            self.write(lambda tx: tx.execute(create), sys.maxsize)  # it reads all messages
-        self._has_index = True
-
-    def has_unique_task(self, queue: str, task_id: str) -> bool:
-        """Whether its message is ready or parked in ``queue``, or in a side queue of it."""
-        self.index_unique_tasks()
-        found = (
-            "EXISTS (SELECT 1 FROM contents c INDEXED BY contents_unique CROSS JOIN messages m ON m.id = c.id"
-            f" WHERE {IS_UNIQUE} AND owner IS NULL AND (queue = ?2 OR queue > ?3 AND queue < ?4) AND {TASK_ID}"
-        )
-        question = f"SELECT {found} = ?1) OR {found} IS NULL AND instr(head, ?5))"
-        return bool(self.read(question, (task_id, queue, queue + SIDE, queue + AFTER_SIDE, json.dumps(task_id)))[0][0])
 
     def purge(self, queue: str) -> int:
         """Delete all ready and parked messages of ``queue`` and its side queues, in several transactions; returns how
