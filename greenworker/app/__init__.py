@@ -1,4 +1,4 @@
-"""What user code imports: App, Task, the context of a running task, results of sent tasks."""
+"""What user code imports: App, Task, Signature, the task context and task results."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""App: the object that a project's tasks belong to and are sent through. Here is how they are defined: from functions,
-from classes, on a schedule, and by importing modules. ``client`` has how they are sent.
+"""App: the object that owns a project's tasks and sends them.
+
+This module defines tasks: from functions, from classes, on a schedule and by importing modules. Sending is in
+``client``.
 """
 
 from __future__ import annotations
@@ -12,11 +14,10 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal, Never, Unpack, cast, overload
+from typing import Any, Concatenate, Literal, Never, Protocol, Unpack, cast, overload
 
 from greenworker.app import eager
 from greenworker.app.client import Client
-from greenworker.app.decorators import BindingDecorator, Decorator
 from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.limits import limits_of
 from greenworker.app.options import TaskOptions, UnboundOptions
@@ -43,17 +44,53 @@ Packages = Iterable[str] | Callable[[], Iterable[str]]
 DJANGO_SETTINGS = "DJANGO_SETTINGS_MODULE"
 
 
-class App(Client):
-    """A named set of tasks, with the broker and the results store that they use.
+class TaskDecorator(Protocol):
+    """The type of ``@app.task(...)``, which gives type checkers a task's arguments and result.
 
-    Nothing is read or opened before it is needed. Settings come from one INI file (``config``, or else the file that
-    GREENWORKER_CONFIG names), from the environment and from the defaults. The URLs ``broker`` and ``results`` count
-    only if neither file nor environment gives one. Any thread or greenlet may use an App; a forked child opens its own
+    The first overload is for unannotated functions, the only ones that match ``Never``. pyright picks the first match,
+    and would otherwise treat them as ``async def`` functions.
+    """
+
+    @overload
+    def __call__(self, function: Callable[Arguments, Never], /) -> BaseTask[Arguments, Any]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Arguments, Coroutine[Any, Any, Returned_co]], /
+    ) -> BaseTask[Arguments, Returned_co, Coroutine[Any, Any, Returned_co]]: ...
+
+    @overload
+    def __call__(self, function: Callable[Arguments, Returned_co], /) -> BaseTask[Arguments, Returned_co]: ...
+
+
+class BoundTaskDecorator(Protocol):
+    """The same for ``bind=True``: the function's first argument is the task, which callers do not pass."""
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Any, Arguments], Never], /) -> BaseTask[Arguments, Any]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Returned_co]], /
+    ) -> BaseTask[Arguments, Returned_co, Coroutine[Any, Any, Returned_co]]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, Arguments], Returned_co], /
+    ) -> BaseTask[Arguments, Returned_co]: ...
+
+
+class App(Client):
+    """A named set of tasks, with the broker and result store that they use.
+
+    Settings and connections are loaded lazily. Settings come from one INI file (``config``, or else the file named by
+    GREENWORKER_CONFIG), the environment and the defaults. The ``broker`` and ``results`` URLs apply only if neither the
+    file nor the environment sets them. An App is safe to use from any thread or greenlet; a forked child opens its own
     connections.
     """
 
     tasks: Registry[BaseTask]
-    engine: Any = None  # the Engine (worker/engine.py) of an App whose tasks are not run in the usual way
+    engine: Any = None  # an Engine (worker/engine.py), for an App that replaces the default task execution
 
     def __init__(
         self,
@@ -70,10 +107,10 @@ class App(Client):
         settings: Settings | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """``router`` decides where messages go (app/send/routes.py); ``task_cls`` is the class of the App's tasks.
+        """``router`` decides where messages go (app/send/routes.py); ``task_cls`` is the base class of the tasks.
 
-        ``include`` names modules with tasks; they are imported when a worker or command loads the App. ``backend`` is
-        Celery's name of ``results``. Shared tasks are sent through the App that was made last with ``set_as_current``.
+        ``include`` names task modules to import when a worker or command loads the App. ``backend`` is Celery's name
+        for ``results``. Shared tasks are sent through the most recent App created with ``set_as_current``.
         """
         super().__init__(
             name,
@@ -85,7 +122,7 @@ class App(Client):
             clock=clock,
         )
         self.node_commands = AppCommands(NAMES)
-        self.periodic_tasks: list[PeriodicTask] = []  # in the order of their definition
+        self.periodic_tasks: list[PeriodicTask] = []  # in definition order
         self.steps = {"worker": StepList(), "consumer": StepList()}
         self._task_class = _task_class(task_cls)
         self._discoveries = [Discovery(tuple(include), None)]
@@ -97,23 +134,23 @@ class App(Client):
         return f"<App {self.name}: {len(self.tasks)} tasks>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Results and tasks are pickled with their App, which another process has, or makes, itself."""
-        module = next((name for name, module in list(sys.modules.items()) if self in _values(module)), None)
+        """Pickle the App by name. Results and tasks refer to it, and the other process has or imports its own."""
+        module = next((name for name, module in list(sys.modules.items()) if self in _apps_in(module)), None)
         return app_again, (self.name, module)
 
     def begin_worker(self, settings: Settings) -> Settings:
-        """As ``use_settings``, in a process that is about to become a worker for this App."""
+        """Like ``use_settings``, for a process that is about to become this App's worker."""
         return self.use_settings(settings)
 
     def note_revoked(self, ids: Iterable[str]) -> None:
-        """Somebody has revoked tasks with these ids. A worker stores that when their messages come.
+        """Record that these tasks were revoked, which releases the locks of unique ones.
 
-        Unique ones among them keep out no equal calls from now on.
+        The worker stores the REVOKED state when their messages arrive.
         """
         if any(limits_of(task).unique for task in self.tasks.values()):
             self.lost_work.note_revoked(ids)
 
-    @overload  # these three are as in Decorator
+    @overload  # the first three overloads match TaskDecorator
     def task(self, function: Callable[Arguments, Never], /) -> BaseTask[Arguments, Any]: ...
 
     @overload
@@ -127,19 +164,19 @@ class App(Client):
     @overload
     def task(
         self, *, bind: Literal[True], base: type[BaseTask] | None = None, **options: Unpack[UnboundOptions]
-    ) -> BindingDecorator: ...
+    ) -> BoundTaskDecorator: ...
 
     @overload
-    def task(self, *, base: type[BaseTask] | None = None, **options: Unpack[TaskOptions]) -> Decorator: ...
+    def task(self, *, base: type[BaseTask] | None = None, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
 
     def task(
         self, function: Callable[..., Any] | None = None, *, base: type[BaseTask] | None = None, **options: Any
     ) -> Any:
-        """Make a task of a function: ``@app.task`` or ``@app.task(bind=True, max_retries=5, ...)``.
+        """Turn a function into a task: ``@app.task`` or ``@app.task(bind=True, max_retries=5, ...)``.
 
-        ``base`` is the class of the task, a subclass of Task, by default the App's ``task_cls``.
+        ``base`` is the task's class, a subclass of Task. It defaults to the App's ``task_cls``.
 
-        Raises AppError if another function has the task's name, TypeError for an unknown option.
+        Raises AppError if another function already has the name, and TypeError for an unknown option.
         """
         if function is not None:
             return self._register(function, base, cast(TaskOptions, options))
@@ -147,29 +184,30 @@ class App(Client):
 
     def _register(self, function: Callable[..., Any], base: type[BaseTask] | None, options: TaskOptions) -> BaseTask:
         if not callable(function) or inspect.isclass(function) or isinstance(function, BaseTask):
-            raise TypeError(f"@app.task makes a task of a function, and got {function!r}")
+            raise TypeError(f"@app.task expects a function, got {function!r}")
         name = options.get("name") or task_name(self.name, function.__module__, function.__name__)
         base = _task_class(base or self._task_class)
         task = base.__new__(base)
         task.define(self, name, options, function)
-        task.__init__()  # type: ignore[misc]  # now: an __init__ of the user's finds a whole task
+        task.__init__()  # type: ignore[misc]  # last, so that a custom __init__ sees a complete task
         return self.tasks.register(task)
 
     @property
     def Task(self) -> Any:  # noqa: N802 - Celery's name
-        """The base of this App's class-based tasks: ``class Add(app.Task)``."""
+        """The base class for this App's class-based tasks: ``class Add(app.Task)``."""
         return type("Task", (self._task_class,), {"app": self})
 
     def register_task(self, task: BaseTask | type[BaseTask]) -> BaseTask:
-        """Make a task of an instance of a class with a ``run`` of its own, or of such a class; returns the task.
+        """Register a Task subclass that defines ``run``, or an instance of one, and return the task.
 
-        Its name is the class's ``name``, else the module and name of the class. Raises as ``task`` does.
+        The task is named by the class's ``name``, or else after the class and its module. Raises the same errors as
+        ``task``.
         """
         if isinstance(task, type):
             task = _task_class(task)()
         cls = type(task)
         if not isinstance(task, BaseTask) or not callable(getattr(task, "run", None)):
-            raise TypeError(f"register_task takes a subclass of Task that has a run method, and got {task!r}")
+            raise TypeError(f"register_task expects a subclass of Task with a run method, got {task!r}")
         name = cls.class_options.get("name") or task_name(self.name, cls.__module__, cls.__name__)
         task.define(self, name, {}, None)
         return self.tasks.register(task)
@@ -182,14 +220,14 @@ class App(Client):
         *,
         catch_up_limit: float | None = None,
     ) -> PeriodicTask:
-        """Have beat send ``call`` on a schedule: ``app.schedule("report", report.s("pdf"), "every 1h")``.
+        """Send ``call`` periodically from beat: ``app.schedule("report", report.s("pdf"), "every 1h")``.
 
-        ``call`` is a signature (with options for sending), a task, or a task's name. ``when`` is a schedule, a number
-        of seconds, or text as in an INI file. The ids of the sent tasks begin with ``name``. If the INI file has a
-        section ``[beat NAME]`` of the same name, that one counts. Raises ValueError for a schedule that cannot be read,
-        TypeError for an unknown option.
+        ``call`` is a signature (which may carry send options), a task or a task name. ``when`` is a schedule, a number
+        of seconds, or a string as in an INI file. The ids of the sent tasks start with ``name``. A ``[beat NAME]``
+        section of the same name in the INI file overrides this definition. Raises ValueError for an invalid schedule
+        and TypeError for an unknown option.
         """
-        task = new_periodic_task(self, name, call, when, place=_place_of_caller(), catch_up_limit=catch_up_limit)
+        task = new_periodic_task(self, name, call, when, place=_caller_location(), catch_up_limit=catch_up_limit)
         self.periodic_tasks.append(task)
         return task
 
@@ -202,49 +240,49 @@ class App(Client):
         name: str | None = None,
         **options: Any,
     ) -> str:
-        """Celery's form of ``schedule``. Returns the name; the default is the text of the call."""
+        """Celery's form of ``schedule``. Return the name, which defaults to the repr of the call."""
         call = Signature(sig, app=self).clone(args, kwargs, **options)
-        task = new_periodic_task(self, name or repr(call), call, schedule, place=_place_of_caller())
+        task = new_periodic_task(self, name or repr(call), call, schedule, place=_caller_location())
         self.periodic_tasks.append(task)
         return task.name
 
     def inspect_command(self, function: Function) -> Function:
-        """Decorator: add a remote-control command that asks for something, named after the function.
+        """Decorator: register a read-only remote-control command, named after the function.
 
-        The function gets the node and the arguments: see docs/extending.md. Raises AppError if the name is taken.
+        The function receives the node and the arguments (see docs/extending.md). Raises AppError if the name is taken.
         """
         return self.node_commands.inspect(function)
 
     def control_command(self, function: Function) -> Function:
-        """Like ``inspect_command``, for a command that changes something."""
+        """Like ``inspect_command``, for a command that changes state."""
         return self.node_commands.control(function)
 
     def autodiscover_tasks(
         self, packages: Packages | None = None, related_name: str | None = "tasks", force: bool = False
     ) -> None:
-        """Have the module ``related_name`` of each package imported, if it exists.
+        """Import the module ``related_name`` from each package that has one.
 
-        This happens when a worker or command loads the App, or at once with ``force``. ``packages`` may be a function
-        that returns them; None means Django's installed apps. If ``related_name`` is None, the packages themselves are
-        imported.
+        The import happens when a worker or command loads the App, or immediately with ``force``. ``packages`` may be a
+        function that returns the packages; None means Django's installed apps. If ``related_name`` is None, the
+        packages themselves are imported.
         """
         self._discoveries.append(Discovery(packages, related_name))
         if force:
             self.import_tasks()
 
     def autodiscover(self, packages: Packages | None = None, module: str = "tasks") -> None:
-        """``autodiscover_tasks`` under a shorter name."""
+        """A shorter name for ``autodiscover_tasks``."""
         self.autodiscover_tasks(packages, module)
 
     @property
     def periodic_settings(self) -> Mapping[str, PeriodicSettings]:
-        """The sections [beat NAME] that count, by name."""
+        """The effective ``[beat NAME]`` sections, by name."""
         return self.settings.periodic
 
     def import_tasks(self) -> None:
         """Import the modules named by ``include`` and ``autodiscover_tasks``, once.
 
-        Raises AppError for a package that does not exist, and whatever a module raises.
+        Raises AppError if a package does not exist. Errors raised by a module propagate.
         """
         while self._discoveries:
             discovery = self._discoveries.pop(0)
@@ -255,15 +293,15 @@ class App(Client):
                 raise
 
     def set_current(self) -> None:
-        """Send shared tasks through this App from now on. Without this call, the App that was made last is used."""
+        """Send shared tasks through this App from now on. By default they use the most recently created App."""
         set_current(self)
 
     def bulk(self, calls: Iterable[Call]) -> list[AsyncResult]:
-        """Send many tasks; returns when the broker has confirmed all, for which each 1,000 wait together.
+        """Send many tasks, confirmed in batches of 1,000, and return once the broker has confirmed them all.
 
-        A call is a signature or a tuple ``(task, args, kwargs, options)``, whose last items may be left out. Raises as
-        ``send_task`` does, and BulkError if the broker does not confirm some: it says what was sent and what was not.
-        If a call is wrong, all before it may have been sent; if it is among the first 100, none has.
+        Each call is a signature or a ``(task, args, kwargs, options)`` tuple whose trailing items are optional. Raises
+        the same errors as ``send_task``, and BulkError, which lists the sent and unsent calls, if the broker does not
+        confirm some. If a call is invalid, the calls before it may have been sent, unless it is among the first 100.
         """
         return send_all(self, calls)
 
@@ -276,28 +314,27 @@ class App(Client):
         immutable: bool = False,
         **options: Any,
     ) -> Signature:
-        """A call of a task, to be sent later. ``task`` may be a signature as a dict, as messages carry it."""
+        """Return a signature: a task call to send later. ``task`` may be a signature dict, as carried by messages."""
         return Signature(task, args, kwargs, options, immutable=immutable, app=self)
 
-    def _run_here(self, task: BaseTask, message: TaskMessage, *, throw: bool) -> EagerResult:
+    def _run_eagerly(self, task: BaseTask, message: TaskMessage, *, throw: bool) -> EagerResult:
         return eager.run(task, message, throw=throw)
 
 
 class StepList(list[Any]):
-    """Boot steps for one blueprint, classes or "module:Class", with the methods of the sets that Celery has there."""
+    """A blueprint's extra boot steps (classes or "module:Class"), with the set methods that Celery code calls."""
 
     def add(self, step: Any) -> None:
-        """Add a step. Harmless twice."""
+        """Add a step, unless it is already present."""
         if step not in self:
             self.append(step)
 
     def update(self, steps: Iterable[Any]) -> None:
-        """Add several."""
         for step in steps:
             self.add(step)
 
 
-def _values(module: Any) -> Iterable[Any]:
+def _apps_in(module: Any) -> Iterable[Any]:
     return [value for value in getattr(module, "__dict__", {}).values() if isinstance(value, App)]
 
 
@@ -307,27 +344,27 @@ def _task_class(given: Any) -> type[BaseTask]:
     return given
 
 
-def _place_of_caller() -> str:
-    """``file:line`` of whoever called the method that calls this."""
+def _caller_location() -> str:
+    """Return the ``file:line`` from which the calling method was called."""
     caller = sys._getframe(2)
     return f"{caller.f_code.co_filename}:{caller.f_lineno}"
 
 
 @record
 class Discovery:
-    """One call of ``autodiscover_tasks``: import ``module`` of each package, or the packages themselves if it is None.
+    """One call of ``autodiscover_tasks``: import ``module`` from each package, or the package itself if it is None.
 
-    ``packages`` None means Django's installed apps.
+    ``packages=None`` means Django's installed apps.
     """
 
     packages: Packages | None
     module: str | None
 
     def import_modules(self) -> None:
-        """Import the modules. A package may have no such module; it has no tasks then.
+        """Import the modules, skipping packages that have no such module.
 
-        Django is set up before, if its settings are named, so that the modules can import its models. Raises AppError
-        for a package that does not exist, and whatever a module raises.
+        If Django's settings module is configured, set up Django first so that the modules can import models. Raises
+        AppError if a package does not exist. Errors raised by a module propagate.
         """
         if os.environ.get(DJANGO_SETTINGS) and importlib.util.find_spec("django") is not None:
             _set_up_django()
@@ -340,8 +377,8 @@ class Discovery:
             package = importlib.import_module(name)
         except ModuleNotFoundError as exc:
             if exc.name is None or not f"{name}.".startswith(f"{exc.name}."):
-                raise  # the module exists, but something that it imports does not
-            raise AppError(f"no tasks can be looked for in {name!r} (include, autodiscover_tasks): {exc}") from exc
+                raise  # the module exists, but one of its imports is missing
+            raise AppError(f"cannot discover tasks in {name!r} (include, autodiscover_tasks): {exc}") from exc
         within = f"{name}.{self.module}"
         is_package = hasattr(package, "__path__")
         if self.module is not None and is_package and importlib.util.find_spec(within) is not None:
@@ -349,13 +386,15 @@ class Discovery:
 
 
 def django_packages() -> list[str]:
-    """The packages of Django's installed apps. Raises AppError if Django's settings are not named."""
+    """Return the packages of Django's installed apps. Raise AppError if Django's settings module is not set."""
     if not os.environ.get(DJANGO_SETTINGS):
-        raise AppError(f"autodiscover_tasks() without packages finds Django's apps, and {DJANGO_SETTINGS} is not set")
+        raise AppError(
+            f"autodiscover_tasks() without packages uses Django's installed apps, but {DJANGO_SETTINGS} is not set"
+        )
     configs = importlib.import_module("django.apps").apps.get_app_configs()
     return [config.name for config in configs]
 
 
 def _set_up_django() -> None:
-    if not importlib.import_module("django.apps").apps.ready:  # a second time, it would only configure logging again
+    if not importlib.import_module("django.apps").apps.ready:  # a second setup() would only reconfigure logging
         importlib.import_module("django").setup()

@@ -1,6 +1,6 @@
 """Client: the part of an App that sends tasks, with its settings, connections and stores.
 
-Signatures, tasks and what follows a task know their App as a Client. How tasks are defined is in ``app``.
+Signatures, tasks and links see their App as a Client. Defining tasks is in ``app``.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from greenworker.app.project import Project, file_of_maker
 from greenworker.app.registry import Registry
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.events import Events
-from greenworker.app.resources import Reach, Resources, load_app_settings, with_code_values
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of, new_message, send_options, sender_name, serializer_of
-from greenworker.app.send.overrides import KEEPER, Call, calls_made, is_overridden, original
+from greenworker.app.send.overrides import RECORDER, SendCall, calls_made, is_overridden, original
 from greenworker.app.send.routes import Router, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
 from greenworker.app.send.templates import Drafts
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
+from greenworker.app.services import Reach, Resources, load_app_settings, with_code_values
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -45,14 +45,17 @@ from greenworker.settings.urls import is_rpc
 
 logger = logging.getLogger(__name__)
 
-FAR_ETA = 60.0  # seconds; nearer ones wait in the worker, whose timer is more exact than RabbitMQ's whole seconds
-MANY_QUEUES = ("fanout", "headers")  # exchange types that may reach several queues; a parked message returns to one
+FAR_ETA = 60.0  # seconds; nearer ETAs wait in the worker, whose timer is more precise than RabbitMQ's whole seconds
+MULTI_QUEUE_EXCHANGES = (
+    "fanout",
+    "headers",
+)  # these may route to several queues, but a parked message returns to only one
 
 
 class Client(ABC):
-    """Base of App, whose docstring says more."""
+    """The base class of App, which documents it."""
 
-    tasks: Registry[Any]  # of Tasks, which know their App as a Client
+    tasks: Registry[Any]  # holds Tasks; that class imports this module, so it cannot be named here
 
     def __init__(
         self,
@@ -70,13 +73,14 @@ class Client(ABC):
         self.router = router
         self._config = Path(config) if config is not None else None
         if name.endswith(".ini") and config is None:
-            logger.warning("App(%r) has that as its name, and reads no file: write App(NAME, config=%r)", name, name)
+            logger.warning("App(%r) uses that as its name and reads no file: write App(NAME, config=%r)", name, name)
         self._broker = broker
         self._results_url = results
         self._clock = clock or SystemClock()
         self._resources = Resources(self._load)
-        self._made_in = file_of_maker(self)
-        self._project: tuple[Settings | None, Project | None] = None, None  # what is true with these settings
+        self._defining_file = file_of_maker(self)
+        # Cached, with the settings it was derived from
+        self._project: tuple[Settings | None, Project | None] = None, None
         self._reply_to = str(uuid.uuid4())
         self._drafts = Drafts()
         self.lost_work = StaleLocks(self)
@@ -88,39 +92,41 @@ class Client(ABC):
 
     @property
     def settings(self) -> Settings:
-        """The settings in force, read at first use. Raises SettingsError, which lists all mistakes."""
+        """The effective settings, loaded on first use. Raises SettingsError, which lists every mistake."""
         return self._resources.settings.get()
 
     @property
     def config_file(self) -> Path | None:
-        """The INI file that the code names (``config=``)."""
+        """The INI file passed as ``config=``."""
         return self._config
 
     @property
     def task_defaults(self) -> TaskDefaults:
-        """The task options that the settings in force give to all tasks."""
+        """The default task options from the effective settings."""
         return self._resources.task_defaults
 
     @property
     def project(self) -> Project | None:
-        """What tells this App's tasks from those of other projects; None if it shares no broker with them."""
+        """The identity that separates this App's tasks from other projects'; None if it shares no broker with them."""
         settings = self.settings
         if self._project[0] is not settings:
-            shares = self._made_in is not None and has_shared_broker(settings)
-            self._project = settings, Project(self._made_in, self.tasks) if shares and self._made_in else None
+            shares = self._defining_file is not None and has_shared_broker(settings)
+            self._project = (
+                settings,
+                Project(self._defining_file, self.tasks) if shares and self._defining_file else None,
+            )
         return self._project[1]
 
     def use_settings(self, settings: Settings) -> Settings:
-        """Use ``settings`` instead of loading them, as the worker does with its own. Returns the settings now in force.
+        """Use ``settings`` instead of loading them, as the worker does, and return the effective settings.
 
-        These have the URLs that the app's code gives (``broker=``, ``results=``) where ``settings`` has only the
-        default.
+        URLs given in code (``broker=``, ``results=``) replace those that ``settings`` leaves at the default.
         """
         self.close()
         if self._config is not None and not any(origin.kind == "file" for origin in settings.origins.values()):
             logger.warning(
-                "App(config=%r) is not read here, and no other file is, so that senders may use another broker: "
-                "name it with -C %s or GREENWORKER_CONFIG",
+                "App(config=%r) is ignored here and no other file was given, so senders may use a different broker: "
+                "pass it with -C %s or GREENWORKER_CONFIG",
                 str(self._config),
                 self._config,
             )
@@ -129,7 +135,7 @@ class Client(ABC):
 
     @contextmanager
     def lent(self, settings: Settings) -> Iterator[None]:
-        """For tests: use ``settings``, with new connections, for the length of the block."""
+        """Use ``settings``, with new connections, within the block. For tests."""
         own, self._resources = self._resources, Resources(lambda: settings)
         try:
             yield
@@ -139,15 +145,15 @@ class Client(ABC):
 
     @property
     def publisher(self) -> Publisher:
-        """Publishes the App's messages. Raises BrokerError or StateFolderError when it cannot be opened."""
+        """The publisher for the App's messages. Raises BrokerError or StateFolderError if it cannot be opened."""
         return self._resources.reach(self._resources.publisher.get)
 
     @property
     def outage_timeout(self) -> float | None:
-        """For how many seconds the caller waits out a broker outage when it publishes; None if it is not a task.
+        """The seconds for which the caller waits out a broker outage when publishing; None if it is not a task.
 
-        Threads that a task has started have no task context, so everything in a worker counts as a task, except for the
-        worker's own loop, which must not be held up.
+        Threads started by a task have no task context, so all code in a worker is treated as a task, except the
+        worker's own loop, which must not block.
         """
         worker_thread = self._resources.worker_thread
         if worker_thread is None or (CURRENT.get() is None and threading.get_ident() == worker_thread):
@@ -157,25 +163,25 @@ class Client(ABC):
         return outages.TASK_PUBLISH_TIMEOUT if is_default else settings.broker.publish_timeout
 
     def use_publisher(self, publisher: Publisher) -> None:
-        """Send through ``publisher``, which its maker closes."""
+        """Send through ``publisher``. The caller is responsible for closing it."""
         self._resources.publisher.set(publisher)
 
     @property
     def results(self) -> ResultStore:
-        """Where results are read and stored. Raises ResultsError or StateFolderError when it cannot be opened."""
+        """The result store. Raises ResultsError or StateFolderError if it cannot be opened."""
         return self._resources.reach(self._resources.results.get)
 
     def use_results(self, results: ResultStore) -> None:
-        """Read and store results through ``results``, which its maker (the worker) starts and stops."""
+        """Use ``results`` as the result store. The caller (the worker) starts and stops it."""
         self._resources.results.set(results)
 
     @property
     def limits(self) -> LimitStore:
-        """Keeps the limits that processes share. Raises AppError if neither broker nor results store can keep them."""
+        """The store of shared limits. Raises AppError if neither the broker nor the result store can hold them."""
         return self._resources.reach(self._resources.limits.get)
 
     def use_limits(self, limits: LimitStore) -> None:
-        """Keep shared limits in ``limits``, which its maker closes."""
+        """Use ``limits`` as the store of shared limits. The caller is responsible for closing it."""
         self._resources.limits.set(limits)
 
     def use_worker(
@@ -184,32 +190,34 @@ class Client(ABC):
         tell_event: Callable[[str, Mapping[str, Any]], None],
         reach: Reach,
     ) -> None:
-        """Called by the worker that runs this App's tasks: it brings its own ways to run coroutines, to send events,
-        and to reach publisher and stores from any thread.
+        """Attach the worker that runs this App's tasks.
+
+        The worker supplies functions to run coroutines, to send events, and to access the publisher and stores from any
+        thread.
         """
         resources = self._resources
-        resources.run_coroutine, resources.tell_event, resources.reach = run_coroutine, tell_event, reach
+        resources.run_coroutine, resources.send_event, resources.reach = run_coroutine, tell_event, reach
         resources.worker_thread = threading.get_ident()
 
     def run_coroutine(self, body: Coroutine[Any, Any, Any]) -> Any:
-        """Run ``body`` to its end, on the worker's event loop or, outside of workers, on a new one."""
+        """Run ``body`` to completion on the worker's event loop, or on a new loop outside a worker."""
         return self._resources.run_coroutine(body)
 
     def tell_event(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Send monitors an event of type ``kind`` from this worker; does nothing outside of workers."""
-        self._resources.tell_event(kind, fields)
+        """Send an event of type ``kind`` from this worker to monitors. Does nothing outside a worker."""
+        self._resources.send_event(kind, fields)
 
     @property
     def control(self) -> Control:
-        """Sends remote-control commands to the nodes on this App's broker."""
+        """The remote-control client for the nodes on this App's broker."""
         return Control(self)
 
     def events(self, timeout: float | None = None) -> Events:
-        """Iterates over the events of nodes and clients; ends when none has come for ``timeout`` seconds."""
+        """Return an iterator over node and client events, which stops after ``timeout`` seconds without one."""
         return Events(self, timeout)
 
     def close(self) -> None:
-        """Close the connections and stores that the App opened. It opens new ones if it is used again."""
+        """Close the connections and stores that the App opened. They are reopened on next use."""
         self._resources.close()
 
     def __enter__(self) -> Self:
@@ -226,14 +234,14 @@ class Client(ABC):
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[SendOptions],
     ) -> AsyncResult:
-        """Send a task by name, whether this process knows it or not; returns when the broker has confirmed it.
+        """Send a task by name, registered here or not, and return once the broker has confirmed it.
 
-        If an equal unique task is waiting or running, nothing is sent, and that task's result is returned, with
-        ``duplicate`` set. Takes the options of ``Task.apply_async``, and raises the same.
+        If an equal unique task is waiting or running, nothing is sent and that task's result is returned with
+        ``duplicate`` set. Options and errors are the same as for ``Task.apply_async``.
         """
-        keeper = KEEPER.get()
-        if keeper is not None and keeper.app is self:
-            return self.AsyncResult(keeper.keep(name, args, kwargs, options))
+        recorder = RECORDER.get()
+        if recorder is not None and recorder.app is self:
+            return self.AsyncResult(recorder.record(name, args, kwargs, options))
         if self.settings.task.always_eager:
             return self._send_eagerly(name, args, kwargs, options)
         outgoing = self.prepare(name, args, kwargs, options)
@@ -244,7 +252,7 @@ class Client(ABC):
     def prepare(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
     ) -> Outgoing:
-        """Build what ``send_task`` publishes for the same arguments."""
+        """Build the message that ``send_task`` would publish for the same arguments."""
         settings = self.settings
         routed = route(self.router, settings.routes, name, args, kwargs, options)
         task = self.tasks.find(name)
@@ -253,9 +261,9 @@ class Client(ABC):
             message = self.message(name, args, kwargs, merged)
             add_lock(message, task, self.project)
             return self._addressed(message, merged)
-        draft = self._drafts.find(name, merged, settings)
-        if draft is not None:
-            return draft.outgoing(self.message(name, args, kwargs, {}), self._clock.utcnow())
+        template = self._drafts.find(name, merged, settings)
+        if template is not None:
+            return template.outgoing(self.message(name, args, kwargs, {}), self._clock.utcnow())
         message = self.message(name, args, kwargs, merged)
         outgoing = self._addressed(message, merged)
         self._drafts.keep(merged, settings, message, outgoing)
@@ -264,14 +272,14 @@ class Client(ABC):
     def prepare_all(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
     ) -> list[Outgoing]:
-        """As ``prepare``, by way of the project's own ``apply_async`` and ``send_task`` if it has overridden them.
+        """Like ``prepare``, but go through the project's overrides of ``apply_async`` and ``send_task``, if any.
 
-        These may make several messages of it, or none.
+        An override may produce several messages, or none.
         """
         task = self.tasks.find(name)
         if not is_overridden(self, task):
             return [self.prepare(name, args, kwargs, options)]
-        calls = calls_made(self, task, Call(name, args, kwargs, options))
+        calls = calls_made(self, task, SendCall(name, args, kwargs, options))
         return [self.prepare(each.name, each.args, each.kwargs, each.options) for each in calls]
 
     def _addressed(self, message: TaskMessage, options: SendOptions) -> Outgoing:
@@ -287,10 +295,10 @@ class Client(ABC):
     def _send_eagerly(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: SendOptions
     ) -> EagerResult:
-        """Run the task here. Its message is encoded and decoded first, so that arguments arrive as in a worker."""
+        """Run the task in this process. Encode and decode its message first, so arguments arrive as in a worker."""
         task = self.tasks[name]
         message = decode_task(self.prepare(name, args, kwargs, options).envelope, SERIALIZERS)
-        return self._run_here(task, message, throw=self.settings.task.eager_propagates)
+        return self._run_eagerly(task, message, throw=self.settings.task.eager_propagates)
 
     def apply(
         self,
@@ -301,9 +309,9 @@ class Client(ABC):
         *,
         throw: bool | None,
     ) -> EagerResult:
-        """Run ``task`` here and now: see Task.apply."""
+        """Run ``task`` eagerly (see Task.apply)."""
         message = self.message(task.name, args, kwargs, send_options(task.name, task, options), reply_to=self._reply_to)
-        return self._run_here(task, message, throw=self.settings.task.eager_propagates if throw is None else throw)
+        return self._run_eagerly(task, message, throw=self.settings.task.eager_propagates if throw is None else throw)
 
     @abstractmethod
     def bulk(self, calls: Iterable[Any]) -> list[AsyncResult]:
@@ -319,14 +327,14 @@ class Client(ABC):
         immutable: bool = False,
         **options: Any,
     ) -> Any:
-        """See App.signature. Signatures are made of this class, so their type cannot stand here."""
+        """See App.signature. Signature imports this module, so the return type cannot be named here."""
 
     @abstractmethod
-    def _run_here(self, task: Any, message: TaskMessage, *, throw: bool) -> EagerResult:
-        """Run ``task`` on ``message``, in this process."""
+    def _run_eagerly(self, task: Any, message: TaskMessage, *, throw: bool) -> EagerResult:
+        """Run ``task`` on ``message`` in this process."""
 
     def _reply_address(self) -> str:
-        """What ``reply_to`` is by default. With ``rpc://`` it is the queue for results, which is declared if needed."""
+        """Return the default ``reply_to``. With ``rpc://`` this is the result queue, which is declared if needed."""
         settings = self.settings
         if not is_rpc(settings.results.url) or settings.task.always_eager:
             return self._reply_to
@@ -342,7 +350,7 @@ class Client(ABC):
         *,
         reply_to: str | None = None,
     ) -> TaskMessage:
-        """The message of a new call from this process. If a worker runs a task here, that becomes the parent."""
+        """Build the message for a new call. If a worker is running a task in this context, that task is the parent."""
         return new_message(
             name,
             args,
@@ -364,10 +372,9 @@ class Client(ABC):
         serializer: str | None = None,
         compression: str | None = None,
     ) -> Outgoing:
-        """``message``, encoded and addressed: to ``queue``, else to ``exchange`` and ``routing_key``, else to the
-        default queue.
+        """Encode ``message`` and address it to ``queue``, or ``exchange`` and ``routing_key``, or the default queue.
 
-        The defaults of serializer and compression are in ``[task]``. Raises EncodeError.
+        The serializer and compression default to the ``[task]`` settings. Raises EncodeError.
         """
         envelope = self._encode(message, serializer, compression)
         if queue is None and exchange:
@@ -375,7 +382,7 @@ class Client(ABC):
         spec = self.queue_spec(queue or routing_key or self.settings.task.default_queue)
         if not spec.exchange:
             return Outgoing(envelope, spec.name, "", spec, self._broker_delay(message))
-        delay = 0.0 if spec.exchange_type in MANY_QUEUES else self._broker_delay(message)
+        delay = 0.0 if spec.exchange_type in MULTI_QUEUE_EXCHANGES else self._broker_delay(message)
         return Outgoing(envelope, routing_key or spec.routing_key or spec.name, spec.exchange, spec, delay)
 
     def _encode(self, message: TaskMessage, serializer: str | None, compression: str | None) -> Envelope:
@@ -397,18 +404,17 @@ class Client(ABC):
         return signed
 
     def _broker_delay(self, message: TaskMessage) -> float:
-        """Seconds that the broker holds ``message`` back: a task with a far ETA waits there, and not in a worker."""
+        """Return the seconds for the broker to delay ``message``. A distant ETA waits there rather than in a worker."""
         if message.eta is None:
             return 0.0
         delay = (message.eta - self._clock.utcnow()).total_seconds()
         return delay if delay >= FAR_ETA else 0.0
 
     def outgoing_retry(self, message: TaskMessage, retry: Retry, queue: str) -> Outgoing:
-        """The next try of a message that came from ``queue``. It goes back there, unless the retry names another
-        target.
+        """Build the retry of a message that came from ``queue``. It returns there unless the retry names a target.
 
-        It goes straight to the queue: a fanout or topic exchange would deliver it to other queues too. It keeps the
-        serializer that the message came with, and is compressed like other messages of its task.
+        It is sent directly to the queue, because a fanout or topic exchange would deliver it to other queues too. It
+        keeps the original serializer, and is compressed like the task's other messages.
         """
         message = with_own_lock(message, self.tasks.find(message.task), self.project)
         given = retry.signature
@@ -431,16 +437,17 @@ class Client(ABC):
         return None if task is None else task.compression
 
     def queue_spec(self, name: str) -> QueueSpec:
-        """The queue of that name, as ``[queue NAME]`` describes it."""
+        """Return the declaration of the named queue, as ``[queue NAME]`` describes it."""
         return queue_spec(self.settings, name)
 
     def result_of(self, outgoing: Outgoing, others: Mapping[str, str]) -> AsyncResult:
-        """The result of a task that was sent, or of the equal unique task found instead (``others``: see
-        ``unique.publish_locked``).
+        """Return the result of a sent task, or of the equal unique task that was found instead.
+
+        ``others`` is the mapping that ``unique.publish_locked`` fills.
         """
         task_id, ignored = id_of(outgoing), bool(outgoing.envelope.headers.get("ignore_result"))
         return AsyncResult(others.get(task_id, task_id), self, ignored=ignored, duplicate=task_id in others)
 
     def AsyncResult(self, task_id: str) -> AsyncResult:  # noqa: N802 - Celery's name
-        """The result of a task that was sent with this id."""
+        """Return the result of the task with this id."""
         return AsyncResult(task_id, self)

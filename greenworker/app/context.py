@@ -1,8 +1,8 @@
-"""The context of a running task, which is what ``self.request`` returns, and how the current one is found.
+"""The context of a running task (what ``self.request`` returns), and how to find the current one.
 
-The worker sets CURRENT in a new ``contextvars.Context`` for every run. Calling a task like a function sets it for the
-length of that call, so that ``self.request`` can tell the two apart. For a worker's run, CURRENT holds the run itself,
-which makes its TaskContext when asked: most tasks never ask, and for 10,000 sleeping tasks this saves 4 MB.
+The worker sets CURRENT in a new ``contextvars.Context`` for every run. Calling a task as a function sets it for the
+duration of that call, so ``self.request`` can distinguish the two. In a worker, CURRENT holds the run itself, which
+creates its TaskContext lazily: most tasks never ask for it, and this saves 4 MB for 10,000 sleeping tasks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from greenworker.protocol.message import Envelope, TaskMessage, decode_again
 class TaskContext:
     """One run of one task. Names are Celery's; ``eta`` and ``expires`` are aware UTC datetimes, limits are seconds.
 
-    Filled in by whoever starts the run, except for ``max_retries`` (by ``Task.retry``) and ``entered`` (by
+    The code that starts the run fills it in, except for ``max_retries`` (set by ``Task.retry``) and ``entered`` (set by
     ``Task.__call__``).
     """
 
@@ -55,30 +55,30 @@ class TaskContext:
     origin: str | None = None
     acks_late: bool = True
     queue: str | None = None  # the queue that the message came from
-    max_retries: int | None = None  # what this run passed to Task.retry; autoretry in the same run keeps to it
+    max_retries: int | None = None  # the value that this run passed to Task.retry; autoretry in the same run honors it
     entered: bool = False  # a subclass's __call__ has called Task.__call__, which runs the body
-    caller: TaskContext | None = None  # for a direct call: the context it was made in
+    caller: TaskContext | None = None  # for a direct call: the caller's context
     message: TaskMessage | None = None  # the message that the worker received; None for a direct call
-    envelope: Callable[[], Envelope] | None = None  # reads that message again
-    came: TaskMessage | None = None  # see ``as_it_came``
+    envelope: Callable[[], Envelope] | None = None  # re-reads that message
+    came: TaskMessage | None = None  # the cache of ``original_message``
 
     def task_context(self) -> TaskContext:
-        """Itself: see HasContext."""
+        """Return self (see HasContext)."""
         return self
 
     @property
     def timelimit(self) -> tuple[float | None, float | None]:
-        """The hard and the soft time limit, in seconds, as Celery's messages carry them."""
+        """The hard and soft time limits in seconds, as Celery's messages carry them."""
         return self.time_limit, self.soft_time_limit
 
     def as_it_came(self) -> TaskMessage | None:
-        """``message`` as it was before the body changed the lists and mappings in its arguments."""
+        """Return ``message`` as it arrived, before the task mutated any lists or dicts in its arguments."""
         if self.came is None and self.message is not None and self.envelope is not None:
             self.came = decode_again(self.envelope(), self.message)
         return self.came or self.message
 
     def get(self, name: str, default: Any = None) -> Any:
-        """The attribute of that name, or ``default``."""
+        """Return the named attribute, or ``default``."""
         return getattr(self, name, default)
 
     @classmethod
@@ -92,9 +92,9 @@ class TaskContext:
         queue: str | None = None,
         ignore_result: bool | None = None,
     ) -> TaskContext:
-        """The context of a worker's run of ``message``.
+        """Build the context for a worker's run of ``message``.
 
-        ``ignore_result`` None: as the message says, if it does.
+        If ``ignore_result`` is None, the message's own value is used.
         """
         return cls(
             id=message.id,
@@ -129,23 +129,23 @@ class TaskContext:
 
 
 class HasContext(Protocol):
-    """What CURRENT holds: a TaskContext, or a worker's run, which makes its own at the first call."""
+    """The value of CURRENT: a TaskContext, or a worker's run, which creates its context lazily."""
 
     def task_context(self) -> TaskContext:
-        """The same object at every call."""
+        """Return the context, which is the same object on every call."""
 
 
 CURRENT: ContextVar[HasContext | None] = ContextVar("greenworker_task", default=None)
 
 
 def current_context() -> TaskContext | None:
-    """The context of the innermost task that runs, or was called directly, here; None outside of tasks."""
+    """Return the context of the innermost running or directly called task, or None outside a task."""
     current = CURRENT.get()
     return None if current is None else current.task_context()
 
 
 def worker_context() -> TaskContext | None:
-    """The context of the task that a worker runs here, also while it calls others directly; None outside of workers."""
+    """Return the context of the task that the worker is running, skipping direct calls. None outside a worker."""
     context = current_context()
     while context is not None and context.called_directly:
         context = context.caller
@@ -154,7 +154,7 @@ def worker_context() -> TaskContext | None:
 
 @contextmanager
 def direct_call(task: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[TaskContext]:
-    """Make a direct call of ``task`` current for the length of the block."""
+    """Make a direct call of ``task`` the current context within the block."""
     context = TaskContext(task=task, args=args, kwargs=kwargs, called_directly=True, caller=current_context())
     with running(context):
         yield context
@@ -162,7 +162,7 @@ def direct_call(task: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> It
 
 @contextmanager
 def running(context: TaskContext) -> Iterator[None]:
-    """Make ``context`` current for the length of the block."""
+    """Make ``context`` the current context within the block."""
     token = CURRENT.set(context)
     try:
         yield

@@ -1,8 +1,8 @@
-"""Eager runs: ``Task.apply``, and every send under ``always_eager``, run the task at once, without broker and worker.
+"""Eager execution: ``Task.apply``, and every send under ``always_eager``, run the task without broker or worker.
 
-As in Celery, retries follow without delay, and time limits, ETA and expiry are ignored. Links are sent with
-``apply_async``; under ``always_eager`` they therefore run here, too. Hooks and the signals of a run (task_prerun,
-task_success, task_failure, task_retry, task_postrun) are called as in a worker.
+As in Celery, retries run without delay, and time limits, ETA and expiry are ignored. Links are sent with
+``apply_async``, so under ``always_eager`` they run here too. Hooks and task signals (task_prerun, task_success,
+task_failure, task_retry, task_postrun) fire as they do in a worker.
 """
 
 from __future__ import annotations
@@ -30,61 +30,63 @@ from greenworker.signals import task_failure, task_postrun, task_prerun, task_re
 
 
 def run(task: Task, message: TaskMessage, *, throw: bool) -> EagerResult:
-    """Run ``task`` on ``message``, and its retries. With ``throw``, the exception of a failed task is raised here."""
+    """Run ``task`` on ``message``, including its retries. With ``throw``, re-raise a failed task's exception."""
     while True:
         context = _context(task, message)
         with running(context):
-            state, value = _one_try(task, context, message)
+            state, value = _run_once(task, context, message)
         if state != RETRY:
             break
         message, _ = retry_message(context.as_it_came() or message, value, datetime.now(UTC))
     if state == FAILURE and throw:
         raise value
     result = None if state in {IGNORED, REJECTED} else value
-    trace = _info(value).traceback if state == FAILURE else None
+    trace = _exception_info(value).traceback if state == FAILURE else None
     return EagerResult(task.app, ResultMeta.of(message, state, result, traceback=trace, date_done=datetime.now(UTC)))
 
 
-def _one_try(task: Task, context: TaskContext, message: TaskMessage) -> tuple[str, Any]:
-    """Run the body once, with its hooks and signals. Returns the state, and what the body returned or raised."""
-    task_prerun.send(task, **_call(message), task=task)
-    state, value = PENDING, None  # reported by task_postrun if a hook or Ctrl-C ends the run
+def _run_once(task: Task, context: TaskContext, message: TaskMessage) -> tuple[str, Any]:
+    """Run the body once, with its hooks and signals. Return the state and the return value or exception."""
+    task_prerun.send(task, **_signal_arguments(message), task=task)
+    state, value = PENDING, None  # reported by task_postrun if a hook or Ctrl-C aborts the run
     try:
         _call_hooks(hooks.before(task, message))
         began = time.monotonic()
-        state, value = _perform(task, context)
-        _follow(task, context, message, state, value, runtime=time.monotonic() - began)
+        state, value = _run_body(task, context)
+        _finish(task, context, message, state, value, runtime=time.monotonic() - began)
     finally:
-        task_postrun.send(task, **_call(message), task=task, retval=value, state=state)
+        task_postrun.send(task, **_signal_arguments(message), task=task, retval=value, state=state)
     return state, value
 
 
-def _perform(task: Task, context: TaskContext) -> tuple[str, Any]:
+def _run_body(task: Task, context: TaskContext) -> tuple[str, Any]:
     body = task.__call__ if task.has_own_call else task.run
     try:
         value = body(*context.args, **context.kwargs)
         return SUCCESS, task.app.run_coroutine(value) if task.is_coroutine else value
     except Exception as raised:
         exc = deciding_exception(task, context, raised)
-    asked = {Retry: RETRY, Ignore: IGNORED, Reject: REJECTED}
-    return next((state for kind, state in asked.items() if isinstance(exc, kind)), FAILURE), exc
+    states = {Retry: RETRY, Ignore: IGNORED, Reject: REJECTED}
+    return next((state for kind, state in states.items() if isinstance(exc, kind)), FAILURE), exc
 
 
-def _follow(task: Task, context: TaskContext, message: TaskMessage, state: str, value: Any, *, runtime: float) -> None:
-    """After a run that ended in ``state``: send its links or errbacks, call its hooks, then send the signal."""
+def _finish(task: Task, context: TaskContext, message: TaskMessage, state: str, value: Any, *, runtime: float) -> None:
+    """Handle a run that ended in ``state``: send its links or errbacks, call its hooks, then send the signal."""
     if state == SUCCESS:
         _send_links(task.app, message, value)
         _call_hooks(hooks.after(task, message, SUCCESS, value, None))
         task_success.send(task, result=value, runtime=runtime)
     elif state == RETRY:
-        info = _info(value.exc or value)
+        info = _exception_info(value.exc or value)
         _call_hooks(hooks.after(task, message, RETRY, value.exc, info))
         task_retry.send(task, request=context, reason=value, einfo=ExceptionInfo(value, info.traceback))
     elif state == FAILURE:
-        info = _info(value)
+        info = _exception_info(value)
         _run_errbacks(task.app, context, message, value, info.traceback)
         _call_hooks(hooks.after(task, message, FAILURE, value, info))
-        task_failure.send(task, **_call(message), exception=value, traceback=value.__traceback__, einfo=info)
+        task_failure.send(
+            task, **_signal_arguments(message), exception=value, traceback=value.__traceback__, einfo=info
+        )
 
 
 def _context(task: Task, message: TaskMessage) -> TaskContext:
@@ -99,16 +101,16 @@ def _context(task: Task, message: TaskMessage) -> TaskContext:
 
 
 def _copied(message: TaskMessage) -> TaskMessage:
-    """For a retry: the body may change the lists in its arguments."""
+    """Copy the arguments for a retry, because the body may mutate them."""
     try:
         args, kwargs = copy.deepcopy((message.args, message.kwargs))
-    except Exception:  # an eager run takes what no message could carry, such as an open file, and shares it
+    except Exception:  # an eager run accepts values that no message could carry, such as an open file; share those
         return message
     return replace(message, args=args, kwargs=kwargs)
 
 
-def _call(message: TaskMessage) -> dict[str, Any]:
-    """The arguments of a signal that describe the call."""
+def _signal_arguments(message: TaskMessage) -> dict[str, Any]:
+    """Return the signal arguments that describe the call."""
     return {"task_id": message.id, "args": message.args, "kwargs": message.kwargs}
 
 
@@ -125,11 +127,11 @@ def _run_errbacks(app: Client, context: TaskContext, message: TaskMessage, exc: 
         following.signature.apply(following.args, **following.options)
 
 
-def _info(exc: BaseException) -> ExceptionInfo:
+def _exception_info(exc: BaseException) -> ExceptionInfo:
     return ExceptionInfo(exc, traceback_text(exc, exc.__traceback__))
 
 
 def _call_hooks(calls: Iterable[HookCall]) -> None:
-    """Call them. An exception of a hook reaches the caller, as in Celery; a worker would only log it."""
+    """Call the hooks. As in Celery, a hook's exception reaches the caller; a worker would only log it."""
     for hook in calls:
         hook.call()

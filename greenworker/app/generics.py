@@ -1,6 +1,7 @@
 """The type variables of tasks, signatures and results.
 
-Their defaults hold for ``Task`` and ``AsyncResult`` without types in brackets. Python itself knows them from 3.13 on.
+The defaults apply to ``Task`` and ``AsyncResult`` without type arguments. Python supports them at run time only from
+3.13.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ if TYPE_CHECKING:
     from typing_extensions import ParamSpec, TypeVar
 
     Arguments = ParamSpec("Arguments", default=...)
-    Returned_co = TypeVar("Returned_co", covariant=True, default=Any)  # the result of a task
-    Called_co = TypeVar("Called_co", covariant=True, default=Returned_co)  # what a direct call of it returns
+    Returned_co = TypeVar("Returned_co", covariant=True, default=Any)  # the task's result
+    Called_co = TypeVar("Called_co", covariant=True, default=Returned_co)  # what a direct call returns
 else:
     from typing import ParamSpec, TypeVar
 

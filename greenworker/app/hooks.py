@@ -1,7 +1,7 @@
-"""Hooks: the methods of a task class that are called before and after each run, and the order of the calls.
+"""Task hooks: the methods of a task class that are called before and after each run, and their order.
 
-A worker calls them in the task's slot and context (middleware/hooks.py), an eager run in the caller's. A class notes in
-``hooks`` which of them it overrides, so that tasks without hooks cost nothing.
+A worker calls them in the task's slot and context (middleware/hooks.py); an eager run calls them in the caller's. Each
+class lists the hooks that it overrides in ``hooks``, so tasks without hooks cost nothing.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from greenworker.protocol.results import FAILURE, RETRY, SUCCESS
 
 AFTER = {SUCCESS: "on_success", FAILURE: "on_failure", RETRY: "on_retry"}
 HOOKS = ("before_start", *AFTER.values(), "after_return")
-FINAL = (SUCCESS, FAILURE)  # states in which a task has returned; after RETRY it runs again
+FINAL = (SUCCESS, FAILURE)  # the task has finished in these states; after RETRY it runs again
 
 
 @dataclass(frozen=True, slots=True)
 class ExceptionInfo:
-    """The exception of a run, with its traceback as text, as results have it."""
+    """A run's exception, with its traceback as text, as stored in results."""
 
     exception: BaseException
     traceback: str
@@ -36,16 +36,16 @@ class ExceptionInfo:
 
 
 class TaskHooks:
-    """The hooks. They do nothing here; a subclass of Task overrides those that it needs."""
+    """The hooks, as no-ops. A Task subclass overrides the ones that it needs."""
 
-    hooks: frozenset[str] = frozenset()  # those that the class overrides
+    hooks: frozenset[str] = frozenset()  # the names of the hooks that the class overrides
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         cls.hooks = frozenset(name for name in HOOKS if getattr(cls, name) is not getattr(TaskHooks, name))
 
     def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Called before the body, and before its time limits begin."""
+        """Called before the body runs and before its time limits start."""
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Called when the body has returned ``retval``."""
@@ -58,7 +58,7 @@ class TaskHooks:
         kwargs: Mapping[str, Any],
         einfo: ExceptionInfo,
     ) -> None:
-        """Called when the task has failed with ``exc``, such as TimeLimitExceeded if it ran for too long."""
+        """Called when the task has failed with ``exc``, for example TimeLimitExceeded."""
 
     def on_retry(
         self,
@@ -68,7 +68,7 @@ class TaskHooks:
         kwargs: Mapping[str, Any],
         einfo: ExceptionInfo,
     ) -> None:
-        """Called when the task will run again; ``exc`` is the reason, if there is one."""
+        """Called when the task will be retried. ``exc`` is the reason, if any."""
 
     def after_return(  # noqa: PLR0917 - the order is Celery's
         self,
@@ -83,14 +83,14 @@ class TaskHooks:
 
 
 class HookCall(NamedTuple):
-    """A hook and the arguments to call it with."""
+    """A hook bound to its arguments."""
 
     name: str
     call: Callable[[], Any]
 
 
 def before(task: TaskHooks, message: TaskMessage) -> Iterator[HookCall]:
-    """The hooks to call before the run of ``message``."""
+    """Yield the hooks to call before running ``message``."""
     if "before_start" in task.hooks:
         yield _call(task, "before_start", message.id, message.args, message.kwargs)
 
@@ -98,7 +98,7 @@ def before(task: TaskHooks, message: TaskMessage) -> Iterator[HookCall]:
 def after(
     task: TaskHooks, message: TaskMessage, state: str, value: Any, einfo: ExceptionInfo | None
 ) -> Iterator[HookCall]:
-    """The hooks to call after the run of ``message`` ended in ``state``; ``value`` is what it returned or raised."""
+    """Yield the hooks to call after a run ended in ``state``. ``value`` is its return value or exception."""
     run = (message.id, message.args, message.kwargs)
     name = AFTER[state]
     if name in task.hooks:

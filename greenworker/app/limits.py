@@ -1,4 +1,4 @@
-"""The limits of a task, from its options and from the operator's ``[limit PATTERN]``, which counts first."""
+"""A task's limits, from its own options and the operator's ``[limit PATTERN]``, which overrides them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique")
 
 
 class LimitedTask(Protocol):
-    """What is asked of a task here, beside its options."""
+    """The part of a task that this module uses, besides its options."""
 
     name: str
     run: Callable[..., Any]
@@ -23,7 +23,7 @@ class LimitedTask(Protocol):
 
     @property
     def app(self) -> HasSettings:
-        """The App of the task."""
+        """The task's App."""
 
 
 Limited = TypeVar("Limited", bound=LimitedTask)
@@ -31,7 +31,7 @@ Limited = TypeVar("Limited", bound=LimitedTask)
 
 @record
 class LimitOptions:
-    """Each is None if there is no such limit. ``shared_...`` says whether all workers share the limit."""
+    """A task's parsed limits, each None if unset. ``shared_...`` is True if the limit applies across all workers."""
 
     rate_limit: str | float | None
     shared_rate: bool
@@ -41,7 +41,7 @@ class LimitOptions:
 
 
 def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., Any]) -> LimitOptions:
-    """The limits in the options ``given`` for the task of ``function``. Raises ValueError beginning with ``where``."""
+    """Parse the limits in a task's options. Raise ValueError with a message that starts with ``where``."""
     check_scope(f"{where}, rate_scope", given["rate_scope"])
     check_scope(f"{where}, running_scope", given["running_scope"])
     try:
@@ -59,18 +59,18 @@ def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., An
 
 
 def own_options(task: object) -> dict[str, Any]:
-    """The task's options that set limits."""
+    """Return the task's own limit options."""
     return {name: getattr(task, name) for name in OPTIONS}
 
 
 def limits_of(task: LimitedTask) -> LimitOptions:
-    """The limits in force. Raises ValueError for a wrong option of the task, SettingsError for a wrong section."""
+    """Return the effective limits. Raise ValueError for a bad task option, SettingsError for a bad section."""
     options, section = own_options(task), find_section(task.app.settings.limits, task.name)
     own = read_limits(f"task {task.name}", options, task.run)
     if section is None:
         return own
-    said = {name: getattr(section, name) for name in OPTIONS if getattr(section, name) is not None}
+    overrides = {name: getattr(section, name) for name in OPTIONS if getattr(section, name) is not None}
     try:
-        return read_limits(f"[limit] of task {task.name}", options | said, task.run)
+        return read_limits(f"[limit] of task {task.name}", options | overrides, task.run)
     except ValueError as exc:
         raise SettingsError([str(exc)]) from None

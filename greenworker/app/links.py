@@ -1,11 +1,11 @@
 """Finds the tasks to send after a task: its links and the rest of its chain on success, its errbacks on failure.
 
-The rules are Celery's. A link gets the result as its first argument. An errback that this process knows and that takes
-more than one argument is called right here, with ``(request, exc, traceback)``. Any other, and every one with
-``bind=True`` (so that it can retry), is sent as a task, with the failed task's id.
+The rules are Celery's. A link receives the result as its first argument. An errback that is registered in this process
+and takes more than one argument is called inline with ``(request, exc, traceback)``. Any other errback, and every one
+with ``bind=True`` (so that it can retry), is sent as a task with the failed task's id.
 
-Malformed signatures and unsupported kinds (chord, map) are only logged: they do not change the outcome of the task that
-had them in its message.
+Malformed signatures and unsupported kinds (chord, map) are only logged. They do not change the outcome of the task
+whose message carried them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 @record
 class Next:
-    """A task to send: ``args`` are put before the signature's own, ``options`` replace its own."""
+    """A task to send: ``args`` are prepended to the signature's own, and ``options`` override its own."""
 
     signature: Signature
     args: tuple[Any, ...]
@@ -36,33 +36,33 @@ class Next:
 
 
 def after_success(app: Client, message: TaskMessage, value: Any) -> list[Next]:
-    """The links of ``message`` and the next task of its chain, for a task that returned ``value``."""
+    """Return the links of ``message`` and the next task of its chain, for a task that returned ``value``."""
     following = signatures(app, message, message.callbacks, "link")
     if message.chain:
         *later, step = message.chain
         following += signatures(app, message, [step], "chain", later)
     if message.chord:
         logger.error(
-            "Task %s[%s] is part of a chord, and chords are not here: its result is kept, but nobody sends the chord's "
-            "body %s",
+            "Task %s[%s] is part of a chord, but chords are not supported: its result is stored, but the chord's "
+            "body %s will not be sent",
             message.task,
             message.id,
             message.chord.get("task"),
         )
-    family = _family(message)
-    return [Next(each, (value,), family) for each in following]
+    lineage = _lineage(message)
+    return [Next(each, (value,), lineage) for each in following]
 
 
 def after_failure(app: Client, message: TaskMessage) -> tuple[list[Next], list[Signature]]:
-    """The errbacks of ``message``: those to send, and those to call here with ``call``."""
+    """Return the errbacks of ``message``: those to send, and those to call inline with ``call``."""
     errbacks = signatures(app, message, message.errbacks, "link_error")
-    here = [errback for errback in errbacks if _is_called_here(app, errback)]
-    family = _family(message)
-    return [Next(each, (message.id,), family) for each in errbacks if each not in here], here
+    inline = [errback for errback in errbacks if _is_called_inline(app, errback)]
+    lineage = _lineage(message)
+    return [Next(each, (message.id,), lineage) for each in errbacks if each not in inline], inline
 
 
 def call(app: Client, errback: Signature, context: TaskContext, exc: BaseException, traceback: str | None) -> None:
-    """Call ``errback`` for the failed run of ``context``. What it raises is only logged."""
+    """Call ``errback`` for the failed run of ``context``. Its exceptions are only logged."""
     try:
         outcome = errback(context, exc, traceback)
         if inspect.iscoroutine(outcome):
@@ -74,21 +74,21 @@ def call(app: Client, errback: Signature, context: TaskContext, exc: BaseExcepti
 def signatures(
     app: Client, message: TaskMessage, links: Iterable[Any] | None, what: str, later: Sequence[Any] | None = None
 ) -> list[Signature]:
-    """The single tasks that ``links`` stand for. Those that cannot be read are logged and left out.
+    """Expand ``links`` into single tasks. Invalid ones are logged and skipped.
 
-    ``later``: what is to run after each of them, in reverse order, as the option ``chain`` has it.
+    ``later`` is what must run after each of them, in reverse order, as in the ``chain`` option.
     """
     found: list[Signature] = []
     for link in links or ():
         try:
             found += _single_tasks(read_signature(link, app), app, later)
-        except Exception as exc:  # another program may have written it; raising would repeat the task for ever
-            logger.error("Task %s[%s]: its %s is not sent: %s", message.task, message.id, what, exc)
+        except Exception as exc:  # another program may have written it; raising would redeliver the task forever
+            logger.error("Task %s[%s]: cannot send its %s: %s", message.task, message.id, what, exc)
     return found
 
 
 def _single_tasks(signature: Signature, app: Client, later: Sequence[Any] | None) -> Iterator[Signature]:
-    """The tasks to send: the signature itself, the members of a group, or the first of a chain with the rest in it."""
+    """Yield the signature itself, the members of a group, or the first task of a chain with the rest attached."""
     match signature.subtask_type:
         case None:
             yield signature if later is None else signature.set(chain=list(later))
@@ -99,7 +99,7 @@ def _single_tasks(signature: Signature, app: Client, later: Sequence[Any] | None
             first, *rest = _tasks_in(signature)
             yield from _single_tasks(read_signature(first, app), app, [*(later or ()), *reversed(rest)])
         case kind:
-            raise MalformedSignatureError(f"{kind}s are not here ({signature.task})")
+            raise MalformedSignatureError(f"{kind}s are not supported ({signature.task})")
 
 
 def _tasks_in(canvas: Signature) -> list[Any]:
@@ -109,20 +109,20 @@ def _tasks_in(canvas: Signature) -> list[Any]:
     return list(tasks)
 
 
-def _family(message: TaskMessage) -> dict[str, Any]:
+def _lineage(message: TaskMessage) -> dict[str, Any]:
     return {"parent_id": message.id, "root_id": message.root_id or message.id}
 
 
-def _is_called_here(app: Client, errback: Signature) -> bool:
+def _is_called_inline(app: Client, errback: Signature) -> bool:
     task = app.tasks.find(errback.task)
     if task is None or task.bind:
         return False
     run: Any = task.run
     if not errback.immutable:
-        run = functools.partial(run, *errback.args, **errback.kwargs)  # the failure's arguments come after these
+        run = functools.partial(run, *errback.args, **errback.kwargs)  # the failure's arguments follow these
     try:
         kinds = [parameter.kind for parameter in inspect.signature(run).parameters.values()]
     except (TypeError, ValueError):
-        return False  # it does not accept its arguments: sent as a task, it fails with Python's message
+        return False  # it does not accept its arguments: send it as a task, which fails with Python's message
     by_position = kinds.count(inspect.Parameter.POSITIONAL_ONLY) + kinds.count(inspect.Parameter.POSITIONAL_OR_KEYWORD)
     return by_position > 1 or inspect.Parameter.VAR_POSITIONAL in kinds

@@ -1,6 +1,6 @@
 """Finds the App that ``-A`` names: ``shop.tasks:app``, or ``shop.tasks`` if that module has only one.
 
-Names are looked up as Celery does it, so that ``-A proj`` also finds the app of ``proj/celery.py``.
+Names are resolved as in Celery, so ``-A proj`` also finds the app in ``proj/celery.py``.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from greenworker.errors import AppError, AppImportError, GreenworkerError
 
 _NAME = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?")
 PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
-SHOWN_FRAMES = 3  # of a traceback in the app: the place that failed and who called it
+SHOWN_FRAMES = 3  # frames of an import traceback to show: the failing line and its callers
 
 
 Adopt = Callable[[Any, str], App]
 
 
 def load_app(name: str, adopt: Adopt | None = None) -> App:
-    """Import the module of ``module:attribute`` (or ``module``) and all modules with its App's tasks; return the App.
+    """Import ``module:attribute`` (or ``module``) and all of its App's task modules, and return the App.
 
-    ``adopt`` makes an App of a ``celery.Celery`` and of ``name``; without it, a Celery app is an error. The current
-    folder is put first on ``sys.path``, as in Celery. Raises AppError, which says what was looked for, where, and what
-    was found; AppImportError if the app's own code raised.
+    ``adopt`` builds an App from a ``celery.Celery`` and ``name``; without it, a Celery app is an error. As in Celery,
+    the current directory is put first on ``sys.path``. Raises AppError, which says what was expected, where, and what
+    was found, or AppImportError if the app's own code raised.
     """
     module_name, _, attribute = name.partition(":")
     if not _NAME.fullmatch(name):
@@ -49,13 +49,13 @@ def load_app(name: str, adopt: Adopt | None = None) -> App:
     elif isinstance(found, App):
         app = found
     else:
-        raise AppError(f"app {name!r}: expected a greenworker.App, {_description(found)}")
+        raise AppError(f"app {name!r}: expected a greenworker.App, {_describe_value(found)}")
     _import_tasks(app, name)
     return app
 
 
 def _split(module_name: str, name: str) -> tuple[str, str]:
-    """``proj.celery.app`` as ``proj.celery`` and ``app``, if the latter is an attribute and no module."""
+    """Split ``proj.celery.app`` into ``proj.celery`` and ``app`` if the latter is an attribute, not a module."""
     parent, _, last = module_name.rpartition(".")
     is_module = not parent or hasattr(_import(parent, name), "__path__")
     return (module_name, "") if is_module else (parent, last)
@@ -66,12 +66,12 @@ def _import_tasks(app: App, name: str) -> None:
         app.import_tasks()
     except GreenworkerError as exc:
         raise AppError(f"app {name!r}: {exc}") from exc
-    except (Exception, SystemExit) as exc:  # raised by a module of the user's: reported with its place
-        raise AppImportError(_failed(exc, "its tasks", name)) from exc
+    except (Exception, SystemExit) as exc:  # raised by user code: report it with its location
+        raise AppImportError(_describe_import_error(exc, "its tasks", name)) from exc
 
 
 def add_folder() -> None:
-    """Have modules be found in the current folder, too, as in Celery."""
+    """Put the current directory on ``sys.path``, as Celery does."""
     folder = str(Path.cwd())
     if folder not in sys.path:
         sys.path.insert(0, folder)
@@ -84,40 +84,40 @@ def _import(module_name: str, name: str) -> ModuleType:
     except ModuleNotFoundError as exc:
         if exc.name is not None and (module_name == exc.name or module_name.startswith(f"{exc.name}.")):
             raise AppError(_no_module(exc, name, str(Path.cwd()))) from exc
-        raise AppImportError(_failed(exc, module_name, name)) from exc
+        raise AppImportError(_describe_import_error(exc, module_name, name)) from exc
     except GreenworkerError as exc:
         raise AppError(f"app {name!r}: {exc}") from exc
-    except (Exception, SystemExit) as exc:  # raised by the user's code: reported with its place
-        raise AppImportError(_failed(exc, module_name, name)) from exc
+    except (Exception, SystemExit) as exc:  # raised by user code: report it with its location
+        raise AppImportError(_describe_import_error(exc, module_name, name)) from exc
 
 
 def _no_module(exc: ModuleNotFoundError, name: str, folder: str) -> str:
     if "not a package" in str(exc):
         return f"app {name!r}: {exc}; write module:attribute, such as shop.tasks:app"
-    denied = _denied_folder(exc.name or "")
-    hint = f"; this user may not read {denied}" if denied else ""
+    denied = _unreadable_folder(exc.name or "")
+    hint = f"; this user cannot read {denied}" if denied else ""
     return f"app {name!r}: there is no module {exc.name!r} in {folder} or on the Python path{hint}"
 
 
-def _denied_folder(module_name: str) -> Path | None:
-    """A folder that may hold the module but cannot be read. Python skips such folders without a word."""
+def _unreadable_folder(module_name: str) -> Path | None:
+    """Return an unreadable directory that may hold the module. Python silently skips such directories."""
     package = module_name.partition(".")[0]
     folders = (path for entry in sys.path for path in (Path(entry), Path(entry) / package))
     return next((path for path in folders if os.access(path, os.F_OK) and not os.access(path, os.R_OK | os.X_OK)), None)
 
 
-def _failed(exc: BaseException, module_name: str, name: str) -> str:
+def _describe_import_error(exc: BaseException, module_name: str, name: str) -> str:
     lines = [f"app {name!r}: importing {module_name} failed: {type(exc).__name__}: {exc}"]
     if isinstance(exc, SyntaxError) and exc.filename:
         lines.append(f"  {exc.filename}:{exc.lineno}: {(exc.text or '').strip()}")
         return "\n".join(lines)
-    frames = [frame for frame in traceback.extract_tb(exc.__traceback__) if not _is_machinery(frame.filename)]
+    frames = [frame for frame in traceback.extract_tb(exc.__traceback__) if not _is_internal_frame(frame.filename)]
     lines += [f"  {frame.filename}:{frame.lineno}, in {frame.name}: {frame.line}" for frame in frames[-SHOWN_FRAMES:]]
     return "\n".join(lines)
 
 
-def _is_machinery(filename: str) -> bool:
-    """Whether a frame belongs to Python's import system or to greenworker, and not to the user's code."""
+def _is_internal_frame(filename: str) -> bool:
+    """Return True if a frame belongs to Python's import system or to greenworker rather than to user code."""
     return filename.startswith(("<frozen ", PACKAGE)) or filename == importlib.__file__
 
 
@@ -127,7 +127,7 @@ def _attribute(module: ModuleType, attribute: str, name: str) -> Any:
         if not hasattr(found, part):
             apps = _apps(module)
             hint = f"its App is {' or '.join(apps)}" if apps else _module_with_app(module) or "it has no App"
-            raise AppError(f"app {name!r}: {_placed(module)} has no attribute {attribute!r}; {hint}")
+            raise AppError(f"app {name!r}: {_describe_module(module)} has no attribute {attribute!r}; {hint}")
         found = getattr(found, part)
     return found
 
@@ -146,35 +146,35 @@ def _only_app(module: ModuleType, name: str) -> Any:
     if hasattr(module, "__path__") and importlib.util.find_spec(within) is not None:
         return _only_app(_import(within, name), name)
     advice = _module_with_app(module) or "write app = App('shop') in it"
-    raise AppError(f"app {name!r}: {_placed(module)} has no App; {advice}")
+    raise AppError(f"app {name!r}: {_describe_module(module)} has no App; {advice}")
 
 
-def _placed(module: ModuleType) -> str:
-    """A module's name and file; a package without an __init__.py has a folder alone."""
+def _describe_module(module: ModuleType) -> str:
+    """Return a module's name and file, or its directory for a package without an __init__.py."""
     return f"{module.__name__} ({module.__file__ or next(iter(module.__path__))})"
 
 
 def _module_with_app(package: ModuleType) -> str:
-    """What to do where a package is named, as Celery's users do, and its App may be in one of its modules."""
+    """Return a hint for when a package was named, as is common with Celery, but its App may be in a submodule."""
     modules = {module.name for module in pkgutil.iter_modules(getattr(package, "__path__", ()))}
     likely = next((name for name in ("celery", "app", "tasks") if name in modules), "")
     return f"name the module that has it, such as {package.__name__}.{likely}" if likely else ""
 
 
 def _apps(module: ModuleType) -> dict[str, Any]:
-    """The apps of both kinds, greenworker's and Celery's."""
+    """Return the module's greenworker and Celery apps, by attribute name."""
     return {name: value for name, value in vars(module).items() if isinstance(value, App) or is_celery(value)}
 
 
 def is_celery(value: object) -> bool:
-    """Whether ``value`` is a ``celery.Celery``, without importing Celery."""
+    """Return True if ``value`` is a ``celery.Celery``, without importing Celery."""
     return any(base.__module__.startswith("celery.app") and base.__name__ == "Celery" for base in type(value).__mro__)
 
 
-def _description(value: object) -> str:
+def _describe_value(value: object) -> str:
     if is_celery(value):
         return (
-            "found a celery.Celery; its tasks run here after a change of import: "
-            "from greenworker import App in place of from celery import Celery, and App in place of Celery"
+            "found a celery.Celery; to run its tasks here, change the import: "
+            "from greenworker import App instead of from celery import Celery, and App instead of Celery"
         )
     return f"got {type(value).__module__}.{type(value).__qualname__}: {value!r:.80}"

@@ -1,7 +1,8 @@
-"""The options that a task can be defined with and sent with. The keys of these tables are also checked at run time.
+"""The options for defining and sending tasks. The keys of these TypedDicts are also validated at run time.
 
-If an option is not given, the settings decide. For a task, None is a value of its own: ``max_retries=None`` means no
-limit of retries, ``time_limit=None`` no time limit. In a call, a time limit of None is the task's own, as in Celery.
+An omitted option falls back to the settings. In a task definition, None is a real value: ``max_retries=None`` means
+unlimited retries, and ``time_limit=None`` means no time limit. In a call, a time limit of None means the task's own, as
+in Celery.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ HIGHEST_PRIORITY = 255  # AMQP has one byte for it
 
 
 class UnboundOptions(TypedDict, total=False):
-    """The options of ``@app.task(...)`` except for ``bind``, on which the arguments of callers depend.
+    """The options of ``@app.task(...)`` except ``bind``, which changes the arguments that callers pass.
 
     Times are in seconds. ``rate_limit`` is "10/s", "100/m", "1000/h", or a number per second.
 
-    limits/notation.py says how ``max_running`` and ``unique`` are written. Both scopes are "worker" or "cluster".
+    See limits/notation.py for the syntax of ``max_running`` and ``unique``. Both scopes are "worker" or "cluster".
     """
 
     name: str
@@ -68,7 +69,7 @@ class TaskOptions(UnboundOptions, total=False):
 
 
 class MessageOptions(TypedDict, total=False):
-    """The options of ``retry``, except for when to run. Times are in seconds; a naive datetime counts as UTC."""
+    """The options of ``retry``, except when to run. Times are in seconds; a naive datetime is treated as UTC."""
 
     expires: float | datetime | str | None
     queue: str | None
@@ -106,7 +107,7 @@ RETRY_OPTIONS = frozenset({*MessageOptions.__annotations__, "args", "kwargs", "e
 
 
 class TaskDefaults(dict[str, Any]):
-    """The ``[task]`` section, by name. A worker asks it five times for each task, so each value is looked up once."""
+    """The ``[task]`` settings by name. A worker reads them five times per task, so each value is cached."""
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
         super().__init__()
@@ -118,24 +119,24 @@ class TaskDefaults(dict[str, Any]):
 
 
 class HasSettings(Protocol):
-    """An App, for what needs its settings alone."""
+    """An App, for code that needs only its settings."""
 
     @property
     def settings(self) -> Settings:
-        """The settings in force."""
+        """The effective settings."""
 
 
 class HasDefaults(HasSettings, Protocol):
-    """What FromSettings needs of an app."""
+    """The part of an App that FromSettings uses."""
 
     @property
     def task_defaults(self) -> TaskDefaults:
-        """Those of the settings in force."""
+        """The defaults from the effective settings."""
 
 
 @record
 class RunOptions:
-    """The options that count for the next run, unless its message says something else."""
+    """The options that apply to the next run, unless its message overrides them."""
 
     ignore_result: bool
     time_limit: float | None
@@ -143,10 +144,9 @@ class RunOptions:
 
 
 class HasOptions(Protocol):
-    """A task, for what needs its options alone.
+    """A task, for code that needs only its options.
 
-    ``for_runs`` has the present values of some options for a worker, which asks for them at each message. None: they
-    have to be looked up anew.
+    ``for_runs`` caches the options that a worker reads for every message. None means that they must be looked up again.
     """
 
     given: dict[str, Any]
@@ -154,17 +154,17 @@ class HasOptions(Protocol):
 
     @property
     def app(self) -> HasDefaults:
-        """The app of the task."""
+        """The task's App."""
 
 
 class FromSettings(Generic[Value]):
-    """Descriptor of a task option whose default is in ``[task]``. Assigning a value overrides that default."""
+    """Descriptor for a task option whose default is in ``[task]``. Assigning a value overrides the default."""
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self._name = name
 
     def __get__(self, task: HasOptions | None, owner: type[Any]) -> Value:
-        if task is None:  # read on the class: the value given in its body
+        if task is None:  # accessed on the class: return the value from the class body
             of_class: Value = owner.class_options.get(self._name)
             return of_class
         name = self._name
@@ -177,13 +177,13 @@ class FromSettings(Generic[Value]):
 
 
 def class_options(cls: type[Any], root: type[Any]) -> dict[str, Any]:
-    """The options given by ``cls``, its mixins and its bases below ``root``; the nearest in the MRO counts."""
+    """Return the options set by ``cls``, its mixins and its bases below ``root``. The nearest in the MRO wins."""
     given: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base in root.__mro__:
             continue
         in_body = base.__dict__
-        given |= in_body.get("class_options", {})  # a task class: descriptors have replaced its options
+        given |= in_body.get("class_options", {})  # in a task class, descriptors have replaced the options
         given |= {
             name: in_body[name]
             for name in TaskOptions.__annotations__
@@ -193,19 +193,19 @@ def class_options(cls: type[Any], root: type[Any]) -> dict[str, Any]:
 
 
 def restore_descriptors(cls: type[Any], root: type[Any]) -> None:
-    """Put Task's descriptors back where the body of ``cls`` has option values, so that options can be assigned to."""
+    """Restore Task's descriptors where the body of ``cls`` sets option values, so that options stay assignable."""
     for name, value in vars(root).items():
         if isinstance(value, FromSettings) and inspect.getattr_static(cls, name) is not value:
             setattr(cls, name, value)
 
 
 def _is_descriptor(value: Any) -> bool:
-    """Whether ``value`` computes an option, as a property does, and is not itself the option's value."""
+    """Return True if ``value`` computes an option, as a property does, rather than being its value."""
     return isinstance(value, (FromSettings, property))
 
 
 def check_names(where: str, given: Iterable[str], known: Collection[str]) -> None:
-    """Raises TypeError for a name that is no option of ``where``, and suggests the most similar one."""
+    """Raise TypeError for a name that is not an option of ``where``, and suggest the closest one."""
     for name in given:
         if name not in known:
             names = sorted(known)
@@ -215,7 +215,7 @@ def check_names(where: str, given: Iterable[str], known: Collection[str]) -> Non
 
 
 def exception_classes(where: str, given: Any) -> tuple[type[BaseException], ...]:
-    """Any iterable of exception classes as a tuple. Raises TypeError for anything else."""
+    """Return an iterable of exception classes as a tuple. Raise TypeError for anything else."""
     if isinstance(given, type):
         raise TypeError(
             f"{where}: expected a tuple of exception classes, got {given.__name__}; write ({given.__name__},)"
@@ -228,21 +228,21 @@ def exception_classes(where: str, given: Any) -> tuple[type[BaseException], ...]
 
 
 def check_priority(where: str, priority: int | None) -> None:
-    """Raises ValueError for a priority that does not fit into a message."""
+    """Raise ValueError for a priority that does not fit in a message."""
     if priority is not None and (type(priority) is not int or not 0 <= priority <= HIGHEST_PRIORITY):
         raise ValueError(f"{where}, priority: expected a whole number from 0 to {HIGHEST_PRIORITY}, got {priority!r}")
 
 
 def check_number(where: str, value: Any, expected: str = "a number of seconds") -> None:
-    """Raises ValueError if ``value`` is not a number, such as the "3m" that INI files allow."""
+    """Raise ValueError if ``value`` is not a number, for example the "3m" that INI files allow."""
     if value is not None and not isinstance(value, (int, float)):
         raise ValueError(f"{where}: expected {expected}, got {value!r}")
 
 
 def check_limits(where: str, time_limit: float | None, soft_time_limit: float | None) -> None:
-    """Raises ValueError for a time limit that does not fit into a message, and for a soft limit above the hard one.
+    """Raise ValueError for a time limit that does not fit in a message, or a soft limit above the hard one.
 
-    A worker would move such a message to the dead-letter queue, and its result would never come.
+    A worker would dead-letter such a message, and its result would never arrive.
     """
     if time_limit is None and soft_time_limit is None:
         return
@@ -256,7 +256,7 @@ def check_limits(where: str, time_limit: float | None, soft_time_limit: float | 
 
 
 def check_retry_options(where: str, given: Mapping[str, Any]) -> None:
-    """Raises TypeError for what is no option of ``retry``, ValueError for a wrong value."""
+    """Raise TypeError for an unknown ``retry`` option and ValueError for an invalid value."""
     check_names(where, given, RETRY_OPTIONS)
     check_priority(where, given.get("priority"))
     check_limits(where, given.get("time_limit"), given.get("soft_time_limit"))

@@ -1,4 +1,4 @@
-"""Periodic tasks: named calls with a schedule. Code defines them here; beat (greenworker/beat) sends them."""
+"""Periodic tasks: named calls with a schedule. They are defined here and sent by greenworker/beat."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from greenworker.errors import AppError
 from greenworker.schedules import Schedule, as_schedule
 from greenworker.settings.named import LONGEST_NAME_BYTES
 
-_DECIDED_BY_BEAT = ("countdown", "eta", "task_id")
+_SET_BY_BEAT = ("countdown", "eta", "task_id")
 
 
 @record
 class PeriodicTask:
-    """A call to be sent whenever its schedule says. ``place`` tells people where it is defined.
+    """A call to send on a schedule. ``location`` shows users where it is defined.
 
-    A call that was due while no beat ran is still sent if it is at most ``catch_up_limit`` seconds late.
+    A call that fell due while no beat was running is still sent if it is at most ``catch_up_limit`` seconds late.
     """
 
     name: str
@@ -31,18 +31,18 @@ class PeriodicTask:
     catch_up_limit: float | None = None
 
     def messages(self, app: Client, at: datetime) -> Sequence[Outgoing]:
-        """What to send for the due time ``at``. It raises what the project's code raises."""
+        """Return the messages for the due time ``at``. Errors from the project's code propagate."""
         args, kwargs, options = self.call.merged()
         return app.prepare_all(self.call.task, args, kwargs, {**options, "task_id": task_id(self.name, at)})
 
 
 def task_id(name: str, at: datetime) -> str:
-    """The id of the task that is sent for one due time. It is the same on all nodes, so that doubles are recognised."""
+    """Return the task id for one due time. It is the same on all nodes, so duplicates can be detected."""
     return f"{name}:{at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 class OtherSchedulerError(AppError):
-    """The periodic tasks are sent by a scheduler of the project's own, and not by greenworker's beat."""
+    """The project's own scheduler sends the periodic tasks, not greenworker's beat."""
 
 
 def new_periodic_task(
@@ -59,7 +59,7 @@ def new_periodic_task(
     if not isinstance(name, str) or not 0 < len(name.encode()) <= LONGEST_NAME_BYTES:
         raise ValueError(f"{where}: expected a name of 1 to {LONGEST_NAME_BYTES} bytes")
     signature = Signature(call, app=app)
-    known = [option for option in SendOptions.__annotations__ if option not in _DECIDED_BY_BEAT]
+    known = [option for option in SendOptions.__annotations__ if option not in _SET_BY_BEAT]
     check_names(where, signature.options, known)
     try:
         schedule = as_schedule(when)

@@ -1,9 +1,9 @@
-"""What the Apps of a process share: the tasks of reusable packages, and which App is the current one.
+"""State shared by all Apps of a process: the tasks of reusable packages, and the current App.
 
-``_PROCESS`` below is state of the module, which greenworker otherwise avoids (the receivers of signals are the only
-other case). A shared task is defined when its module is imported, by code that knows no App, perhaps before there is
-one. So its definition has to be kept where every App of the process finds it. The current App is kept there, too: a
-shared task, or a signature without an App, is sent through it. Nothing else uses it.
+``_PROCESS`` is module-level state, which greenworker otherwise avoids (signal receivers are the only other case). A
+shared task is defined at import time by code that knows no App, possibly before one exists, so its definition must be
+stored where every App can find it. The current App is stored there too, and is used only to send shared tasks and
+signatures that have no App.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from greenworker.errors import AppError
 
 
 class Process:
-    """All shared tasks and Apps of this process. Changed only while modules are imported."""
+    """All shared tasks and Apps of this process. Modified only at import time."""
 
     def __init__(self) -> None:
-        self.shared: dict[Hashable, Callable[[Any], object]] = {}  # each makes the task of an App
+        self.shared: dict[Hashable, Callable[[Any], object]] = {}  # each registers its task with an App
         self.apps: weakref.WeakSet[Client] = weakref.WeakSet()
         self.current: Client | None = None
 
@@ -30,14 +30,14 @@ _PROCESS = Process()
 
 
 def share(key: Hashable, register: Callable[[Any], object]) -> None:
-    """Call ``register`` with every App of the process, now or when it is made. The last one of a key counts."""
+    """Call ``register`` with every existing and future App. A later call with the same key replaces this one."""
     for app in tuple(_PROCESS.apps):
         register(app)
     _PROCESS.shared[key] = register
 
 
 def join_process(app: Client) -> None:
-    """Give a new App the shared tasks defined so far, and those that will be defined later."""
+    """Register all existing and future shared tasks with a new App."""
     for register in tuple(_PROCESS.shared.values()):
         register(app)
     _PROCESS.apps.add(app)
@@ -49,20 +49,20 @@ def set_current(app: Client) -> None:
 
 
 def current_app() -> Client | None:
-    """The App that shared tasks are sent through; None before there is one."""
+    """Return the App that shared tasks are sent through, or None if there is none yet."""
     return _PROCESS.current
 
 
 def named_app(name: str) -> Client | None:
-    """The App of that name; if there are several, the current one comes first."""
+    """Return the App with this name, preferring the current one if there are several."""
     named = [app for app in tuple(_PROCESS.apps) if app.name == name]
     return _PROCESS.current if _PROCESS.current in named else next(iter(named), None)
 
 
 def app_again(name: str, module: str | None) -> Client:
-    """What a pickled App is read as: this process' own App of that name.
+    """Unpickle an App: return this process's own App of that name. Pickles refer to this function by name.
 
-    If there is none yet, ``module``, which makes it, is imported. Raises AppError if there is none then.
+    If there is none yet, import ``module``, which creates it. Raises AppError if there is still none.
     """
     app = named_app(name)
     if app is None and module is not None:
@@ -70,7 +70,7 @@ def app_again(name: str, module: str | None) -> Client:
         app = named_app(name)
     if app is None:
         raise AppError(
-            f"this was pickled with the App {name!r}, and this process has none of that name: import the module that "
-            "makes it first"
+            f"this was pickled with the App {name!r}, but this process has no App of that name: import the module "
+            "that creates it first"
         )
     return app

@@ -1,7 +1,7 @@
-"""Which project an App belongs to, and what it says of its tasks, where projects share the embedded broker.
+"""Identifies an App's project and labels its messages, for when projects share the embedded broker.
 
-A project is the file in which its App is made. All processes that import the App find the same file, and two projects
-that were copied from one example have two. The rules of who runs what are in broker/sqlite/projects.py.
+A project is the file that creates its App. All processes that import the App find the same file, while two projects
+copied from one example have different files. See broker/sqlite/projects.py for which worker runs which message.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from greenworker.app.registry import Registry
 from greenworker.protocol.claims import NO_CODE, Claim
 
 INSTALLED = {"site-packages", "dist-packages"}
-# The folder of one release of a project: shop-1.4.2, 20260314120000, v2, release-7; or any folder in RELEASES.
+# Matches a release directory: shop-1.4.2, 20260314120000, v2, release-7. Any directory inside RELEASES is one too.
 _RELEASE = re.compile(r"(?P<of>.*[-_])?(v\d+|v?\d+(\.\d+)+|\d{8,}([-_T]\d+)*)|(release|build|deploy)[-_.]?\d+")
 RELEASES = {"releases", "versions", "builds", "deployments"}
 ANY = "*"
 
 
 class Project:
-    """See broker/source.Project."""
+    """Implements broker/source.ProjectInfo."""
 
     def __init__(self, file: str, tasks: Registry[Any]) -> None:
-        """``file``: where the App is made."""
+        """``file`` is the file that creates the App."""
         path = os.path.realpath(file)
         self.name = project_name(path)
         self.is_installed = not INSTALLED.isdisjoint(Path(path).parts)
@@ -37,16 +37,16 @@ class Project:
         self._codes: dict[str, str] = {}
 
     def code_of(self, task: str) -> str:
-        """A digest of the file with the task's function, or NO_CODE if the function does nothing, or is in no file."""
+        """Return a digest of the file that defines the task, or NO_CODE if the function is a stub or has no file."""
         if task not in self._codes:
             self._codes[task] = _digest(self.tasks[task].run)
         return self._codes[task]
 
     def claim(self, task: str) -> str | None:
-        """The header for a message of ``task``; None if it may be anybody's.
+        """Return the claim header for a message of ``task``, or None if any project may run it.
 
-        That is so if it is sent by its name alone, and if its project is installed as a package: then the same project
-        may also be somewhere else, and a package's names are its own.
+        That is the case if the task is sent only by name, or if the project is installed as a package: the same project
+        may then exist elsewhere too, and a package's task names do not clash with others.
         """
         if self.is_installed or task not in self.tasks:
             return None
@@ -54,7 +54,7 @@ class Project:
 
 
 def project_name(path: str) -> str:
-    """``path``, the same for all releases of one project: ``*`` stands for the folder of a release."""
+    """Return ``path`` with release directories replaced by ``*``, so all releases of a project share one name."""
     parts = path.split("/")
     for number, part in enumerate(parts[:-1]):
         found = _RELEASE.fullmatch(part)
@@ -65,17 +65,17 @@ def project_name(path: str) -> str:
     return "/".join(parts)
 
 
-def file_of_maker(made: object) -> str | None:
-    """The file of the code that makes ``made``, whose ``__init__`` is running; None if the code is in no file."""
+def file_of_maker(instance: object) -> str | None:
+    """Return the file of the code that is constructing ``instance``, or None if that code has no file."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_locals.get("self") is made:
+    while frame.f_back is not None and frame.f_locals.get("self") is instance:
         frame = frame.f_back
     file = frame.f_globals.get("__file__")
-    return file if isinstance(file, str) and _is_text(file) else None
+    return file if isinstance(file, str) and _is_utf8(file) else None
 
 
-def _is_text(path: str) -> bool:
-    """Whether it can be written in UTF-8, which files' names need not be."""
+def _is_utf8(path: str) -> bool:
+    """Return True if ``path`` can be encoded as UTF-8, which is not guaranteed for file names."""
     try:
         path.encode()
     except UnicodeEncodeError:
@@ -86,36 +86,38 @@ def _is_text(path: str) -> bool:
 def _digest(function: Any) -> str:
     function = inspect.unwrap(function)
     code = getattr(function, "__code__", None)
-    if code is None or _shape(code) in _EMPTY:
+    if code is None or _shape(code) in _STUB_SHAPES:
         return NO_CODE
     try:
         return f"{zlib.crc32(Path(function.__globals__['__file__']).read_bytes()):08x}"
-    except (KeyError, OSError):  # it was typed in, or is in an archive
+    except (KeyError, OSError):  # defined interactively, or in an archive
         return NO_CODE
 
 
-# --- what clients write that only declare a task, to send it with its name and options ----------------------------
+# --- stub bodies, used by clients that declare a task only to send it with its name and options -------------------
 
 
-def _nothing() -> None: ...
+def _stub() -> None: ...
 
 
-def _documented() -> None:
-    """Its body is this text."""
+def _documented_stub() -> None:
+    """A stub whose body is only a docstring."""
 
 
-def _refuses() -> None:
+def _raising_stub() -> None:
     raise NotImplementedError
 
 
-def _refuses_documented() -> None:
-    """Its body has this text, too."""
+def _documented_raising_stub() -> None:
+    """A stub with a docstring that also raises."""
     raise NotImplementedError
 
 
 def _shape(code: CodeType) -> tuple[object, ...]:
-    """What functions have in common that do the same, whatever their documentation says."""
+    """Return what functions with the same body have in common, regardless of their docstrings."""
     return code.co_code, code.co_names, tuple(value is None for value in code.co_consts)
 
 
-_EMPTY = {_shape(function.__code__) for function in (_nothing, _documented, _refuses, _refuses_documented)}
+_STUB_SHAPES = {
+    _shape(function.__code__) for function in (_stub, _documented_stub, _raising_stub, _documented_raising_stub)
+}

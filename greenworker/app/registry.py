@@ -1,4 +1,4 @@
-"""The tasks of an App by name, and how they get their names: by Celery's rule, so that both find the same function."""
+"""An App's tasks by name. Names follow Celery's rule, so that both find the same function."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ MAIN = "__main__"
 
 
 class Named(Protocol):
-    """What is asked of a task here."""
+    """The part of a task that the registry uses."""
 
     name: str
-    places: list[str]  # where its function is
+    places: list[str]  # where its function is defined
 
 
 Task = TypeVar("Task", bound=Named)
 
 
 class Registry(Generic[Task]):
-    """Name -> Task, in the order of registration. ``registry[name]`` raises NotRegistered for an unknown name."""
+    """Maps names to tasks, in registration order. ``registry[name]`` raises NotRegistered for an unknown name."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, Task] = {}
 
     def register(self, task: Task) -> Task:
-        """Add a task; returns it.
+        """Add a task and return it.
 
-        If a module is reloaded, its functions replace their former selves. Raises AppError if another function has the
-        name already.
+        The functions of a reloaded module replace their earlier versions. Raises AppError if a different function
+        already has the name.
         """
         other = self._tasks.get(task.name)
         if other is not None and other.places != task.places:
@@ -46,7 +46,7 @@ class Registry(Generic[Task]):
         return task
 
     def find(self, name: str) -> Task | None:
-        """The task of that name, or None."""
+        """Return the named task, or None."""
         return self._tasks.get(name)
 
     def __getitem__(self, name: str) -> Task:
@@ -62,29 +62,28 @@ class Registry(Generic[Task]):
         return iter(tuple(self._tasks))
 
     def values(self) -> tuple[Task, ...]:
-        """The tasks."""
         return tuple(self._tasks.values())
 
     def __len__(self) -> int:
         return len(self._tasks)
 
     def unknown(self, name: str) -> str:
-        """An error message for a name that no task has, with the most similar names."""
-        near = difflib.get_close_matches(name, self._tasks, n=3) or self._namesakes(name)[:3]
+        """Return an error message for an unknown task name, with the closest matches."""
+        near = difflib.get_close_matches(name, self._tasks, n=3) or self._same_function_name(name)[:3]
         hint = f"; did you mean {' or '.join(repr(other) for other in near)}?" if near else ""
         return f"no task is named {name!r} ({len(self._tasks)} registered){hint}"
 
-    def _namesakes(self, name: str) -> list[str]:
-        """Names with the same function but another module: a running script names its tasks after the App."""
+    def _same_function_name(self, name: str) -> list[str]:
+        """Return the names with the same function but another module: a script names its tasks after the App."""
         function = name.rpartition(".")[2]
         return [other for other in self._tasks if other.rpartition(".")[2] == function]
 
 
 def task_name(app_name: str | None, module: str | None, function: str) -> str:
-    """``module.function``. If the function is in the running script (``__main__``), ``app_name`` replaces the module.
+    """Return ``module.function``. For a function in the running script, ``app_name`` replaces ``__main__``.
 
-    Without an App name it is the script's file name (``shop.py`` -> ``shop``), which is the module's name in a worker
-    that imports the file.
+    Without an App name, the script's file name is used (``shop.py`` -> ``shop``), which is the module's name in a
+    worker that imports the file.
     """
     module = module or MAIN
     if module == MAIN:
@@ -93,7 +92,7 @@ def task_name(app_name: str | None, module: str | None, function: str) -> str:
 
 
 def _script_name() -> str | None:
-    """The name under which another process would import the running script."""
+    """Return the name under which another process would import the running script."""
     main = sys.modules.get(MAIN)
     spec = getattr(main, "__spec__", None)
     if spec is not None:  # python -m shop.tasks

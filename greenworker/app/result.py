@@ -1,4 +1,4 @@
-"""AsyncResult: the result of a task that was sent, read from the results store; EagerResult: that of an eager run."""
+"""AsyncResult, the result of a sent task in the result store, and EagerResult, the result of an eager run."""
 
 from __future__ import annotations
 
@@ -15,44 +15,44 @@ from greenworker.errors import ResultsAwayError, ResultTimeoutError, TaskFailedE
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta
 from greenworker.results.store import ResultStore
 
-ONE_WAIT = 5.0  # seconds; longer waits are split into these, so that an interrupt or a time limit can end them
-AWAY_LIMIT = 30.0  # seconds that a wait goes on while the store cannot be reached, since it may be restarting
+ONE_WAIT = 5.0  # seconds; longer waits are split up, so that an interrupt or a time limit can end them
+AWAY_LIMIT = 30.0  # seconds to keep waiting while the store is unreachable, since it may be restarting
 AWAY_DELAY = 0.2
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
 
 
 class HasResults(Protocol):
-    """What a result asks of the App."""
+    """The part of an App that a result uses."""
 
     @property
     def results(self) -> ResultStore:
-        """Where results are read."""
+        """The result store."""
 
     @property
     def control(self) -> Control:
-        """Sends revokes."""
+        """The remote-control client, used to revoke."""
 
 
 class AsyncResult(Generic[Returned_co]):
-    """The state and result of one task, which returns ``Returned_co``. One that the store does not know is PENDING.
+    """The state and result of one task that returns ``Returned_co``. A task unknown to the store is PENDING.
 
     Everything that reads the store raises ResultsError or StateFolderError if it cannot be read, and ResultsError if
-    results are switched off.
+    results are disabled.
     """
 
-    duplicate = False  # for those that were pickled before there was this
+    duplicate = False  # the default for instances pickled by versions without this attribute
 
     def __init__(self, id: str, app: HasResults, *, ignored: bool = False, duplicate: bool = False) -> None:
         """``ignored``: the task was sent with ignore_result, so there will never be a result.
 
-        ``duplicate``: nothing was sent, since an equal unique task waits or runs, and this is that task's result.
+        ``duplicate``: nothing was sent because an equal unique task is waiting or running; this is that task's result.
         """
-        self.id = str(id)  # a UUID is taken, too
-        self.app: Any = app  # an App, of which users may want more than this class needs
+        self.id = str(id)  # a UUID is accepted too
+        self.app: Any = app  # an App; users may want more of it than HasResults has
         self.ignored = ignored
         self.duplicate = duplicate
-        self._final: ResultMeta | None = None  # a final record does not change, so it is read once
-        self._frames: TracebackType | None = None  # of the task that failed, if it ran in this process
+        self._final: ResultMeta | None = None  # a final record never changes, so it is read only once
+        self._frames: TracebackType | None = None  # the failed task's frames, if it ran in this process
 
     def __repr__(self) -> str:
         return f"<AsyncResult {self.id}>"
@@ -67,12 +67,12 @@ class AsyncResult(Generic[Returned_co]):
         return hash(self.id)
 
     def __getstate__(self) -> dict[str, Any]:
-        """What is read from the store is read again in the other process; a traceback's frames cannot be pickled."""
+        """Drop the cached record, which the other process re-reads, and the frames, which cannot be pickled."""
         return {**vars(self), "_final": None, "_frames": None}
 
     @property
     def task_id(self) -> str:
-        """The task's id, under Celery's other name."""
+        """Celery's alias for ``id``."""
         return self.id
 
     @overload
@@ -84,13 +84,12 @@ class AsyncResult(Generic[Returned_co]):
     def get(self, timeout: float | None = None, propagate: bool = True, interval: float | None = None) -> Any: ...
 
     def get(self, timeout: float | None = None, propagate: bool = True, interval: float | None = None) -> Any:
-        """Wait for the task to end; returns what it returned. If it was sent with ``ignore_result``, returns None at
-        once.
+        """Wait for the task to finish and return its result. With ``ignore_result``, return None immediately.
 
-        Waits at most ``timeout`` seconds, then raises ResultTimeoutError; None waits for ever. If the task failed or
-        was revoked, raises its exception or TaskRevokedError; with ``propagate=False`` the exception is returned
-        instead. ``interval`` exists for Celery's sake and is ignored, since stores announce results and need not be
-        polled.
+        Raises ResultTimeoutError after ``timeout`` seconds; None waits forever. If the task failed or was revoked,
+        raises its exception or TaskRevokedError; with ``propagate=False`` the exception is returned instead.
+        ``interval`` is accepted for Celery compatibility and ignored, because stores announce results and need no
+        polling.
         """
         if self.ignored:
             return None
@@ -98,38 +97,38 @@ class AsyncResult(Generic[Returned_co]):
         self._final = meta
         if meta.status == SUCCESS:
             return meta.result
-        return self._returned(meta, propagate)
+        return self._unwrap(meta, propagate)
 
     wait = get
 
     def maybe_throw(self, propagate: bool = True) -> Any:
-        """The present result, without waiting. Raises the exception of a failed task, unless ``propagate`` is False."""
-        return self._returned(self._read(), propagate)
+        """Return the current result without waiting. Raise a failed task's exception unless ``propagate`` is False."""
+        return self._unwrap(self._read(), propagate)
 
-    def _returned(self, meta: ResultMeta, propagate: bool) -> Any:
-        """What ``meta`` has, or what it raises."""
+    def _unwrap(self, meta: ResultMeta, propagate: bool) -> Any:
+        """Return the result in ``meta``, or raise its exception."""
         if propagate and meta.status in PROPAGATE_STATES:
             if isinstance(meta.result, BaseException):
-                raise meta.result.with_traceback(self._frames)  # without those of an earlier caller
+                raise meta.result.with_traceback(self._frames)  # drop the frames of an earlier caller
             raise TaskFailedError(f"task {self.id} is in state {meta.status}, without an exception", meta.result)
         return meta.result
 
     def _wait(self, timeout: float | None) -> ResultMeta:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        away_since: float | None = None
+        unavailable_since: float | None = None
         while True:
             left = max(0.0, deadline - time.monotonic())
             try:
                 meta: ResultMeta = self.app.results.wait(self.id, min(left, ONE_WAIT))
                 return meta
             except ResultTimeoutError as exc:
-                away_since = None
+                unavailable_since = None
                 if time.monotonic() >= deadline:
                     raise ResultTimeoutError(f"task {self.id}: no result after {timeout:g} s{exc.found}") from None
             except ResultsAwayError:
                 now = time.monotonic()
-                away_since = now if away_since is None else away_since
-                if now >= min(deadline, away_since + AWAY_LIMIT):
+                unavailable_since = now if unavailable_since is None else unavailable_since
+                if now >= min(deadline, unavailable_since + AWAY_LIMIT):
                     raise
                 time.sleep(AWAY_DELAY)
 
@@ -145,7 +144,7 @@ class AsyncResult(Generic[Returned_co]):
 
     @property
     def state(self) -> str:
-        """PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED, or a state of the user's own."""
+        """PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED, or a custom state."""
         return self._read().status
 
     status = state
@@ -159,29 +158,29 @@ class AsyncResult(Generic[Returned_co]):
 
     @property
     def traceback(self) -> str | None:
-        """The traceback, as text, of a task that has failed or will be retried."""
+        """The traceback text of a task that has failed or will be retried."""
         return self._read().traceback
 
     @property
     def children(self) -> list[AsyncResult]:
-        """The tasks sent by this task, if its worker records them; Celery's do."""
+        """The tasks that this task sent, if its worker records them, as Celery's do."""
         return [AsyncResult(task_id, self.app) for task_id in _child_ids(self._read().children)]
 
     @property
     def date_done(self) -> datetime | None:
-        """When the task ended, as an aware datetime; None before."""
+        """When the task finished, as an aware datetime; None until then."""
         return self._read().date_done
 
     def ready(self) -> bool:
-        """Whether the task has ended."""
+        """Return True if the task has finished."""
         return self.state in READY_STATES
 
     def successful(self) -> bool:
-        """Whether it ended and returned."""
+        """Return True if the task finished successfully."""
         return self.state == SUCCESS
 
     def failed(self) -> bool:
-        """Whether it ended by raising."""
+        """Return True if the task failed."""
         return self.state == FAILURE
 
     def revoke(
@@ -192,10 +191,9 @@ class AsyncResult(Generic[Returned_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Keep the task from running; with ``terminate``, end it if it runs. With ``wait``, wait until nodes have
-        replied.
+        """Prevent the task from running. With ``terminate``, also stop it if it is running.
 
-        See Control.revoke for ``signal`` and for what is raised.
+        With ``wait``, wait for the nodes' replies. See Control.revoke for ``signal`` and the errors raised.
         """
         self.app.control.revoke(
             self.id,
@@ -212,7 +210,7 @@ class AsyncResult(Generic[Returned_co]):
 
 
 class EagerResult(AsyncResult[Returned_co]):
-    """The result of an eager run. It is known at once, and no store is involved."""
+    """The result of an eager run. It is available immediately and uses no store."""
 
     def __init__(self, app: HasResults, meta: ResultMeta) -> None:
         super().__init__(meta.task_id, app)
@@ -226,15 +224,15 @@ class EagerResult(AsyncResult[Returned_co]):
         return {**vars(self), "_frames": None}
 
     def ready(self) -> bool:
-        """Always True."""
+        """Always return True."""
         return True
 
     def forget(self) -> None:
-        """Does nothing, since nothing is stored."""
+        """Do nothing, since nothing is stored."""
 
 
 def _child_ids(children: list[Any]) -> list[str]:
-    """The ids of a task's children, each of which Celery stores as ``((id, parent), children)``."""
+    """Return the ids of a task's children, each of which Celery stores as ``((id, parent), children)``."""
     ids: list[str] = []
     for child in children:
         head = child[0] if isinstance(child, (list, tuple)) and child else child

@@ -1,7 +1,7 @@
-"""Retries, as pure functions: whether an exception leads to another try, when that is due, and its message.
+"""Retries as pure functions: whether an exception leads to a retry, when it is due, and its message.
 
-``Task.retry`` does not publish, as Celery's does: it only raises Retry. The worker then publishes the message of the
-next try before it acks that of this one, so that the task cannot get lost in between.
+Unlike Celery's, ``Task.retry`` does not publish; it only raises Retry. The worker then publishes the retry before it
+acks the current message, so the task cannot be lost in between.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redelivery import RETURNED
 
-HIGHEST_POWER = 64  # 2 ** 64 seconds exceeds any maximum; a larger power could overflow a float
+MAX_EXPONENT = 64  # 2 ** 64 seconds exceeds any maximum; a larger exponent could overflow a float
 
-KEPT_UNLESS_GIVEN = ("time_limit", "soft_time_limit", "ignore_result")
+INHERITED_OPTIONS = ("time_limit", "soft_time_limit", "ignore_result")
 
-Classes = tuple[type[BaseException], ...]
-Draw = Callable[[float, float], float]  # random.uniform, or what a test has instead
+ExceptionClasses = tuple[type[BaseException], ...]
+Uniform = Callable[[float, float], float]  # random.uniform, or a test's replacement
 
 
 class RetriedTask(Protocol):
-    """What is asked of a task here."""
+    """The part of a task that this module uses."""
 
-    autoretry_for: Classes
-    dont_autoretry_for: Classes
+    autoretry_for: ExceptionClasses
+    dont_autoretry_for: ExceptionClasses
     retry_kwargs: Mapping[str, Any]
     retry_backoff: bool | float
     retry_backoff_max: float
@@ -39,58 +39,56 @@ class RetriedTask(Protocol):
 
     @property
     def max_retries(self) -> int | None:
-        """None: without limit."""
+        """The retry limit; None means unlimited."""
 
     @property
     def retry(self) -> Callable[..., Retry]:
-        """Raises the Retry, or what it was asked for if no retries are left."""
+        """Raises Retry, or the given exception if no retries are left."""
 
 
-def backoff(retries: int, factor: float, maximum: float, jitter: bool, uniform: Draw) -> float:
-    """Seconds until the next try: ``factor * 2 ** retries``, at most ``maximum``.
+def backoff(retries: int, factor: float, maximum: float, jitter: bool, uniform: Uniform) -> float:
+    """Return the seconds until the next attempt: ``factor * 2 ** retries``, capped at ``maximum``.
 
-    With jitter, a number between 0 and that, drawn by ``uniform(low, high)``.
+    With ``jitter``, return a random number between 0 and that, drawn by ``uniform(low, high)``.
     """
-    delay = max(0.0, min(maximum, factor * 2.0 ** min(retries, HIGHEST_POWER)))
+    delay = max(0.0, min(maximum, factor * 2.0 ** min(retries, MAX_EXPONENT)))
     return uniform(0.0, delay) if jitter else delay
 
 
 def retry_message(message: TaskMessage, retry: Retry, now: datetime) -> tuple[TaskMessage, float]:
-    """The message of the next try, and the seconds until it is due.
+    """Return the message for the next attempt, and the seconds until it is due.
 
-    It is a copy of ``message``, with what ``retry`` changes. ``now`` is an aware UTC datetime.
+    The message is a copy of ``message`` with the changes from ``retry``. ``now`` is an aware UTC datetime.
     """
     given = retry.signature
     eta = due(retry.when, now)
-    changes: dict[str, Any] = {key: given[key] for key in KEPT_UNLESS_GIVEN if key in given}
+    changes: dict[str, Any] = {key: given[key] for key in INHERITED_OPTIONS if key in given}
     if given.get("priority") is not None:
         changes["priority"] = given["priority"]
     if "expires" in given:
         changes["expires"] = due(given["expires"], now)
     if given.get("headers") or RETURNED in message.headers:
         headers = {**message.headers, **(given.get("headers") or {})}
-        headers.pop(RETURNED, None)  # the next try has a message of its own, which never came back
+        headers.pop(RETURNED, None)  # the retry is a new message, which has never been redelivered
         changes["headers"] = headers
     args, kwargs = given.get("args", message.args), given.get("kwargs", message.kwargs)
     if args is not message.args or kwargs is not message.kwargs:
         changes |= {"args": args, "kwargs": kwargs, "argsrepr": None, "kwargsrepr": None}
-    next_try = replace(message, retries=message.retries + 1, eta=eta, **changes)
-    return next_try, max(0.0, (eta - now).total_seconds()) if eta is not None else 0.0
+    next_attempt = replace(message, retries=message.retries + 1, eta=eta, **changes)
+    return next_attempt, max(0.0, (eta - now).total_seconds()) if eta is not None else 0.0
 
 
 def should_autoretry(task: RetriedTask, exc: BaseException) -> bool:
-    """Whether ``autoretry_for`` covers ``exc``. It never covers Retry, Ignore and the like, with which tasks ask for
-    something.
-    """
+    """Return True if ``autoretry_for`` covers ``exc``. It never covers Retry, Ignore or Reject."""
     if isinstance(exc, (Retry, Ignore, Reject, *task.dont_autoretry_for)):
         return False
     return isinstance(exc, task.autoretry_for)
 
 
 def autoretry(task: RetriedTask, context: TaskContext, exc: BaseException) -> NoReturn:
-    """Raises the Retry for a task with ``autoretry_for``, or ``exc`` itself if no retries are left.
+    """Raise Retry for a task with ``autoretry_for``, or ``exc`` itself if no retries are left.
 
-    ``context`` must be the current one.
+    ``context`` must be the current context.
     """
     options = dict(task.retry_kwargs)
     if task.retry_backoff:
@@ -107,15 +105,17 @@ def autoretry(task: RetriedTask, context: TaskContext, exc: BaseException) -> No
 
 
 def deciding_exception(task: RetriedTask, run: HasContext, exc: BaseException) -> BaseException:
-    """The exception that decides how a run ends whose body raised ``exc``: a Retry if ``autoretry_for`` asks for it,
-    the reason of a Retry if no retries are left, otherwise ``exc`` itself.
+    """Return the exception that determines the outcome of a run whose body raised ``exc``.
+
+    This is a Retry if ``autoretry_for`` applies, the Retry's cause if no retries are left, and otherwise ``exc``
+    itself.
     """
     if should_autoretry(task, exc):
         try:
             autoretry(task, run.task_context(), exc)
         except BaseException as decided:  # the Retry, or ``exc`` if no retries are left
             exc = decided
-    if isinstance(exc, Retry) and not exc.signature:  # raised by hand; Task.retry checks the number itself
+    if isinstance(exc, Retry) and not exc.signature:  # raised directly; Task.retry checks the limit itself
         context = run.task_context()
         if task.max_retries is not None and context.retries >= task.max_retries:
             reason = f"Can't retry {context.task}[{context.id}]: max_retries is {task.max_retries}"
@@ -130,9 +130,9 @@ def inherited_arguments(
     args: Sequence[Any] | None,
     kwargs: Mapping[str, Any] | None,
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """The arguments of the next try: those given to ``retry``, and the others from this try.
+    """Return the arguments for the next attempt: those passed to ``retry``, and the rest from this attempt.
 
-    If a parameter was given by position and is now given by name (or the other way round), only the new value is kept.
+    If a parameter was passed by position and is now passed by name (or vice versa), only the new value is kept.
     """
     if args is None and kwargs is None:
         return old_args, old_kwargs
@@ -152,7 +152,7 @@ def _with_new_names(
     try:
         bound = signature.bind_partial(*old_args)
     except TypeError:
-        return old_args, kwargs  # too many for the function: the next try will fail with Python's message
+        return old_args, kwargs  # too many for the function: the retry will fail with Python's message
     for name in list(kwargs):
         if name in bound.arguments and signature.parameters[name].kind is inspect.Parameter.POSITIONAL_OR_KEYWORD:
             bound.arguments[name] = kwargs.pop(name)

@@ -1,14 +1,19 @@
-"""Opens what an App needs (publisher, results store, limit store) as its settings say."""
+"""Opens what an App needs (settings, publisher, result store, limit store), and holds it for the App."""
 
 from __future__ import annotations
 
-import concurrent.futures.thread  # noqa: F401 - redis-py needs it: it cannot be imported when the main thread has ended
+import concurrent.futures.thread  # noqa: F401 - redis-py needs it, and it cannot be imported once the main thread exits
+import contextvars
 import functools
+import os
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import replace
-from typing import TypeVar
+from pathlib import Path
+from typing import Any, Generic, Protocol, TypeVar
 
+from greenworker.app.options import TaskDefaults
 from greenworker.app.send.publishers import EventfulPublisher, SignallingPublisher
 from greenworker.base.clock import backoff
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
@@ -19,18 +24,173 @@ from greenworker.broker.task_stores import ORDERS, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
+from greenworker.settings.kinds import Kind
+from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
-from greenworker.settings.state import STARTS_FILE, state_directory
-from greenworker.settings.urls import NO_RESULTS, database_path, is_rpc
+from greenworker.settings.state import NO_FOLDER, STARTS_FILE, state_directory, with_urls
+from greenworker.settings.urls import BROKER_URLS, NO_RESULTS, RESULTS_URL, database_path, is_rpc
 
+Instance = TypeVar("Instance")
 Value = TypeVar("Value")
 
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 
 
+class Shared(Generic[Instance]):
+    """An object that is created once, on the first ``get`` from any thread or greenlet.
+
+    A forked child creates its own: the parent's object uses the parent's sockets, and its locks may be held forever.
+    The child does not close the parent's object either, since that would close the parent's connections.
+    """
+
+    def __init__(self, factory: Callable[[], Instance], *, survives_fork: bool = False) -> None:
+        """With ``survives_fork``, a forked child may use the parent's object, so ``get`` skips the process id check.
+
+        Settings are read several times per task, and getpid took longer than the rest of ``get``.
+        """
+        self._factory = factory
+        self._survives_fork = survives_fork
+        self._lock = threading.Lock()
+        self._instance: Instance | None = None
+        self._owned = True
+        self._pid = os.getpid()
+        self._forked: dict[int, threading.Lock] = {}  # process id -> the lock shared by a forked child's threads
+
+    def get(self) -> Instance:
+        """Return the object. If creating it fails, the error propagates and the next call tries again."""
+        if self._survives_fork and self._instance is not None:
+            return self._instance
+        pid = os.getpid()
+        if self._pid != pid:
+            with self._forked.setdefault(pid, threading.Lock()):
+                if self._pid != pid:  # otherwise another thread has just done this
+                    self._lock, self._instance, self._pid = threading.Lock(), None, pid
+        instance = self._instance
+        if instance is None:
+            with self._lock:
+                instance = self._instance
+                if instance is None:
+                    instance = self._factory()
+                    self._instance, self._owned = instance, True
+        return instance
+
+    def set(self, instance: Instance) -> None:
+        """Use ``instance`` from now on. The caller keeps ownership."""
+        self._instance, self._owned, self._pid = instance, False, os.getpid()
+
+    def take(self) -> Instance | None:
+        """Forget the object, so the next ``get`` creates a new one. Return it if ``get`` created it in this process."""
+        instance, self._instance = self._instance, None
+        return instance if self._owned and self._pid == os.getpid() else None
+
+
+class Reach(Protocol):
+    """Returns the result of ``get`` in a form that the calling thread can use."""
+
+    def __call__(self, get: Callable[[], Value], /) -> Value: ...
+
+
+class Resources:
+    """An App's settings, publisher and stores, plus the functions that a worker supplies.
+
+    Each is opened on first use unless it was set. The whole process shares them, so any thread or greenlet may be
+    first.
+    """
+
+    def __init__(self, load: Callable[[], Settings]) -> None:
+        self.settings = Shared(load, survives_fork=True)
+        self.task_defaults = TaskDefaults(self.settings.get)
+        self.publisher: Shared[Publisher] = Shared(lambda: open_publisher(self.settings.get()))
+        self.results: Shared[ResultStore] = Shared(lambda: open_results(self.settings.get(), self.publisher.get))
+        self.limits: Shared[LimitStore] = Shared(lambda: open_limits(self.settings.get()))
+        self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_on_new_loop
+        self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
+        self.reach: Reach = _access_directly
+        self.worker_thread: int | None = None  # the thread or greenlet of the worker's own loop, if this is a worker
+
+    def use_settings(self, settings: Settings) -> None:
+        self.settings.set(settings)
+        self.task_defaults.clear()
+
+    def close(self) -> None:
+        """Close everything that was opened here. It is reopened on next use."""
+        publisher, results, limits = self.publisher.take(), self.results.take(), self.limits.take()
+        if publisher is not None:
+            publisher.close()
+        if results is not None:
+            results.stop()
+        if limits is not None:
+            limits.close()
+
+
+def _run_on_new_loop(body: Coroutine[Any, Any, Any]) -> Any:
+    import asyncio  # 1.3 MB, needed only for async tasks
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return asyncio.run(body)
+    from concurrent.futures import ThreadPoolExecutor
+
+    # An eager task in an async web application: this thread's event loop is running the caller, so use another thread.
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(contextvars.copy_context().run, asyncio.run, body).result()
+
+
+def _access_directly(get: Callable[[], Value]) -> Value:
+    return get()
+
+
+def _discard_event(kind: str, fields: Mapping[str, Any]) -> None:
+    """Do nothing: there are no events outside a worker."""
+
+
+def load_app_settings(config: Path | None, broker: str | None = None) -> Settings:
+    """Load the settings for a process that was not started by greenworker's CLI. Raises SettingsError.
+
+    ``broker`` is the URL from the App's code. If it is given, the embedded broker is not used, so the user needs no
+    home directory.
+    """
+    files = (config,) if config is not None else ()
+    try:
+        return load_settings(config_files=files)
+    except SettingsError:
+        if broker is None or os.environ.get("HOME"):
+            raise
+        return load_settings(config_files=files, environ={**os.environ, "HOME": str(NO_FOLDER)})
+
+
+def with_code_values(settings: Settings, broker: str | None, results: str | None) -> Settings:
+    """Return ``settings`` with the URLs from the App's code filled in where the operator has set none.
+
+    The operator's settings override the code's, and without any, an App's workers and producers still use the same
+    broker. Raises SettingsError for an invalid URL.
+    """
+    results_are_default = settings.origin("results", "url").is_default
+    code_broker = broker if settings.origin("broker", "url").is_default else None
+    code_results = results if results_are_default else None
+    if code_broker is None and code_results is None:
+        return settings
+    brokers = settings.broker.url if code_broker is None else _parsed(BROKER_URLS, code_broker, "broker")
+    store = None if results_are_default else settings.results.url or NO_RESULTS  # None: derived from the broker
+    if code_results is not None:
+        store = _parsed(RESULTS_URL, code_results, "results")
+    given = replace(
+        settings, broker=replace(settings.broker, url=brokers), results=replace(settings.results, url=store)
+    )
+    return with_urls(given, os.environ)
+
+
+def _parsed(kind: Kind[Value], text: str, argument: str) -> Value:
+    try:
+        return kind.parse(text)
+    except ValueError as exc:
+        raise SettingsError([f"App({argument}=...): expected {exc}; got {mask_url(text)}"]) from None
+
+
 def connection_options(settings: Settings) -> ConnectionOptions:
-    """The options for connecting to the broker."""
+    """Return the broker connection options."""
     broker = settings.broker
     options = ConnectionOptions(
         connect_timeout=broker.connect_timeout,
@@ -47,12 +207,12 @@ def connection_options(settings: Settings) -> ConnectionOptions:
 
 
 def driver_for(settings: Settings) -> Driver:
-    """The driver for ``[broker] url``."""
+    """Return the driver for ``[broker] url``."""
     return driver_at(settings.broker.url, connection_options(settings))
 
 
 def _servers(settings: Settings) -> Iterator[Driver]:
-    """What all workers of this broker can reach: the broker, and the results store if it is on a server."""
+    """Yield the drivers that all workers can reach: the broker, and the result store if it is a server."""
     yield driver_for(settings)
     results = settings.results.url
     if results and not driver_of(results).is_file:
@@ -60,19 +220,18 @@ def _servers(settings: Settings) -> Iterator[Driver]:
 
 
 def open_publisher(settings: Settings) -> Publisher:
-    """The publisher for ``[broker] url``."""
+    """Open the publisher for ``[broker] url``."""
     publisher = _publisher(settings, settings.broker.publish_connections)
-    eventful = EventfulPublisher(publisher, settings.broker.url[0]) if settings.events.sent else publisher
-    return SignallingPublisher(eventful, settings.security.keys)
+    with_events = EventfulPublisher(publisher, settings.broker.url[0]) if settings.events.sent else publisher
+    return SignallingPublisher(with_events, settings.security.keys)
 
 
 def open_broadcasts(settings: Settings) -> Publisher:
-    """The publisher of events and of replies to remote control."""
+    """Open the publisher for events and remote-control replies."""
     return _publisher(settings, 2)
 
 
 def publisher_options(settings: Settings) -> PublisherOptions:
-    """The options for publishing."""
     broker = settings.broker
     return PublisherOptions(
         timeout=broker.publish_timeout,
@@ -88,8 +247,10 @@ def _publisher(settings: Settings, connections: int) -> Publisher:
 
 
 def start_log(settings: Settings) -> StartLog:
-    """Where the starts of redelivered tasks are counted: in Redis if it is the broker or the results store, else in the
-    embedded broker's folder, else in the state folder.
+    """Return the store that counts the starts of redelivered tasks.
+
+    It is in Redis if that is the broker or result store, else in the embedded broker's folder, else in the state
+    folder.
     """
     for server in _servers(settings):
         log = server.start_log()
@@ -103,17 +264,17 @@ def start_log(settings: Settings) -> StartLog:
 
 
 def revoke_store(settings: Settings) -> RevokeStore:
-    """Where the broker keeps revokes for workers that start later. Add a revoke here before broadcasting it."""
+    """Return the broker's store of revokes for workers that start later. Add a revoke before broadcasting it."""
     return driver_for(settings).revoke_store()
 
 
 def order_store(settings: Settings) -> RevokeStore:
-    """Where the broker keeps what all nodes were told (protocol/control_state.py) for workers that start later."""
+    """Return the broker's store of control state (protocol/control_state.py) for workers that start later."""
     return driver_for(settings).revoke_store(ORDERS)
 
 
 def results_options(settings: Settings, *, create: bool = False) -> ResultsOptions:
-    """The options of the results store. Only the worker sets ``create``, which creates a missing database."""
+    """Return the result store's options. Only the worker sets ``create``, which creates a missing database."""
     results = settings.results
     return ResultsOptions(
         expires=results.expires,
@@ -130,7 +291,7 @@ def results_options(settings: Settings, *, create: bool = False) -> ResultsOptio
 
 
 def results_store(settings: Settings, publisher: Callable[[], Publisher], *, create: bool = False) -> ResultStore:
-    """The store of ``[results] url``, not started. Raises SettingsError for a URL that no store serves."""
+    """Return the store for ``[results] url``, not yet started. Raise SettingsError for an unsupported URL."""
     url, options = settings.results.url, results_options(settings, create=create)
     if url in {None, NO_RESULTS}:
         return NullResults()
@@ -138,7 +299,7 @@ def results_store(settings: Settings, publisher: Callable[[], Publisher], *, cre
         broker = driver_for(settings)
         if not broker.has_reply_queues:
             raise SettingsError(
-                ["[results] url: rpc:// needs RabbitMQ or Redis; beside the embedded broker leave it out"]
+                ["[results] url: rpc:// needs RabbitMQ or Redis; with the embedded broker, leave it unset"]
             )
         from greenworker.broker.rpc import RpcResults
 
@@ -147,25 +308,26 @@ def results_store(settings: Settings, publisher: Callable[[], Publisher], *, cre
 
 
 def open_results(settings: Settings, publisher: Callable[[], Publisher]) -> ResultStore:
-    """The store of ``[results] url``, started, for reading. It must exist."""
+    """Start and return the store for ``[results] url``, for reading. It must already exist."""
     store = results_store(settings, publisher)
     store.start()
     return store
 
 
 def limit_store(settings: Settings, *, create: bool = False) -> LimitStore | None:
-    """The store of the limits that processes share; None if neither broker nor results store can keep them."""
+    """Return the store of shared limits, or None if neither the broker nor the result store can hold them."""
     options = LimitStoreOptions(create, settings.broker.synchronous, settings.broker.file_group)
     for server in _servers(settings):
         store = server.limit_store(options)
         if store is not None:
             return store
-        options = replace(options, broker=functools.partial(_identity, settings))  # all others are shared by brokers
+        # Any later server may serve several brokers
+        options = replace(options, broker=functools.partial(_identity, settings))
     return None
 
 
 def _identity(settings: Settings) -> str:
-    """See Driver.identity. Tries for as long as a message would be tried to be published."""
+    """Return Driver.identity, retrying for up to ``publish_timeout``."""
     deadline = time.monotonic() + settings.broker.publish_timeout
     for delay in backoff(RETRY_DELAY, RETRY_DELAY_MAX):
         try:
@@ -180,7 +342,7 @@ def _identity(settings: Settings) -> str:
 
 
 def open_limits(settings: Settings) -> LimitStore:
-    """Like ``limit_store``, but raises AppError instead of returning None."""
+    """Like ``limit_store``, but raise AppError instead of returning None."""
     store = limit_store(settings)
     if store is None:
         raise no_limit_store(settings)
@@ -188,11 +350,11 @@ def open_limits(settings: Settings) -> LimitStore:
 
 
 def no_limit_store(settings: Settings) -> AppError:
-    """An error that says which settings allow shared limits."""
+    """Return an error that explains which settings enable shared limits."""
     broker, results = mask_url(settings.broker.url[0]), settings.results.url
     results = NO_RESULTS if results in {None, NO_RESULTS} else mask_url(str(results))
     return AppError(
-        "tasks with unique or max_running need a place that all processes reach, which neither [broker] url "
-        f"({broker}) nor [results] url ({results}) is: set [results] url to a Redis server, such as "
+        "tasks with unique or max_running need a store that all processes can reach, but neither [broker] url "
+        f"({broker}) nor [results] url ({results}) provides one: set [results] url to a Redis server, such as "
         "redis://host:6379/0, or use Redis or the embedded broker"
     )

@@ -1,13 +1,12 @@
-"""shared_task: tasks of reusable packages, which belong to no App; every App of the process has them all."""
+"""shared_task: tasks of reusable packages. They belong to no single App; every App in the process has them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from typing import Any, Literal, Never, Unpack, cast, overload
 
-from greenworker.app.app import App
+from greenworker.app.app import App, BoundTaskDecorator, TaskDecorator
 from greenworker.app.client import Client
-from greenworker.app.decorators import BindingDecorator, Decorator
 from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.process import current_app, share
@@ -16,28 +15,28 @@ from greenworker.app.task import Task, check_same_function
 from greenworker.errors import AppError
 
 
-class Definition:
-    """A function and its options, from which every App makes its own task."""
+class SharedTaskDefinition:
+    """A function and its options, from which every App creates its own task."""
 
     def __init__(self, function: Callable[..., Any], options: dict[str, Any]) -> None:
         self.function = function
         self.options = options
 
     def name(self, app: Client) -> str:
-        """The task's name in ``app``."""
+        """Return the task's name in ``app``."""
         given: str | None = self.options.get("name")
         return given or task_name(app.name, self.function.__module__, self.function.__name__)
 
     def register(self, app: App) -> Task:
-        """Make it a task of ``app``. Raises what ``app.task`` raises."""
+        """Register the task with ``app``. Raises the same errors as ``app.task``."""
         task: Task = app.task(**self.options)(self.function)
         return task
 
 
 class SharedTask:
-    """A proxy of the current App's task. Only a direct call needs no App."""
+    """A proxy for the current App's task. Only a direct call works without an App."""
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: SharedTaskDefinition) -> None:
         function = definition.function
         vars(self).update(
             _definition=definition,
@@ -49,12 +48,12 @@ class SharedTask:
         return f"<shared task {self._definition.function.__module__}.{self._definition.function.__qualname__}>"
 
     def __reduce__(self) -> str:
-        """By its name, as the function would be."""
+        """Pickle by name, like the function."""
         return str(self.__qualname__)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the function directly."""
-        if current_app() is None:  # a nameless App will do for one call
+        if current_app() is None:  # a throwaway App is enough for one call
             return self._definition.register(App("none", set_as_current=False))(*args, **kwargs)
         return self._task()(*args, **kwargs)
 
@@ -69,7 +68,7 @@ class SharedTask:
     def _task(self) -> Any:
         app, definition = current_app(), self._definition
         if app is None:
-            raise AppError(f"{self!r} cannot be sent: there is no App yet; import the module that makes it first")
+            raise AppError(f"{self!r} cannot be sent: there is no App yet; import the module that creates it first")
         task = app.tasks[definition.name(app)]
         registered = getattr(task, "__wrapped__", definition.function)
         if registered is not definition.function:
@@ -77,7 +76,7 @@ class SharedTask:
         return task
 
 
-@overload  # these three are as in Decorator
+@overload  # the first three overloads match TaskDecorator
 def shared_task(function: Callable[Arguments, Never], /) -> Task[Arguments, Any]: ...
 
 
@@ -94,18 +93,19 @@ def shared_task(function: Callable[Arguments, Returned_co], /) -> Task[Arguments
 @overload
 def shared_task(
     *, bind: Literal[True], base: type[Task] | None = None, **options: Unpack[UnboundOptions]
-) -> BindingDecorator: ...
+) -> BoundTaskDecorator: ...
 
 
 @overload
-def shared_task(*, base: type[Task] | None = None, **options: Unpack[TaskOptions]) -> Decorator: ...
+def shared_task(*, base: type[Task] | None = None, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
 
 
 def shared_task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
-    """Decorator, ``@shared_task`` or ``@shared_task(bind=True, ...)``: make a function a task of every App of the
-    process, including later ones. Returns a proxy of the current App's task.
+    """Decorator, ``@shared_task`` or ``@shared_task(bind=True, ...)``: register a function with every App.
 
-    Raises what ``app.task`` raises. If there is no App yet, the first App raises it.
+    This includes Apps that are created later. Returns a proxy for the current App's task.
+
+    Raises the same errors as ``app.task``. If there is no App yet, creating the first one raises them.
     """
     if function is not None:
         return _share(function, options)
@@ -113,7 +113,7 @@ def shared_task(function: Callable[..., Any] | None = None, **options: Any) -> A
 
 
 def _share(function: Callable[..., Any], options: dict[str, Any]) -> Task:
-    definition = Definition(function, options)
+    definition = SharedTaskDefinition(function, options)
     # The key identifies the definition, so that a reloaded module replaces it.
     share((options.get("name"), function.__module__, function.__qualname__), definition.register)
     return cast(Task, SharedTask(definition))

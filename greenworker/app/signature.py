@@ -1,7 +1,7 @@
-"""Signature: a call of a task, to be sent later or after another task (``link``, ``link_error``).
+"""Signature: a task call to send later or after another task (``link``, ``link_error``).
 
-It is a dict with the same six keys as Celery's, so that each can read the other's in messages. There are no chains,
-groups and chords: ``|`` raises an error that says so.
+It is a dict with the same six keys as Celery's, so each can read the other's in messages. Chains, groups and chords are
+not supported: ``|`` raises an error that says so.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from greenworker.errors import AppError
 
 Value = TypeVar("Value")
 
-KEPT_OPTIONS = frozenset({"group_id", "stamped_headers"})  # a call cannot override these
+FIXED_OPTIONS = frozenset({"group_id", "stamped_headers"})  # a call cannot override these
 
 
 class Callee(Protocol):
-    """The task of a signature, which may be given in place of its name."""
+    """A task, which can be passed instead of its name."""
 
     name: str
 
 
-class Key(Generic[Value]):
-    """Descriptor that makes a key of a signature an attribute."""
+class KeyAttribute(Generic[Value]):
+    """Descriptor that exposes a signature's key as an attribute."""
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self._name = name
@@ -44,11 +44,11 @@ class Key(Generic[Value]):
 
 
 class Signature(dict[str, Any], Generic[Returned_co]):
-    """A task's name, with the arguments and options to send it with.
+    """A task name, with the arguments and options to send it with.
 
-    Arguments given at sending are put before its own; an ``immutable`` signature ignores them. Keys: ``task``,
-    ``args``, ``kwargs``, ``options``, ``subtask_type`` (None for a single task) and ``immutable``. Each is also an
-    attribute.
+    Arguments passed when sending are prepended to its own; an ``immutable`` signature ignores them. The keys are
+    ``task``, ``args``, ``kwargs``, ``options``, ``subtask_type`` (None for a single task) and ``immutable``. Each is
+    also an attribute.
     """
 
     def __init__(
@@ -62,10 +62,9 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         app: Client | None = None,
         **more_options: Any,
     ) -> None:
-        """``task`` may also be a signature, or a dict that holds one. Raises MalformedSignatureError if that is
-        malformed.
+        """``task`` may also be a signature or its dict form. Raises MalformedSignatureError if that is malformed.
 
-        If neither ``app`` nor ``task`` gives an App, the one that is current at sending is used (App.set_current).
+        If neither ``app`` nor ``task`` provides an App, the one that is current when sending is used (App.set_current).
         """
         self.app: Client | None = app or getattr(task, "app", None)
         if isinstance(task, Mapping):
@@ -82,18 +81,18 @@ class Signature(dict[str, Any], Generic[Returned_co]):
             immutable=immutable,
         )
 
-    _app_name = ""  # of the App that a pickled signature had
+    _app_name = ""  # for an unpickled signature: the name of its App
 
-    task = Key[str]()
-    args = Key[Sequence[Any]]()
-    kwargs = Key[dict[str, Any]]()
-    options = Key[dict[str, Any]]()
-    subtask_type = Key[str | None]()
-    immutable = Key[bool]()
+    task = KeyAttribute[str]()
+    args = KeyAttribute[Sequence[Any]]()
+    kwargs = KeyAttribute[dict[str, Any]]()
+    options = KeyAttribute[dict[str, Any]]()
+    subtask_type = KeyAttribute[str | None]()
+    immutable = KeyAttribute[bool]()
 
     @property
     def name(self) -> str:
-        """The task's name, under Celery's other name."""
+        """Celery's alias for ``task``."""
         return self.task
 
     def __repr__(self) -> str:
@@ -104,19 +103,19 @@ class Signature(dict[str, Any], Generic[Returned_co]):
 
     @property
     def type(self) -> Any:
-        """The task. Raises NotRegistered if its App does not have it, AppError if there is no App."""
+        """The task. Raises NotRegistered if the App does not have it, and AppError if there is no App."""
         return self._app().tasks[self.task]
 
     def delay(self, *args: Any, **kwargs: Any) -> AsyncResult[Returned_co]:
-        """Send it, with ``args`` before its own."""
+        """Send the task, with ``args`` prepended to the signature's own."""
         return self.apply_async(args, kwargs)
 
     def apply_async(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[Returned_co]:
-        """Send it; returns when the broker has confirmed the message. Options that are None count as not given.
+        """Send the task and return once the broker has confirmed it. Options set to None are ignored.
 
-        Raises what ``Task.apply_async`` raises, and AppError if there is no App.
+        Raises the same errors as ``Task.apply_async``, and AppError if there is no App.
         """
         app = self._app()
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
@@ -129,17 +128,17 @@ class Signature(dict[str, Any], Generic[Returned_co]):
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[Returned_co]:
-        """Run it here and now, as ``Task.apply`` does."""
+        """Run the task eagerly, like ``Task.apply``."""
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
         result: AsyncResult[Returned_co] = self.type.apply(merged_args, merged_kwargs, **merged_options)
         return result
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the task's function here."""
+        """Call the task's function directly."""
         merged_args, merged_kwargs, _ = self.merged(args, kwargs)
         return self.type(*merged_args, **merged_kwargs)
 
-    # --- making others of it -------------------------------------------------------------------------------------
+    # --- copying and modifying ------------------------------------------------------------------------------------
 
     def merged(
         self,
@@ -147,12 +146,12 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> tuple[Sequence[Any], dict[str, Any], dict[str, Any]]:
-        """Its arguments and options, merged with those given."""
+        """Return the signature's arguments and options, merged with the given ones."""
         own = self.options
         given = {
             name: value
             for name, value in (options or {}).items()
-            if value is not None and not (name in KEPT_OPTIONS and name in own)
+            if value is not None and not (name in FIXED_OPTIONS and name in own)
         }
         if self.immutable:
             return self.args, self.kwargs, {**own, **given}
@@ -161,7 +160,7 @@ class Signature(dict[str, Any], Generic[Returned_co]):
     def clone(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> Signature[Returned_co]:
-        """A copy with additional arguments and options, and with its own list of links."""
+        """Return a copy with additional arguments and options, and its own list of links."""
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
         copied = {**self, "args": tuple(merged_args), "kwargs": dict(merged_kwargs)}
         copied["options"] = copy.deepcopy(merged_options)
@@ -170,32 +169,32 @@ class Signature(dict[str, Any], Generic[Returned_co]):
     partial = clone
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:
-        """Set options, as ``apply_async`` takes them; returns itself."""
+        """Set ``apply_async`` options and return self."""
         if immutable is not None:
             self["immutable"] = immutable
         self.options.update(options)
         return self
 
     def set_immutable(self, immutable: bool) -> None:
-        """Set whether it ignores arguments given at sending."""
+        """Set whether arguments passed when sending are ignored."""
         self["immutable"] = immutable
 
     def freeze(self, task_id: str | None = None) -> AsyncResult[Returned_co]:
-        """Fix the id of the task to be sent, unless it has one already. Returns the result with that id."""
+        """Assign the task's id, unless it already has one, and return the result for that id."""
         return self._app().AsyncResult(self.options.setdefault("task_id", task_id or str(uuid.uuid4())))
 
     # --- links ---------------------------------------------------------------------------------------------------
 
     def link(self, callback: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Send ``callback`` when this task succeeds, with its result as the first argument; returns ``callback``."""
+        """Send ``callback`` when this task succeeds, with the result as its first argument. Return ``callback``."""
         return self._add_link("link", callback)
 
     def link_error(self, errback: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Send or call ``errback`` when this task fails (app/links.py says which); returns ``errback``."""
+        """Send or call ``errback`` when this task fails (see app/links.py). Return ``errback``."""
         return self._add_link("link_error", errback)
 
     def on_error(self, errback: Mapping[str, Any]) -> Self:
-        """As ``link_error``, but returns itself."""
+        """Like ``link_error``, but return self."""
         self.link_error(errback)
         return self
 
@@ -207,8 +206,8 @@ class Signature(dict[str, Any], Generic[Returned_co]):
     # --- as a dict -----------------------------------------------------------------------------------------------
 
     def __or__(self, other: Any) -> NoReturn:
-        """Raises TypeError: ``|`` would merge the two dicts, but people write it to make a chain."""
-        raise TypeError("chains (a | b) are not here; to run one task after another: a.link(b), or link=b")
+        """Raise TypeError: ``|`` would merge the two dicts, but users write it to build a chain."""
+        raise TypeError("chains (a | b) are not supported; to run one task after another: a.link(b), or link=b")
 
     __ror__ = __ior__ = __or__
 
@@ -216,21 +215,21 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         return Signature(copy.deepcopy(dict(self), memo), app=self.app)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Not with the App itself: whoever reads a signature in a message may have only one of another name.
+        # Pickle only the App's name: the process that reads the message may only have an App with a different name.
         return Signature, (dict(self),), {"_app_name": self._app_name if self.app is None else self.app.name}
 
     def _app(self) -> Client:
         app = self.app or named_app(self._app_name) or current_app()
         if app is None:
             raise AppError(
-                f"the signature of {self.task} knows no App, and there is none yet: import the module of one"
+                f"the signature of {self.task} has no App, and none exists yet: import a module that creates one"
             )
         return app
 
 
-signature = Signature  # Celery's other name
+signature = Signature  # Celery's alias
 
 
 def read_signature(value: Any, app: Client) -> Signature:
-    """The signature that a message carries as ``value``. Raises MalformedSignatureError."""
+    """Parse a signature from a message. Raises MalformedSignatureError."""
     return Signature(checked_signature(value), app=app)

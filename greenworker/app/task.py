@@ -44,28 +44,28 @@ from greenworker.app.options import (
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.retries import inherited_arguments, retry_message
 from greenworker.app.send import outages
-from greenworker.app.send.overrides import Call, calls_made, is_overridden, original
+from greenworker.app.send.overrides import SendCall, calls_made, is_overridden, original
 from greenworker.app.signature import Signature
 from greenworker.errors import AppError, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.results import ResultMeta
 
-EMPTY_CELL = types.CellType()  # of a name that an enclosing function has not given a value yet
+EMPTY_CELL = types.CellType()  # the closure cell of a variable that is not assigned yet
 
 
 class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     """A registered task. Calling it calls the function; ``delay`` and ``apply_async`` send it to a worker.
 
-    Options are attributes and can be assigned to. Those declared with FromSettings have their defaults in ``[task]`` of
-    the settings. ``given`` holds the options that were given in the definition or assigned later.
+    Options are assignable attributes. Those declared with FromSettings default to the ``[task]`` settings. ``given``
+    holds the options that were set in the definition or assigned later.
 
-    A subclass may override hooks (app/hooks.py), give options in its body, and override ``__call__``, which the worker
-    then calls instead of ``run``. It gets its function from ``@app.task(base=...)`` or ``App(task_cls=...)``, or it
-    defines ``run`` and is registered with ``app.register_task``. In that case its ``__init__`` takes no arguments, is
-    called once in each process, and need not call this class's.
+    A subclass may override hooks (app/hooks.py), set options in its body, and override ``__call__``, which the worker
+    then calls instead of ``run``. It either gets its function from ``@app.task(base=...)`` or ``App(task_cls=...)``, or
+    defines ``run`` and is registered with ``app.register_task``. In the latter case its ``__init__`` takes no
+    arguments, is called once per process, and need not call ``super().__init__``.
 
-    For type checkers, ``Task[[int, str], bytes]`` takes an int and a str, and has bytes as its result. ``Called_co`` is
-    what a direct call returns: the same, but for an ``async def`` function its coroutine.
+    For type checkers, ``Task[[int, str], bytes]`` takes an int and a str and has a bytes result. ``Called_co`` is what
+    a direct call returns: the same type, or the coroutine for an ``async def`` function.
     """
 
     app: Client
@@ -74,7 +74,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     given: dict[str, Any]
     for_runs: RunOptions | None = None
     class_options: ClassVar[dict[str, Any]] = {}  # options from the bodies of the class and its bases
-    has_own_call: ClassVar[bool] = False  # then a message is run through ``__call__``, else through ``run``
+    has_own_call: ClassVar[bool] = False  # if True, the worker calls ``__call__`` instead of ``run``
 
     acks_late = FromSettings[bool]()
     max_retries = FromSettings[int | None]()
@@ -95,18 +95,18 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         cls.has_own_call = cls.__call__ is not Task.__call__
 
     def __class_getitem__(cls, types: Any) -> type[Self]:
-        """``Task[[int], str]`` is Task. Generic's own method would ask for three types, as it knows no defaults."""
+        """Return Task for ``Task[[int], str]``. Generic's own method has no defaults and would require three types."""
         return cls
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         task = super().__new__(cls)
-        task.given = {}  # set here, since a subclass's __init__ may assign options without calling super()
+        task.given = {}  # set here, because a subclass's __init__ may assign options without calling super()
         return task
 
     def define(self, app: Client, name: str, options: TaskOptions, function: Callable[..., Any] | None) -> None:
-        """Make it a task of ``app`` that runs ``function``, or the ``run`` of its own class.
+        """Initialize this as a task of ``app`` that runs ``function``, or its class's own ``run``.
 
-        Raises TypeError for an unknown option, ValueError for wrong or contradicting options.
+        Raises TypeError for an unknown option, and ValueError for invalid or conflicting options.
         """
         where = f"task {name}"
         check_names(where, options, TaskOptions.__annotations__)
@@ -143,20 +143,21 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         for key in RETRY_TIMES:
             check_number(f"{where}, {key}", options.get(key))
         if function is not None:
-            functools.update_wrapper(self, function, updated=())  # its attributes could hide our methods
+            # Don't copy its __dict__, which could shadow our methods
+            functools.update_wrapper(self, function, updated=())
             self.run = types.MethodType(function, self) if self.bind else function
-        self.places = _places(self.run)
+        self.places = _locations(self.run)
         self.is_coroutine = inspect.iscoroutinefunction(self.run)
         self.typing: bool = options.get("typing", True)
         self._signature = inspect.signature(self.run) if self.typing else None
-        self._fitting = _fitting(self._signature) if self._signature is not None else range(0)
-        read_limits(where, own_options(self), self.run)  # only to report mistakes where they are written
+        self._positional_counts = _positional_counts(self._signature) if self._signature is not None else range(0)
+        read_limits(where, own_options(self), self.run)  # validate now, so that mistakes are reported at the definition
 
     def __repr__(self) -> str:
         return f"<Task {self.name or type(self).__qualname__}>"
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """As a function is pickled: by its name, so that the other process has its own."""
+        """Pickle by name, like a function, so that the other process uses its own task."""
         module, name = getattr(self, "__module__", ""), getattr(self, "__qualname__", "")
         if name and getattr(sys.modules.get(module), name, None) is self:
             return name
@@ -171,16 +172,17 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
 
     @property
     def request(self) -> TaskContext:
-        """The context of this task's current run. Outside of a run, an empty one with ``called_directly`` True."""
+        """The context of this task's current run. Outside a run, an empty context with ``called_directly`` set."""
         current = current_context()
         if current is not None and current.task == self.name:
             return current
         return TaskContext(task=self.name, called_directly=True, caller=current)
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Called_co:
-        """Call the function directly; ``self.request.called_directly`` is True in it.
+        """SendCall the function directly, with ``self.request.called_directly`` set.
 
-        When a worker runs a subclass's ``__call__``, which calls this one, the function runs as part of that run.
+        When a worker runs a subclass's ``__call__`` and that calls this method, the function runs as part of the
+        worker's run.
         """
         if self.has_own_call and self._enters_own_run():
             return self.run(*args, **kwargs)
@@ -211,14 +213,14 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[SendOptions],
     ) -> AsyncResult[Returned_co]:
-        """Send it; returns when the broker has confirmed the message.
+        """Send the task and return once the broker has confirmed the message.
 
-        Raises TypeError if the function does not take these arguments, EncodeError if they cannot be encoded,
-        BrokerError or StateFolderError if the broker cannot be used.
+        Raises TypeError if the function does not accept these arguments, EncodeError if they cannot be encoded, and
+        BrokerError or StateFolderError if the broker is unavailable.
         """
         if self._signature is not None:
             try:
-                if kwargs or len(args or ()) not in self._fitting:
+                if kwargs or len(args or ()) not in self._positional_counts:
                     self._signature.bind(*(args or ()), **(kwargs or {}))
             except TypeError as exc:
                 raise TypeError(f"task {self.name}: {exc}") from None
@@ -226,7 +228,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         return self.app.send_task(self.name, args, kwargs, **options)
 
     def check_name(self) -> None:
-        """Raise AppError if a worker would run another function under this task's name: see ``_is_same``."""
+        """Raise AppError if a worker would run a different function under this task's name (see ``_is_same``)."""
         registered = self.app.tasks.find(self.name)
         if registered is not self and registered is not None:
             check_same_function(self.name, self.run, registered.run)
@@ -241,23 +243,23 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     ) -> EagerResult[Returned_co]:
         """Run the task in this process, with its retries and links (app/eager.py), and return its result.
 
-        With ``throw`` (default: ``[task] eager_propagates``) the exception of a failed task is raised here. Options are
-        those of ``apply_async``.
+        With ``throw`` (default: ``[task] eager_propagates``), a failed task's exception is re-raised. The options are
+        the same as for ``apply_async``.
         """
         return self.app.apply(self, args, kwargs, options, throw=throw)
 
     def bulk(self, args: Iterable[Sequence[Any]], **options: Unpack[SendOptions]) -> list[AsyncResult[Returned_co]]:
-        """Send it once for each item of ``args``, which is a list or tuple of arguments: see App.bulk."""
+        """Send the task once for each list or tuple of arguments in ``args`` (see App.bulk)."""
         self.check_name()
         return self.app.bulk((self, each, None, options) for each in args)
 
     def s(self, *args: Any, **kwargs: Any) -> Signature[Returned_co]:
-        """A signature with these arguments. Those that are missing may come when it is sent."""
+        """Return a signature with these arguments. Missing ones can be supplied when it is sent."""
         self.check_name()
         return Signature(self, args, kwargs)
 
     def si(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Signature[Returned_co]:
-        """An immutable signature: as a link, it does not get the result of the task before it."""
+        """Return an immutable signature: as a link, it does not receive the previous task's result."""
         self.check_name()
         return Signature(self, args, kwargs, immutable=True)
 
@@ -269,7 +271,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         immutable: bool = False,
         **options: Any,
     ) -> Signature[Returned_co]:
-        """A signature with these arguments and options of ``apply_async``."""
+        """Return a signature with these arguments and ``apply_async`` options."""
         self.check_name()
         return Signature(self, args, kwargs, options, immutable=immutable)
 
@@ -284,29 +286,29 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         max_retries: int | None = None,
         **options: Unpack[MessageOptions],
     ) -> Retry:
-        """Run this task again, at ``eta`` or in ``countdown`` seconds (default: ``default_retry_delay``).
+        """Run this task again at ``eta`` or in ``countdown`` seconds (default: ``default_retry_delay``).
 
-        Raises Retry, for which the worker sends the next message. With ``throw=False`` the message is sent at once, and
-        the Retry returned, unless that fails: then it is raised, too. If no retries are left, raises ``exc``, or
-        MaxRetriesExceededError if there is none. If the task was called directly, nobody can run it again: raises
-        ``exc``, or the Retry if there is none.
+        Raises Retry, which makes the worker send the next message. With ``throw=False`` the message is sent immediately
+        and the Retry is returned, or raised if sending fails. If no retries are left, raises ``exc``, or
+        MaxRetriesExceededError without one. A directly called task cannot be retried, so this raises ``exc``, or the
+        Retry without one.
         """
         context = self.request
         check_retry_options(f"task {self.name}, retry", {**options, "countdown": countdown, "max_retries": max_retries})
         if max_retries is not None:
             context.max_retries = max_retries
         if context.called_directly:
-            _raise_over_current(exc or Retry("Task can be retried", None))
-        came = context.as_it_came() or context
-        args, kwargs = inherited_arguments(self.run, came.args, came.kwargs, args, kwargs)
+            _raise_chained(exc or Retry("Task can be retried", None))
+        original_call = context.as_it_came() or context
+        args, kwargs = inherited_arguments(self.run, original_call.args, original_call.kwargs, args, kwargs)
         limit = self.max_retries if max_retries is None else max_retries
         if limit is not None and context.retries >= limit:
             if exc is not None:
-                _raise_over_current(exc)
+                _raise_chained(exc)
             call = f"args:{bounded_repr(args)} kwargs:{bounded_repr(kwargs)}"
             raise MaxRetriesExceededError(f"Can't retry {self.name}[{context.id}] {call}")
         if context.message is not None and is_overridden(self.app, self):
-            options["headers"] = self._headers_of_retry(context, args, kwargs, options)
+            options["headers"] = self._retry_headers(context, args, kwargs, options)
         when = eta if eta is not None else self.default_retry_delay if countdown is None else countdown
         retry = Retry(exc=exc, when=when, signature={**options, "args": args, "kwargs": kwargs})
         if throw:
@@ -314,41 +316,42 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         self._send_retry(context, retry)
         return retry
 
-    def _headers_of_retry(
+    def _retry_headers(
         self, context: TaskContext, args: Sequence[Any], kwargs: Mapping[str, Any], options: MessageOptions
     ) -> Mapping[str, Any]:
-        """Those that the project's own ``apply_async`` gives to the next try.
+        """Return the headers that the project's override of ``apply_async`` gives the retry.
 
-        It has given the arguments what they need before the first try. To add that once more would be too much.
+        Its changes to the arguments are discarded: it already made them for the first attempt, and they must not be
+        applied twice.
         """
         headers = {**context.headers, **(options.get("headers") or {})}
         given = {**options, "headers": headers, "task_id": context.id, "retries": context.retries + 1}
-        made = calls_made(self.app, self, Call(self.name, args, kwargs, given))
+        made = calls_made(self.app, self, SendCall(self.name, args, kwargs, given))
         return (made[-1].options.get("headers") if made else None) or headers
 
     def _send_retry(self, context: TaskContext, retry: Retry) -> None:
         if context.is_eager:
-            return  # as in Celery: an eager run is repeated only if the Retry is raised
-        came = context.as_it_came()
-        if came is None or context.queue is None:
-            raise RuntimeError(f"task {self.name}: retry(throw=False) works in a worker only")
-        message, _ = retry_message(came, retry, datetime.now(UTC))
+            return  # as in Celery, an eager run is retried only if the Retry is raised
+        received = context.as_it_came()
+        if received is None or context.queue is None:
+            raise RuntimeError(f"task {self.name}: retry(throw=False) works only in a worker")
+        message, _ = retry_message(received, retry, datetime.now(UTC))
         outgoing = self.app.outgoing_retry(message, retry, context.queue)
         try:
             outages.publish(self.app.publisher, [outgoing], self.app.outage_timeout)
         except PublishError as exc:
-            raise retry from exc  # the worker publishes a raised retry, and never gives up
+            raise retry from exc  # the worker publishes a raised retry, and keeps trying until it succeeds
         retry.sent = True
 
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
-        """Store a custom state, such as PROGRESS; ``AsyncResult.result`` then returns ``meta``.
+        """Store a custom state, such as PROGRESS. ``AsyncResult.result`` then returns ``meta``.
 
-        ``task_id`` defaults to that of the current run. Raises ValueError if the state is missing, or the id outside a
-        run, and EncodeError if ``meta`` cannot be encoded.
+        ``task_id`` defaults to the current run's. Raises ValueError if ``state`` is missing, or ``task_id`` is missing
+        outside a run, and EncodeError if ``meta`` cannot be encoded.
         """
         task_id = task_id or self.request.id
         if not task_id or not state:
-            missing = "task_id, as no worker runs it here" if not task_id else "state"
+            missing = "task_id outside a worker" if not task_id else "state"
             raise ValueError(f"task {self.name}: update_state needs a {missing}")
         if self.request.is_eager:
             return  # an eager run stores only its result
@@ -359,20 +362,21 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             self.app.results.store(ResultMeta(task_id, state, meta))
 
     def send_event(self, type_: str, **fields: Any) -> None:
-        """Send monitors an event of this run, such as ``task-progress``. JSON must be able to hold the fields.
+        """Send an event for this run, such as ``task-progress``, to monitors. The fields must be JSON-serializable.
 
-        Does not wait. Does nothing if no worker runs the task.
+        Does not block. Does nothing outside a worker.
         """
         self.app.tell_event(type_, {"uuid": self.request.id, **fields})
 
     def AsyncResult(self, task_id: str) -> AsyncResult[Returned_co]:  # noqa: N802 - Celery's name
-        """The result of a run of this task."""
+        """Return the result of the run with this id."""
         return self.app.AsyncResult(task_id)
 
 
-def _places(function: Callable[..., Any]) -> list[str]:
-    """``file:line`` of the function, and of those that it encloses: all that a decorator without functools.wraps makes
-    have the first in common.
+def _locations(function: Callable[..., Any]) -> list[str]:
+    """Return the ``file:line`` of the function and of the functions in its closure.
+
+    The first alone is not enough: all functions wrapped by a decorator without functools.wraps share it.
     """
     function = inspect.unwrap(function)
     if not hasattr(function, "__code__"):
@@ -383,25 +387,25 @@ def _places(function: Callable[..., Any]) -> list[str]:
 
 
 def check_same_function(name: str, sent: Callable[..., Any], registered: Callable[..., Any]) -> None:
-    """Raise AppError if ``registered``, which workers run for the task ``name``, does not do what ``sent`` does."""
+    """Raise AppError if ``registered``, which workers run for the task ``name``, differs from ``sent``."""
     if not _is_same(registered, sent):
         raise AppError(
-            f"two tasks are named {name!r}, and workers know the later one alone: "
-            f"{_described(sent)} was sent, and {_described(registered)} would run. "
-            "Give each a name of its own: @app.task(name=...)"
+            f"two tasks are named {name!r}, and workers know only the later one: "
+            f"{_describe(sent)} was sent, but {_describe(registered)} would run. "
+            "Give each its own name: @app.task(name=...)"
         )
 
 
 def _is_same(one: Callable[..., Any], other: Callable[..., Any]) -> bool:
-    """Whether two functions with one name do the same, as those of a reloaded module and of a second ``create_app()``.
+    """Return True if two same-named functions are equivalent, as after a reload or a second ``create_app()``.
 
-    They do not if they come from a factory or a loop that gave them other plain values.
+    They are not if a factory or loop gave them different plain values.
     """
-    return _values_of(one) == _values_of(other)
+    return _captured_values(one) == _captured_values(other)
 
 
-def _values_of(function: Callable[..., Any]) -> dict[str, Any]:
-    """The plain values that the function has from where it was defined, enclosed or as defaults, by their names."""
+def _captured_values(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the plain values in the function's closure and defaults, by name."""
     function = inspect.unwrap(getattr(function, "__func__", function))
     code = getattr(function, "__code__", None)
     if code is None:
@@ -414,7 +418,7 @@ def _values_of(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """``value`` in a form that is equal after its module is reloaded; None for mutable and unknown objects."""
+    """Return ``value`` in a form that stays equal across a module reload; None for mutable and unknown objects."""
     if isinstance(value, Enum):
         return f"{type(value).__qualname__}.{value.name}"
     if isinstance(value, tuple):
@@ -424,28 +428,28 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, (str, bytes, int, float)) else None
 
 
-def _described(function: Callable[..., Any]) -> str:
-    values = ", ".join(f"{name}={bounded_repr(value, 80)}" for name, value in _values_of(function).items())
-    return f"{' '.join(_places(function))}{' with ' if values else ''}{values}"
+def _describe(function: Callable[..., Any]) -> str:
+    values = ", ".join(f"{name}={bounded_repr(value, 80)}" for name, value in _captured_values(function).items())
+    return f"{' '.join(_locations(function))}{' with ' if values else ''}{values}"
 
 
-def _fitting(signature: inspect.Signature) -> range:
-    """How many arguments the function takes if none is given by name. ``bind`` says the same in ten times the time."""
-    least = most = 0
+def _positional_counts(signature: inspect.Signature) -> range:
+    """Return the valid numbers of purely positional arguments. ``Signature.bind`` takes ten times as long."""
+    minimum = maximum = 0
     for parameter in signature.parameters.values():
         required = parameter.default is parameter.empty
         if parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD}:
-            most += 1
-            least += required
+            maximum += 1
+            minimum += required
         elif parameter.kind is parameter.VAR_POSITIONAL:
-            most = sys.maxsize - 1
+            maximum = sys.maxsize - 1
         elif parameter.kind is parameter.KEYWORD_ONLY and required:
             return range(0)
-    return range(least, most + 1)
+    return range(minimum, maximum + 1)
 
 
-def _raise_over_current(exc: BaseException) -> NoReturn:
-    """Raise ``exc``. If another exception is being handled, that becomes its cause."""
+def _raise_chained(exc: BaseException) -> NoReturn:
+    """Raise ``exc``, chained to the exception that is being handled, if any."""
     current = sys.exception()
     if current is exc or current is None:
         raise exc
@@ -453,7 +457,7 @@ def _raise_over_current(exc: BaseException) -> NoReturn:
 
 
 def _task_again(app: Client, name: str, module: str) -> Any:
-    """What a task is read as that is no module's own name. Raises NotRegistered."""
+    """Unpickle a task that is not a module attribute. Pickles refer to this by name. Raises NotRegistered."""
     if name not in app.tasks:
         importlib.import_module(module)
     return app.tasks[name]

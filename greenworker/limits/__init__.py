@@ -1,1 +1,1 @@
-"""Limits that workers and producers share: their notation, and what all their stores have in common."""
+"""Limits shared by workers and producers: their syntax, the store interface and rate limiting."""

@@ -1,8 +1,8 @@
-"""Calls the limits store in a thread of its own, and renews the leases of what this worker holds there.
+"""Calls the limit store from a dedicated thread, and renews the leases that this worker holds there.
 
-Claims that gather during one call are sent together with the next, so that a thousand tasks that start at the same
-moment need few calls. A failed call is not repeated: whoever still needs the answer has to ask again. If leases cannot
-be renewed, the places are free when they run out.
+Claims that accumulate during one call are batched into the next, so a thousand tasks that start at once need only a few
+calls. A failed call is not retried: a caller that still needs the result must ask again. If leases cannot be renewed,
+their permits become free when they expire.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 STOP_TIMEOUT = 5.0
-ANSWER_TIMEOUT = 20.0  # seconds; more than two calls can take, for one may be running
+ANSWER_TIMEOUT = 20.0  # seconds; longer than two calls can take, since one may already be in progress
 RENEWALS = 12  # per lease_timeout
-BATCH = 200  # claims in one call
+BATCH = 200  # claims per call
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Wish:
-    """A request to take a place, or to give it back if ``mark`` (of its side queue) is set."""
+class _PermitRequest:
+    """A request to acquire a permit, or to release it if ``mark`` (its side queue's) is set."""
 
     claim: Claim
     mark: str | None
@@ -37,55 +37,57 @@ class _Wish:
 
 
 class LimitCalls:
-    """Any greenlet or thread may use it. Only ``start``, ``stop`` and ``wait`` wait for something."""
+    """Safe to use from any greenlet or thread. Only ``start``, ``stop`` and ``wait`` block."""
 
     def __init__(self, store: LimitStore, lease_timeout: float) -> None:
-        """``lease_timeout``: seconds after which everything that a killed worker held is free."""
-        self.store = store  # used by the jobs given to ``call``
+        """``lease_timeout`` is the number of seconds after which a killed worker's permits are free."""
+        self.store = store  # used by the jobs passed to ``call``
         self.lease_timeout = lease_timeout
         self._renew_interval = lease_timeout / RENEWALS
         self._held: set[Claim] = set()
-        # A batch ends with the first function in it, so that claims do not wait for many of these.
-        self._thread = QueueThread("limits", self._work, most=BATCH, weigh=callable, upkeep=self._upkeep)
-        self._away = False  # the last call has failed
+        # A batch ends at its first job, so that claims never wait behind many jobs.
+        self._thread = QueueThread("limits", self._process, most=BATCH, weigh=callable, upkeep=self._maintain)
+        self._unavailable = False  # the last call failed
 
     def start(self) -> None:
-        """Raises StateFolderError or LimitStoreError for a file that cannot be used."""
+        """Start the thread. Raises StateFolderError or LimitStoreError if the store's file is unusable."""
         self.store.start()
         self._thread.start()
 
     def stop(self) -> None:
-        """Make the waiting calls, for a few seconds at most, and end the thread."""
+        """Flush the pending calls, for a few seconds at most, and stop the thread."""
         self._thread.stop(STOP_TIMEOUT)
         self.store.close()
 
     def take(self, claim: Claim) -> Future[Answer]:
-        """Claim a place."""
-        return self._wish(claim, None)
+        """Claim a permit."""
+        return self._submit(claim, None)
 
     def give(self, claim: Claim, mark: str = NEVER) -> Future[str | None]:
-        """Give a place back. The future has what LimitStore.give returns."""
-        return self._wish(claim, mark)
+        """Release a permit. The future resolves to the result of LimitStore.release."""
+        return self._submit(claim, mark)
 
     def call(self, job: Callable[[], None]) -> None:
         """Run ``job``, which may call the store, in the thread."""
         self._thread.put(job)
 
     def hold(self, claim: Claim) -> None:
-        """Renew the lease of this place from now on."""
+        """Start renewing this permit's lease."""
         self._held.add(claim)
 
     def let_go(self, claim: Claim) -> None:
-        """Stop renewing it. Harmless twice."""
+        """Stop renewing the lease. Idempotent."""
         self._held.discard(claim)
 
     def holds(self, claim: Claim) -> bool:
-        """Whether it is still ours: if the store was away or has lost its data, others may have got the place."""
+        """Return True if the permit is still ours. Others may have taken it during a store outage or after data
+        loss.
+        """
         return claim in self._held
 
     @staticmethod
     def wait(answer: Future[Result]) -> Result:
-        """Wait for an answer. Raises LimitStoreError if there is none."""
+        """Wait for a result. Raise LimitStoreError if none arrives."""
         try:
             return answer.result(ANSWER_TIMEOUT)
         except (TimeoutError, StateFolderError) as exc:
@@ -93,19 +95,19 @@ class LimitCalls:
 
     # --- the thread ---------------------------------------------------------------------------------------------
 
-    def _wish(self, claim: Claim, mark: str | None) -> Future[Any]:
-        wish = _Wish(claim, mark, Future())
-        self._thread.put(wish)
-        return wish.answer
+    def _submit(self, claim: Claim, mark: str | None) -> Future[Any]:
+        request = _PermitRequest(claim, mark, Future())
+        self._thread.put(request)
+        return request.answer
 
-    def _upkeep(self) -> float:
+    def _maintain(self) -> float:
         if self._held:
             self._run(self._renew)
         return self._renew_interval
 
-    def _work(self, batch: Sequence[_Wish | Callable[[], None]]) -> Sequence[Any]:
-        self._fulfil([each for each in batch if isinstance(each, _Wish)])
-        if not isinstance(batch[-1], _Wish):
+    def _process(self, batch: Sequence[_PermitRequest | Callable[[], None]]) -> Sequence[Any]:
+        self._send([each for each in batch if isinstance(each, _PermitRequest)])
+        if not isinstance(batch[-1], _PermitRequest):
             self._run(batch[-1])
         return ()
 
@@ -115,40 +117,42 @@ class LimitCalls:
             if not held:
                 self.let_go(claim)
 
-    def _fulfil(self, wishes: Sequence[_Wish]) -> None:
-        """Send them in two calls. Places are given back first, since that makes room for those to be taken."""
-        gives = [(wish.claim, wish.mark) for wish in wishes if wish.mark is not None]
-        if gives:
-            self._tell([wish for wish in wishes if wish.mark is not None], lambda: self.store.give(gives))
-        takes = [wish for wish in wishes if wish.mark is None]
-        if takes:
-            self._tell(takes, lambda: self.store.take([wish.claim for wish in takes]))
+    def _send(self, requests: Sequence[_PermitRequest]) -> None:
+        """Send the requests in two calls: releases first, since they free permits for the claims."""
+        releases = [(request.claim, request.mark) for request in requests if request.mark is not None]
+        if releases:
+            self._resolve(
+                [request for request in requests if request.mark is not None], lambda: self.store.give(releases)
+            )
+        acquires = [request for request in requests if request.mark is None]
+        if acquires:
+            self._resolve(acquires, lambda: self.store.take([request.claim for request in acquires]))
 
-    def _tell(self, wishes: Sequence[_Wish], call: Callable[[], Sequence[Any]]) -> None:
+    def _resolve(self, requests: Sequence[_PermitRequest], call: Callable[[], Sequence[Any]]) -> None:
         try:
             answers = call()
-        except Exception as exc:  # whatever it is, it has to be raised to those who wait
-            self._note(exc)
-            for wish in wishes:
-                wish.answer.set_exception(exc)
+        except Exception as exc:  # any error must reach the waiting callers
+            self._log_availability(exc)
+            for request in requests:
+                request.answer.set_exception(exc)
             return
-        self._note(None)
-        for wish, answer in zip(wishes, answers, strict=True):
-            wish.answer.set_result(answer)
+        self._log_availability(None)
+        for request, answer in zip(requests, answers, strict=True):
+            request.answer.set_result(answer)
 
     def _run(self, job: Callable[[], None]) -> None:
         try:
             job()
-            self._note(None)
+            self._log_availability(None)
         except (LimitStoreError, StateFolderError) as exc:
-            self._note(exc)
-        except Exception:  # a fault of one call must not end the thread for all
-            logger.exception("A call to the limits store failed")
+            self._log_availability(exc)
+        except Exception:  # a bug in one job must not kill the shared thread
+            logger.exception("A call to the limit store failed")
 
-    def _note(self, exc: Exception | None) -> None:
-        """Log when the store stops working, and when it works again. ``exc`` is the last call's error, if any."""
-        if exc is not None and not self._away:
-            logger.warning("The store of shared limits cannot be used, tasks that have any wait: %s", exc)
-        elif exc is None and self._away:
-            logger.warning("The store of shared limits can be used again")
-        self._away = exc is not None
+    def _log_availability(self, exc: Exception | None) -> None:
+        """Log when the store fails and when it recovers. ``exc`` is the last call's error, if any."""
+        if exc is not None and not self._unavailable:
+            logger.warning("The limit store is unavailable, so tasks with shared limits must wait: %s", exc)
+        elif exc is None and self._unavailable:
+            logger.warning("The limit store is available again")
+        self._unavailable = exc is not None

@@ -1,4 +1,4 @@
-"""The notation of a task's limits, and how to tell which calls share a limit.
+"""The syntax of a task's limits, and the keys that decide which calls share a limit.
 
 rate_limit  = 100/s | 10/m | 1/h
 max_running = 5 | 2 per header tenant | 2 per argument customer
@@ -26,15 +26,15 @@ SCOPES = ("worker", "cluster")
 _MAX_RUNNING = re.compile(r"([1-9]\d{0,5})(?:\s+per\s+(header|argument)\s+(\S+))?")
 _UNIQUE = re.compile(r"by\s+(?:(args)|(argument)\s+(\S+))\s+for\s+(\S+)")
 _RATE_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
-_DIGEST_LENGTH = 20  # hexadecimal digits: 80 bits, so that keys never meet by chance
+_DIGEST_LENGTH = 20  # hex digits: 80 bits, so that keys never collide by chance
 
 
 @record
 class Key:
-    """Calls of a task share a limit if they have the same key: a header, an argument, all arguments, or just the task.
+    """Calls of a task share a limit if their key is equal: a header, an argument, all arguments, or just the task.
 
-    ``kind`` is "header", "argument", "args" or "task". ``name`` is that of the header or argument. ``signature`` is
-    that of the task's function.
+    ``kind`` is "header", "argument", "args" or "task". ``name`` is the header's or argument's name. ``signature`` is
+    the signature of the task's function.
     """
 
     kind: str
@@ -42,10 +42,10 @@ class Key:
     signature: inspect.Signature
 
     def of(self, task: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Mapping[str, Any]) -> str:
-        """A digest that is the same for all calls that share the limit, as do all calls without that header or
-        argument.
+        """Return a digest that is equal for calls that share the limit.
 
-        Raises EncodeError for values that JSON cannot hold.
+        All calls that lack the header or argument share one digest. Raises EncodeError for values that are not
+        JSON-serializable.
         """
         match self.kind:
             case "header":
@@ -59,16 +59,18 @@ class Key:
         try:
             text = dumps([task, self.name, value], sort_keys=True)  # type: ignore[no-untyped-call]
         except (TypeError, ValueError) as exc:
-            raise EncodeError(f"task {task}: calls are told apart by values that JSON can write: {exc}") from None
-        import hashlib  # 0.6 MB, which most workers can do without
+            raise EncodeError(
+                f"task {task}: the values that identify a call must be JSON-serializable: {exc}"
+            ) from None
+        import hashlib  # 0.6 MB, which most workers never need
 
         return hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
 
     def _arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The arguments by name, with defaults, so that it does not matter whether they were given by position."""
+        """Return the arguments by name, including defaults, so that positional and keyword calls compare equal."""
         try:
             bound = self.signature.bind(*args, **kwargs)
-        except TypeError:  # the call itself will fail with a proper message
+        except TypeError:  # the call itself will fail with a clear message
             return {"args": args, "kwargs": kwargs}
         bound.apply_defaults()
         return bound.arguments
@@ -84,16 +86,16 @@ class MaxRunning:
 
 @record
 class Unique:
-    """Of calls that share ``key`` only one may wait or run at a time; that holds for ``period`` seconds at most."""
+    """Of the calls that share ``key``, only one may be waiting or running, for at most ``period`` seconds."""
 
     key: Key
     period: float
 
 
 def parse_rate(rate: str | float | None) -> float | None:
-    """Starts per second for ``"100/s"``, ``"10/m"``, ``"1/h"`` or a number; None for no limit (None or 0).
+    """Parse ``"100/s"``, ``"10/m"``, ``"1/h"`` or a number into starts per second. None or 0 returns None.
 
-    Celery's notation (its documentation of ``Task.rate_limit``). Raises ValueError for anything else.
+    This is the syntax of Celery's ``Task.rate_limit``. Raises ValueError for anything else.
     """
     if rate is None:
         return None
@@ -108,7 +110,7 @@ def parse_rate(rate: str | float | None) -> float | None:
 
 
 def parse_max_running(where: str, given: str | int, function: Callable[..., Any]) -> MaxRunning:
-    """Parse the ``max_running`` of the task of ``function``. Raises ValueError, whose text begins with ``where``."""
+    """Parse ``max_running`` for the task of ``function``. A ValueError's message starts with ``where``."""
     found = _MAX_RUNNING.fullmatch(str(given).strip())
     if found is None:
         raise ValueError(f"{where}, max_running: expected {MAX_RUNNING_FORMS}, got {given!r}")
@@ -117,7 +119,7 @@ def parse_max_running(where: str, given: str | int, function: Callable[..., Any]
 
 
 def parse_unique(where: str, given: str, function: Callable[..., Any]) -> Unique:
-    """Parse the ``unique`` of the task of ``function``. Raises ValueError, whose text begins with ``where``."""
+    """Parse ``unique`` for the task of ``function``. A ValueError's message starts with ``where``."""
     found = _UNIQUE.fullmatch(str(given).strip())
     try:
         period = units.parse_duration(found[4]) if found else 0.0
@@ -129,7 +131,7 @@ def parse_unique(where: str, given: str, function: Callable[..., Any]) -> Unique
 
 
 def check_scope(where: str, scope: str) -> None:
-    """Raises ValueError for anything but "worker" and "cluster"."""
+    """Raise ValueError for anything but "worker" or "cluster"."""
     if scope not in SCOPES:
         raise ValueError(f'{where}: expected "worker" or "cluster", got {scope!r}')
 

@@ -1,12 +1,14 @@
-"""A pytest plugin for projects that use greenworker. docs/testing.md shows its fixtures.
+"""A pytest plugin for projects that use greenworker. docs/testing.md describes its fixtures.
 
-pytest finds the plugin by itself, and loads it in every run where greenworker is installed. So nothing but pytest is
-imported here.
+pytest discovers the plugin automatically and loads it in every run where greenworker is installed, so this module
+imports only pytest.
 """
 
 from __future__ import annotations
 
 try:
-    import pytest  # noqa: F401 - only to say what is missing
+    import pytest  # noqa: F401 - imported only for a clear error message
 except ImportError as exc:
-    raise ImportError("greenworker.testing is a plugin of pytest, which is not installed: pip install pytest") from exc
+    raise ImportError(
+        "greenworker.testing is a pytest plugin, but pytest is not installed: pip install pytest"
+    ) from exc

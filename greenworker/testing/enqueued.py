@@ -1,4 +1,4 @@
-"""For tests of what an App sends: a publisher that keeps messages instead of sending them, and an assertion."""
+"""For testing what an App sends: a publisher that records messages instead of sending them, and an assertion."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from greenworker.settings.model import SERIALIZERS
 
 
 class RecordingPublisher:
-    """Implements broker/publisher.Publisher; ``sent`` has the published messages, in order."""
+    """A Publisher that appends messages to ``sent``."""
 
     can_park = True
 
@@ -37,11 +37,11 @@ class RecordingPublisher:
         return False
 
     def close(self) -> None:
-        """Nothing to do."""
+        """Do nothing."""
 
 
 class Enqueued:
-    """Call it to assert that a task was sent. ``messages`` has all messages that were sent, ``clear`` forgets them."""
+    """A callable that asserts that a task was sent. ``messages`` lists everything sent, and ``clear`` resets it."""
 
     def __init__(self) -> None:
         self._recording = RecordingPublisher()
@@ -49,11 +49,11 @@ class Enqueued:
 
     @property
     def messages(self) -> list[TaskMessage]:
-        """The messages that were sent so far, as a worker would read them."""
+        """The messages sent so far, decoded as a worker would."""
         return [decode_task(outgoing.envelope, SERIALIZERS) for outgoing in self._recording.sent]
 
     def clear(self) -> None:
-        """Forget the messages that were sent so far."""
+        """Forget the messages sent so far."""
         self._recording.sent.clear()
 
     def __call__(
@@ -64,10 +64,10 @@ class Enqueued:
         kwargs: Mapping[str, Any] | None = None,
         count: int | None = None,
     ) -> list[TaskMessage]:
-        """Assert that ``task`` was sent, ``count`` times (None: at least once); returns the messages.
+        """Assert that ``task`` was sent ``count`` times (None: at least once), and return the messages.
 
-        If ``args`` or ``kwargs`` are given, only messages with exactly these count. They are compared as a worker would
-        get them, so a tuple in them equals a list.
+        If ``args`` or ``kwargs`` are given, only messages with exactly those match. They are compared as a worker would
+        receive them, so a tuple equals a list.
         """
         __tracebackhide__ = True
         name = task if isinstance(task, str) else task.name
@@ -77,23 +77,25 @@ class Enqueued:
         if kwargs is not None:
             found = [message for message in found if message.kwargs == _as_sent(dict(kwargs))]
         if len(found) != count if count is not None else not found:
-            raise AssertionError(self._complaint(_call(name, args, kwargs), count, len(found)))
+            raise AssertionError(self._failure_message(_format_call(name, args, kwargs), count, len(found)))
         return found
 
-    def _complaint(self, wanted: str, count: int | None, found: int) -> str:
-        sent = "\n".join(f"  {_call(each.task, each.args, each.kwargs)}" for each in self.messages) or "  nothing"
-        times = "at least once" if count is None else f"{count} times"
-        return f"expected {wanted} to be sent {times}, and it was sent {found} times; sent was:\n{sent}"
+    def _failure_message(self, wanted: str, count: int | None, found: int) -> str:
+        sent = (
+            "\n".join(f"  {_format_call(each.task, each.args, each.kwargs)}" for each in self.messages) or "  nothing"
+        )
+        times = "at least once" if count is None else f"{count} time(s)"
+        return f"expected {wanted} to be sent {times}, but it was sent {found} time(s); the sent tasks were:\n{sent}"
 
 
 def _as_sent(value: Any) -> Any:
-    """``value`` after encoding and decoding it as JSON."""
+    """Return ``value`` after a JSON round trip."""
     body, content_type, content_encoding = encode(value, "json")
     return decode(body, content_type, content_encoding, ("json",))
 
 
-def _call(name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> str:
-    """The call of a task as text, for error messages. None stands for any arguments."""
+def _format_call(name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> str:
+    """Format a task call for error messages. None stands for any arguments."""
     given = ["..."] if args is None else [repr(value) for value in args]
     given += ["**..."] if kwargs is None else [f"{key}={value!r}" for key, value in kwargs.items()]
     return f"{name}({', '.join(given)})"

@@ -1,4 +1,4 @@
-"""The fixtures. They import greenworker only when a test uses them, so that loading the plugin is cheap."""
+"""The fixtures. They import greenworker lazily, so that loading the plugin is cheap."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def greenworker_app(pytestconfig: pytest.Config) -> App:
     name = pytestconfig.getini(INI_OPTION)
     if not name:
         raise pytest.UsageError(
-            f"which App is tested? Expected {INI_OPTION} = shop.tasks:app in pytest's configuration, "
+            f"no App to test: expected {INI_OPTION} = shop.tasks:app in pytest's configuration, "
             f"or a fixture greenworker_app that returns it"
         )
     return load_app(name)
@@ -40,7 +40,7 @@ def greenworker_app(pytestconfig: pytest.Config) -> App:
 
 @pytest.fixture
 def eager_app(greenworker_app: App, tmp_path: Path) -> Iterator[App]:
-    """The App, set up so that sending a task runs it at once. If the task fails, its exception is raised there."""
+    """The App in eager mode: sending a task runs it immediately, and a failed task's exception is re-raised."""
     settings = embedded_settings(greenworker_app.settings, tmp_path)
     eager = replace(settings.task, always_eager=True, eager_propagates=True)
     with greenworker_app.lent(replace(settings, task=eager)):
@@ -49,7 +49,7 @@ def eager_app(greenworker_app: App, tmp_path: Path) -> Iterator[App]:
 
 @pytest.fixture
 def greenworker_worker(greenworker_app: App, tmp_path: Path) -> Iterator[InProcessWorker]:
-    """A worker in this process that runs the App's tasks, on a broker and a results store of its own."""
+    """An in-process worker that runs the App's tasks, with its own broker and result store."""
     from greenworker.testing.worker import InProcessWorker, worker_settings
 
     settings = worker_settings(greenworker_app, embedded_settings(greenworker_app.settings, tmp_path))
@@ -65,7 +65,7 @@ def assert_enqueued(greenworker_app: App, tmp_path: Path) -> Iterator[Enqueued]:
 
     enqueued = Enqueued()
     settings = embedded_settings(greenworker_app.settings, tmp_path)
-    limits = limit_store(settings, create=True)  # unique tasks need the file, and there is no worker that creates it
+    limits = limit_store(settings, create=True)  # unique tasks need the file, and no worker is there to create it
     assert limits is not None
     with greenworker_app.lent(settings), contextlib.closing(limits):
         greenworker_app.use_publisher(enqueued.publisher)
@@ -74,7 +74,7 @@ def assert_enqueued(greenworker_app: App, tmp_path: Path) -> Iterator[Enqueued]:
 
 
 def embedded_settings(settings: Settings, folder: Path) -> Settings:
-    """The project's own settings, with broker, results and state in ``folder``."""
+    """Return the project's settings, with the broker, results and state moved to ``folder``."""
     return replace(
         settings,
         broker=replace(settings.broker, url=(f"sqlite:///{folder}/broker.db",)),

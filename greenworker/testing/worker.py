@@ -1,6 +1,4 @@
-"""A worker in a thread of the test's process, and its settings. It has the real one's controller, but handles no OS
-signals.
-"""
+"""A worker that runs in a thread of the test process. It uses the real controller, but handles no OS signals."""
 
 from __future__ import annotations
 
@@ -17,14 +15,14 @@ from greenworker.worker.steps import STEPS
 
 START_TIMEOUT = 10.0
 CONCURRENCY = 10
-SHUTDOWN_TIMEOUT = 5.0  # seconds; short, so that a test whose task hangs ends soon
+SHUTDOWN_TIMEOUT = 5.0  # seconds; short, so that a test with a hung task finishes quickly
 
 
 def worker_settings(app: App, embedded: Settings) -> Settings:
-    """``embedded``, for a worker that consumes all queues that the project's settings and tasks name.
+    """Return ``embedded``, adjusted for a worker that consumes every queue named in the settings or by a task.
 
-    Its tasks run in plain threads, because the test's process is not patched. It sends no periodic tasks, because
-    tests expect only what they have sent themselves.
+    Tasks run in plain threads, because the test process is not monkey-patched. Beat is disabled, because tests expect
+    only the tasks that they send themselves.
     """
     named = [embedded.task.default_queue, *embedded.worker.queues, *embedded.queues]
     named += [route.queue for route in embedded.routes.values() if route.queue]
@@ -43,9 +41,9 @@ def worker_settings(app: App, embedded: Settings) -> Settings:
 
 
 class InProcessWorker:
-    """A context manager that runs a worker for the time of its ``with`` block.
+    """A context manager that runs a worker within its ``with`` block.
 
-    At the end of the block it waits for running tasks, for up to ``[worker] shutdown_timeout``.
+    On exit it waits up to ``[worker] shutdown_timeout`` for running tasks.
     """
 
     def __init__(self, app: App, settings: Settings) -> None:
@@ -54,7 +52,7 @@ class InProcessWorker:
         self._settings = settings
         self._controller: WorkController | None = None
         self._ready = threading.Event()
-        self._failure: BaseException | None = None  # written by the thread, before it ends
+        self._failure: BaseException | None = None  # written by the thread before it exits
         self._thread = threading.Thread(target=self._run, name="greenworker-in-process", daemon=True)
 
     def __repr__(self) -> str:
@@ -63,28 +61,28 @@ class InProcessWorker:
     def __enter__(self) -> Self:
         self._thread.start()
         if not self._ready.wait(START_TIMEOUT) or self._failure is not None:
-            self._end()
+            self._stop()
             raise RuntimeError("the in-process worker did not start") from self._failure
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self._end()
+        self._stop()
         if self._failure is not None:
             raise RuntimeError("the in-process worker failed") from self._failure
 
     def _run(self) -> None:
         try:
-            # Here and not in the test's thread: the broker's file is opened by the thread that will use it.
+            # Created here, not in the test's thread: the broker's file must be opened by the thread that uses it.
             self._controller = WorkController(self.app, self._settings, STEPS, on_ready=lambda name: self._ready.set())
             self._controller.work()
-        except BaseException as exc:  # the test's thread raises it
+        except BaseException as exc:  # re-raised in the test's thread
             self._failure = exc
         finally:
             self._ready.set()
 
-    def _end(self) -> None:
+    def _stop(self) -> None:
         if self._controller is not None:
             self._controller.shutdown.ask(End.WARM)
         self._thread.join(self._settings.worker.shutdown_timeout + HANG_TIMEOUT)
         if self._thread.is_alive():
-            raise RuntimeError("the in-process worker does not end: a task of this test still runs")
+            raise RuntimeError("the in-process worker did not stop: a task from this test is still running")

@@ -1,1 +1,1 @@
-"""Tells OpenTelemetry and Sentry of tasks. Each file needs its package, which nothing else here does."""
+"""OpenTelemetry and Sentry integrations. Each module requires its own optional package."""

@@ -1,17 +1,17 @@
-"""OpenTelemetry's spans of greenworker's tasks: of each call, of each run, and of what follows it, in one trace.
+"""OpenTelemetry instrumentation: spans for each send, each run and the tasks that follow it, in one trace.
 
     from greenworker.tracing.opentelemetry import GreenworkerInstrumentor
 
     GreenworkerInstrumentor().instrument()
 
-``opentelemetry-instrument`` finds it by itself. That is for programs that send tasks: in a worker, it would start its
-threads before there are green ones, of which the log warns.
+``opentelemetry-instrument`` discovers it automatically. Use that only for programs that send tasks: in a worker it
+would start its threads before monkey-patching, and the log warns about this.
 
-Spans and attributes have the names that OpenTelemetry's instrumentation of Celery gives them, so that what was made for
-these shows greenworker's tasks, too, and a trace goes on from one to the other.
+Spans and attributes have the same names as in OpenTelemetry's Celery instrumentation, so existing dashboards show
+greenworker's tasks too, and a trace continues from one to the other.
 
-Retries and linked tasks are sent in the background, where no span is current. They find their parent by the id of the
-task that they follow.
+Retries and linked tasks are sent in the background, where no span is current. They find their parent span by the id of
+the preceding task.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 import greenworker
 from greenworker import signals
 
-REMEMBERED = 10_000  # runs that others may follow, and calls that are being published
+MAX_SPANS = 10_000  # spans of runs that other tasks may follow, and of sends in progress
 
-RUN: ContextVar[Span | None] = ContextVar("greenworker_span", default=None)  # of the task that runs here
+RUN_SPAN: ContextVar[Span | None] = ContextVar("greenworker_span", default=None)  # the current task's span
 
 
 class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
-    """``instrument`` takes ``tracer_provider``, by default the global one. ``uninstrument`` ends it."""
+    """``instrument`` takes an optional ``tracer_provider`` (default: the global one). ``uninstrument`` undoes it."""
 
     def instrumentation_dependencies(self) -> Collection[str]:
         """See BaseInstrumentor."""
@@ -53,21 +53,21 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
 
     def _receivers(self) -> Mapping[signals.Signal, Callable[..., None]]:
         return {
-            signals.before_task_publish: self._sends,
-            signals.after_task_publish: self._sent,
-            signals.task_prerun: self._runs_now,
-            signals.task_retry: self._retries,
-            signals.task_failure: self._fails,
-            signals.task_postrun: self._ran,
+            signals.before_task_publish: self._before_publish,
+            signals.after_task_publish: self._after_publish,
+            signals.task_prerun: self._on_prerun,
+            signals.task_retry: self._on_retry,
+            signals.task_failure: self._on_failure,
+            signals.task_postrun: self._on_postrun,
         }
 
-    # --- where it is sent ---------------------------------------------------------------------------------------
+    # --- in the sender ------------------------------------------------------------------------------------------
 
-    def _sends(self, sender: str, headers: MutableMapping[str, Any], routing_key: str, **_: Any) -> None:
-        followed = None
+    def _before_publish(self, sender: str, headers: MutableMapping[str, Any], routing_key: str, **_: Any) -> None:
+        preceding = None
         if not trace.get_current_span().get_span_context().is_valid:
-            followed = self._runs.get(headers["id"]) or self._runs.get(headers.get("parent_id") or "")
-        parent = None if followed is None else trace.set_span_in_context(followed)
+            preceding = self._runs.get(headers["id"]) or self._runs.get(headers.get("parent_id") or "")
+        parent = None if preceding is None else trace.set_span_in_context(preceding)
         attributes = {
             "celery.action": "apply_async",
             "celery.task_name": sender,
@@ -78,16 +78,16 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
         propagate.inject(headers, trace.set_span_in_context(span, parent))
         _remember(self._calls, headers["id"], span)
 
-    def _sent(self, headers: Mapping[str, Any], **_: Any) -> None:
+    def _after_publish(self, headers: Mapping[str, Any], **_: Any) -> None:
         span = self._calls.pop(headers["id"], None)
         if span is not None:
             span.end()
 
-    # --- where it runs, in its slot -----------------------------------------------------------------------------
+    # --- in the worker, in the task's slot ----------------------------------------------------------------------
 
-    def _runs_now(self, task: Any, task_id: str, **_: Any) -> None:
+    def _on_prerun(self, task: Any, task_id: str, **_: Any) -> None:
         request = task.request
-        came = propagate.extract(request.headers)
+        parent = propagate.extract(request.headers)
         attributes = {
             "celery.action": "run",
             "celery.task_name": task.name,
@@ -96,31 +96,31 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
             "messaging.message.id": task_id,
             "messaging.destination": request.delivery_info.get("routing_key") or "",
         }
-        span = self._tracer.start_span(f"run/{task.name}", came, SpanKind.CONSUMER, attributes)
-        RUN.set(span)
+        span = self._tracer.start_span(f"run/{task.name}", parent, SpanKind.CONSUMER, attributes)
+        RUN_SPAN.set(span)
         _remember(self._runs, task_id, span)
-        context.attach(trace.set_span_in_context(span, came))  # for good: each run has a context of its own
+        context.attach(trace.set_span_in_context(span, parent))  # never detached: each run has its own context
 
-    def _retries(self, reason: Any, **_: Any) -> None:
-        span = RUN.get()
+    def _on_retry(self, reason: Any, **_: Any) -> None:
+        span = RUN_SPAN.get()
         if span is not None:
             span.set_attribute("celery.retry.reason", str(reason))
 
-    def _fails(self, sender: Any, exception: BaseException, **_: Any) -> None:
-        span = RUN.get()
+    def _on_failure(self, sender: Any, exception: BaseException, **_: Any) -> None:
+        span = RUN_SPAN.get()
         if span is not None and not isinstance(exception, tuple(sender.throws or ())):
             span.record_exception(exception)
             span.set_status(Status(StatusCode.ERROR, str(exception)))
 
-    def _ran(self, state: str | None, **_: Any) -> None:
-        span = RUN.get()
+    def _on_postrun(self, state: str | None, **_: Any) -> None:
+        span = RUN_SPAN.get()
         if span is not None:
             span.set_attribute("celery.state", state or "")
             span.end()
 
 
 def _remember(spans: OrderedDict[str, Span], task_id: str, span: Span) -> None:
-    """Those of calls that were never confirmed, and of old runs, are forgotten."""
+    """Store a span, evicting the oldest: sends that were never confirmed, and old runs."""
     spans[task_id] = span
-    if len(spans) > REMEMBERED:
+    if len(spans) > MAX_SPANS:
         spans.popitem(last=False)

@@ -1,12 +1,12 @@
-"""Sentry's integration for greenworker's tasks: each has a scope of its own, and errors tell in which task they were.
+"""Sentry integration: each task run has its own scope, and errors are tagged with their task.
 
     import sentry_sdk
     from greenworker.tracing.sentry import GreenworkerIntegration
 
     sentry_sdk.init(DSN, integrations=[GreenworkerIntegration()])
 
-Errors are reported as they are with Celery: not those in the task's ``throws``, and none for a retry. They belong to
-the trace of whoever has called the task. For spans, use OpenTelemetry, whose spans Sentry takes, too.
+Errors are reported as with Celery: exceptions in the task's ``throws`` and retries are not. They belong to the caller's
+trace. For spans, use OpenTelemetry, whose spans Sentry also accepts.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ SCOPE: ContextVar[AbstractContextManager[Any] | None] = ContextVar("greenworker_
 
 
 class GreenworkerIntegration(Integration):
-    """To be given to ``sentry_sdk.init``."""
+    """Pass an instance to ``sentry_sdk.init``."""
 
     identifier = "greenworker"
 
     @staticmethod
     def setup_once() -> None:
         """See Integration."""
-        signals.before_task_publish.connect(_sends, weak=False)
-        signals.task_prerun.connect(_begins, weak=False)
-        signals.task_failure.connect(_fails, weak=False)
-        signals.task_postrun.connect(_ends, weak=False)
+        signals.before_task_publish.connect(_before_publish, weak=False)
+        signals.task_prerun.connect(_on_prerun, weak=False)
+        signals.task_failure.connect(_on_failure, weak=False)
+        signals.task_postrun.connect(_on_postrun, weak=False)
 
 
-def _sends(headers: MutableMapping[str, Any], **_: Any) -> None:
-    told = {"sentry-trace": sentry_sdk.get_traceparent(), "baggage": sentry_sdk.get_baggage()}
-    headers.update((name, value) for name, value in told.items() if value)
+def _before_publish(headers: MutableMapping[str, Any], **_: Any) -> None:
+    trace_headers = {"sentry-trace": sentry_sdk.get_traceparent(), "baggage": sentry_sdk.get_baggage()}
+    headers.update((name, value) for name, value in trace_headers.items() if value)
 
 
-def _begins(task: Any, task_id: str, **_: Any) -> None:
+def _on_prerun(task: Any, task_id: str, **_: Any) -> None:
     request = task.request
     queue, retries = request.queue, request.retries
 
@@ -54,7 +54,7 @@ def _begins(task: Any, task_id: str, **_: Any) -> None:
         return event
 
     manager = sentry_sdk.isolation_scope()
-    scope = manager.__enter__()  # left in ``_ends``, which is called for each run that has begun
+    scope = manager.__enter__()  # exited in ``_on_postrun``, which is called for every started run
     SCOPE.set(manager)
     scope.clear_breadcrumbs()
     scope.set_transaction_name(task.name, source="task")
@@ -62,12 +62,12 @@ def _begins(task: Any, task_id: str, **_: Any) -> None:
     sentry_sdk.continue_trace(dict(request.headers))
 
 
-def _fails(sender: Any, exception: BaseException, **_: Any) -> None:
+def _on_failure(sender: Any, exception: BaseException, **_: Any) -> None:
     if not isinstance(exception, (Reject, *(sender.throws or ()))):
         sentry_sdk.capture_exception(exception)
 
 
-def _ends(**_: Any) -> None:
+def _on_postrun(**_: Any) -> None:
     manager = SCOPE.get()
     if manager is not None:
         SCOPE.set(None)

@@ -139,5 +139,7 @@ def test_a_chord_says_what_is_not_here(place: Place) -> None:
     header = [caller.sign("total", number) for number in range(3)]
     result = celery.chord(header)(caller.sign("total"))
     assert sorted(result.parent.get(timeout=20)) == [0, 1, 2]  # its tasks ran and have their results
-    place.scene.workers[0].wait_for_line(r"is part of a chord, and chords are not here: .* body shop\.total", count=3)
+    place.scene.workers[0].wait_for_line(
+        r"is part of a chord, but chords are not supported: .* body shop\.total", count=3
+    )
     assert result.state == "PENDING"

@@ -81,12 +81,12 @@ def test_tasks_wait_for_a_store_that_is_away(request: pytest.FixtureRequest, tmp
         scene.send_for("tenant", range(10), 0.01)
         scene.app.send_task("limits.free", (time.time(),))
         wait_until(lambda: scene.lines(task="limits.free"), 10.0, "what has no limit runs")
-        scene.workers[0].wait_for_line("store of shared limits cannot be used", 30.0)
+        scene.workers[0].wait_for_line("limit store is unavailable", 30.0)
         assert not scene.lines(tenant="tenant")
         redis.start()
         wait_until(lambda: len(scene.lines(tenant="tenant", begins=False)) == 10, 30.0, "all have run")
         assert most_at_once(scene.lines(tenant="tenant")) <= 2
-        scene.workers[0].wait_for_line("store of shared limits can be used again")
+        scene.workers[0].wait_for_line("limit store is available again")
 
 
 @pytest.mark.full

@@ -57,7 +57,7 @@ def test_all_that_waits_is_deleted_and_told(
         deleted = {told["place"]: int(told["count"]) for told in TOLD.finditer(capsys.readouterr().out)}
         assert sum(deleted.values()) == 4 * SENT + 2 - 2 - workers
         assert deleted[scene.side_queue("large")] == SENT - 2
-        assert deleted["celery, held back until it was due"] >= SENT
+        assert deleted["celery, delayed on the broker"] >= SENT
         assert sum(count for place, count in deleted.items() if "waiting in worker" in place) >= SENT
         assert (scene.waiting(), scene.parked()) == (0, 1), "one for another queue"
         assert len(scene.lines()) == 2 + workers, "nothing more has run"
@@ -67,7 +67,7 @@ def test_all_that_waits_is_deleted_and_told(
         scene.workers[0].kill()
         scene.workers[-1].kill()
         assert run([*purge, "-Q", "other"]) == 0
-        assert "other, held back until it was due: 1 message deleted" in capsys.readouterr().out
+        assert "other, delayed on the broker: 1 message deleted" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])

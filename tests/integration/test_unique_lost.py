@@ -40,7 +40,7 @@ def test_purge_revoke_and_expiry_release_the_lock(scene: LimitScene, caplog: pyt
     caplog.set_level(logging.INFO, "greenworker")
     first, equal = once.delay("a"), once.delay("a")
     assert (first.duplicate, equal.duplicate, equal.id) == (False, True, first.id)
-    assert f"is not sent, for an equal one waits or runs: {first.id}" in caplog.text
+    assert f"not sent: an equal task is waiting or running: {first.id}" in caplog.text
 
     once.apply_async(("b",), countdown=600)
     assert run(scene.folder, "purge", "-C", "client.ini", "--force").returncode == 0

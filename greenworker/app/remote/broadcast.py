@@ -1,7 +1,7 @@
-"""Sends a command to all nodes over the broker, and collects the replies that come in time.
+"""Broadcasts a command to all nodes over the broker and collects the replies that arrive in time.
 
-The wire format is kombu's pidbox, which Celery's nodes and clients use. Each call has its own reply queue, which is
-deleted at the end of the call: later replies are lost. ``listening`` reads such private queues, for events, too.
+The wire format is kombu's pidbox, which Celery's nodes and clients use. Each call has its own reply queue, deleted when
+the call ends, so late replies are lost. ``listening`` consumes such private queues, also for events.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from greenworker.protocol.pidbox import NAMESPACE
 logger = logging.getLogger(__name__)
 
 SERIALIZER = "json"
-MESSAGE_TTL = 300.0  # seconds that a command is kept for a node that does not read
-QUEUE_EXPIRES = 10.0  # seconds until the broker deletes the mailbox of a node that is gone
+MESSAGE_TTL = 300.0  # seconds that a command is kept for a node that is not consuming
+QUEUE_EXPIRES = 10.0  # seconds until the broker deletes a dead node's mailbox
 
-Reply = dict[str, Any]  # the node's name -> its answer
+Reply = dict[str, Any]  # node name -> its reply
 Replies = list[Reply] | None
 Nodes = str | Sequence[str] | None
 
 
 class BroadcastOptions(TypedDict, total=False):
-    """What every method of ``app.control`` takes besides its own arguments: see Control.broadcast."""
+    """The options that every ``app.control`` method accepts besides its own arguments (see Control.broadcast)."""
 
     reply: bool
     timeout: float
@@ -47,9 +47,9 @@ class BroadcastOptions(TypedDict, total=False):
 
 @record
 class Broadcast:
-    """A command for the nodes in ``destination``, for those whose names match ``pattern``, or for all.
+    """A command for the nodes in ``destination``, the nodes whose names match ``pattern``, or all nodes.
 
-    ``matcher`` says how the pattern is written: ``glob`` or ``pcre``.
+    ``matcher`` is the pattern's syntax: ``glob`` or ``pcre``.
     """
 
     command: str
@@ -60,7 +60,7 @@ class Broadcast:
 
 
 def make_mailbox(accept: Sequence[str] = (SERIALIZER,)) -> Any:
-    """A kombu mailbox with Celery's settings: RabbitMQ would refuse to declare its queues and exchanges with others."""
+    """Return a kombu mailbox with Celery's settings. RabbitMQ refuses to redeclare it with different ones."""
     return Mailbox(  # type: ignore[no-untyped-call]
         NAMESPACE,
         type="fanout",
@@ -74,9 +74,10 @@ def make_mailbox(accept: Sequence[str] = (SERIALIZER,)) -> Any:
 
 
 def node_queue(hostname: str) -> Any:
-    """The queue for commands to the node ``hostname``, declared as Celery's workers with kombu 5.7 declare theirs.
+    """Return the command queue of the node ``hostname``, declared as Celery's workers do with kombu 5.7.
 
-    Before, kombu did not make it exclusive. RabbitMQ 4.3 refuses such queues, which would not outlive a restart.
+    Earlier kombu versions did not make it exclusive. RabbitMQ 4.3 refuses queues that are neither exclusive nor
+    durable.
     """
     queue = make_mailbox().get_queue(hostname)
     queue.exclusive = True
@@ -84,7 +85,7 @@ def node_queue(hostname: str) -> Any:
 
 
 def tell(connection: Any, broadcast: Broadcast) -> None:
-    """Send ``broadcast`` over a kombu connection without waiting for replies. Raises BrokerError if that is lost."""
+    """Send ``broadcast`` without waiting for replies. Raise BrokerError if the kombu connection is lost."""
     with channel_of(connection) as channel:
         _publish(channel, make_mailbox(), broadcast, {}, 0.0)
 
@@ -97,9 +98,9 @@ def ask(
     limit: int | None = None,
     accept: Sequence[str] = (SERIALIZER,),
 ) -> Iterator[Reply]:
-    """Send ``broadcast``, and yield the replies that come within ``timeout`` seconds, each as ``{node: answer}``.
+    """Send ``broadcast`` and yield the replies that arrive within ``timeout`` seconds, each as ``{node: reply}``.
 
-    Ends earlier when all nodes of its ``destination``, or ``limit`` nodes, have answered. Raises BrokerError if the
+    Stops early once all nodes in its ``destination``, or ``limit`` nodes, have replied. Raises BrokerError if the
     connection is lost.
     """
     missing = set(broadcast.destination or ())
@@ -107,10 +108,10 @@ def ask(
     with asking(connection, broadcast, timeout, accept) as receive:
         deadline = time.monotonic() + timeout
         while (missing or not broadcast.destination) and (limit is None or count < limit):
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
                 return
-            for reply in receive(left):
+            for reply in receive(remaining):
                 missing.difference_update(reply)
                 count += 1
                 yield reply
@@ -120,10 +121,10 @@ def ask(
 def asking(
     connection: Any, broadcast: Broadcast, timeout: float, accept: Sequence[str] = (SERIALIZER,)
 ) -> Iterator[Callable[[float], Iterator[Reply]]]:
-    """Send ``broadcast``, for whoever decides from the answers how long to wait for more: otherwise, use ``ask``.
+    """Like ``ask``, for callers that decide from the replies how much longer to wait.
 
-    Yields a function that waits for so many seconds, or until something comes, and gives the replies that are there.
-    ``timeout``: for how long the nodes may answer. Raises as ``ask``.
+    Yields a function that waits up to the given seconds for a message and yields the replies received. ``timeout`` is
+    how long the nodes have to reply. Raises the same errors as ``ask``.
     """
     mailbox = make_mailbox(accept)
     queue = _reply_queue(mailbox)
@@ -145,12 +146,12 @@ def asking(
 
 
 def by_node(replies: Sequence[Reply]) -> Reply:
-    """All replies in one mapping. If two nodes have the same name, the later answer is kept, and a warning logged."""
+    """Merge replies into one mapping. If two nodes share a name, keep the later reply and log a warning."""
     merged: Reply = {}
     for reply in replies:
         for node in reply.keys() & merged.keys():
             logger.warning(
-                "Two nodes are called %s, and only the later answer is shown: give each its own name ([worker] name)",
+                "Two nodes are named %s, and only the later reply is shown: give each its own name ([worker] name)",
                 node,
             )
         merged.update(reply)
@@ -158,8 +159,9 @@ def by_node(replies: Sequence[Reply]) -> Reply:
 
 
 def _reply_queue(mailbox: Any) -> Any:
-    """A reply queue with a new name. kombu's ``get_reply_queue`` would use one name for successive calls, and RabbitMQ
-    may not have deleted the last queue yet.
+    """Return a reply queue with a fresh name.
+
+    kombu's ``get_reply_queue`` reuses one name, and RabbitMQ may not have deleted the previous queue yet.
     """
     key = str(uuid.uuid4())
     return Queue(  # type: ignore[no-untyped-call]
@@ -178,7 +180,7 @@ def _publish(channel: Any, mailbox: Any, broadcast: Broadcast, reply: Mapping[st
     message = {
         "method": broadcast.command,
         "arguments": {
-            name: dict(value) if isinstance(value, Mapping) else value  # JSON takes no other mappings
+            name: dict(value) if isinstance(value, Mapping) else value  # JSON cannot encode other mappings
             for name, value in broadcast.arguments.items()
         },
         "destination": None if broadcast.destination is None else list(broadcast.destination),
@@ -196,7 +198,7 @@ def _publish(channel: Any, mailbox: Any, broadcast: Broadcast, reply: Mapping[st
 
 
 def _drop(reason: object) -> None:
-    logger.warning("A node's answer is dropped: %s", reason)
+    logger.warning("Dropping a node's reply: %s", reason)
 
 
 # --- private queues --------------------------------------------------------------------------------------------------
@@ -204,10 +206,10 @@ def _drop(reason: object) -> None:
 
 @contextlib.contextmanager
 def channel_of(connection: Any) -> Iterator[Any]:
-    """A channel for the length of the block. Raises BrokerError when the connection is lost or the broker closes it.
+    """Open a channel for the block. Raise BrokerError if the connection is lost or the broker closes the channel.
 
-    If the block raises anything, the connection is dropped without the closing handshake: an interrupt or a time limit
-    may have come in the middle of a reply, so that waiting for the next one could take for ever.
+    If the block raises, the connection is dropped without the closing handshake: an interrupt or time limit may have
+    struck in the middle of a reply, and waiting for the next one could hang forever.
     """
     try:
         channel = connection.channel()
@@ -231,10 +233,10 @@ def listening(
     accept: Sequence[str],
     on_unreadable: Callable[[Exception], object],
 ) -> Iterator[Any]:
-    """Consume ``queue`` for the length of the block; yields the channel. Raises as ``channel_of``.
+    """Consume ``queue`` within the block, and yield the channel. Raises the same errors as ``channel_of``.
 
-    ``drain`` calls ``on_body`` with the content of each message, or ``on_unreadable`` with the error if it cannot be
-    decoded. ``queue`` must be exclusive: RabbitMQ deletes it with its connection, and for other brokers this does.
+    ``drain`` calls ``on_body`` with each message's body, or ``on_unreadable`` with the error if it cannot be decoded.
+    ``queue`` must be exclusive: RabbitMQ deletes it with its connection, and this function deletes it on other brokers.
     """
     with channel_of(connection) as channel:
         consumer: Any = Consumer(  # type: ignore[no-untyped-call]
@@ -250,15 +252,15 @@ def listening(
             yield channel
             consumer.cancel()
         except BaseException:
-            with contextlib.suppress(*_errors(connection)):  # the first exception is the one to raise
+            with contextlib.suppress(*_errors(connection)):  # re-raise the original exception
                 channel.after_reply_message_received(queue.name)
             raise
         channel.after_reply_message_received(queue.name)
 
 
 def drain(connection: Any, timeout: float) -> None:
-    """Receive messages for up to ``timeout`` seconds; returns after the first."""
-    with contextlib.suppress(TimeoutError):  # nothing came, and the caller goes on
+    """Wait up to ``timeout`` seconds for a message, and return after the first."""
+    with contextlib.suppress(TimeoutError):  # no message is not an error
         connection.drain_events(timeout=timeout)
 
 

@@ -1,8 +1,8 @@
-"""``app.control``: remote control of the nodes that share the App's broker, including Celery's.
+"""``app.control``: remote control of the nodes on the App's broker, including Celery's.
 
-Methods have Celery's names and arguments. Most of them are generated, in ``app/remote/generated``, from the functions
-that carry the commands out on a node. Those here have arguments that greenworker's nodes do not use, or not under this
-name. docs/operating.md says what each command does.
+The methods have Celery's names and arguments. Most are generated, in ``app/remote/generated``, from the functions that
+implement the commands on a node. The ones here have arguments that greenworker's nodes ignore or name differently.
+docs/operating.md describes each command.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from greenworker.protocol.stamps import stamps_in
 
 logger = logging.getLogger(__name__)
 
-REPLY_TIMEOUT = 5.0  # seconds that the broker itself may take to answer
+REPLY_TIMEOUT = 5.0  # seconds that the broker itself may take to reply
 
 
 def revoked_by(command: str, arguments: Mapping[str, Any]) -> RevokedTasks | None:
-    """The tasks that a command revokes; None if it is not a revoking command."""
+    """Return the tasks that a command revokes, or None if it revokes none."""
     task_id, headers = arguments.get("task_id"), arguments.get("headers")
     if command in {"revoke", "terminate"} and task_id:
         return RevokedTasks(ids=[task_id] if isinstance(task_id, str) else list(task_id))
@@ -43,18 +43,18 @@ def revoked_by(command: str, arguments: Mapping[str, Any]) -> RevokedTasks | Non
 
 
 class HasQueues(HasSettings, Protocol):
-    """An App, for what needs its settings and queues alone."""
+    """An App, for code that needs only its settings and queues."""
 
     def queue_spec(self, name: str) -> QueueSpec:
-        """The queue as the settings describe it."""
+        """Return the queue as the settings describe it."""
 
 
 class Control(ControlMethods):
-    """Sends commands to the nodes named by ``destination`` (one name or several), or to all.
+    """Sends commands to the nodes named by ``destination`` (one name or several), or to all nodes.
 
-    A method returns None once the command is sent. With ``reply=True`` it waits for answers, and returns a list with
-    one ``{node: answer}`` for each node. Each call opens a connection, unless it is made within ``connected``. If the
-    broker cannot be reached, all raise BrokerError, or StateFolderError for the embedded broker.
+    A method returns None once the command is sent. With ``reply=True`` it waits, and returns a list with one ``{node:
+    reply}`` per node. Each call opens its own connection, except within ``connected``. If the broker is unreachable,
+    all methods raise BrokerError, or StateFolderError for the embedded broker.
     """
 
     def __init__(self, app: HasQueues, connection: Any = None) -> None:
@@ -63,7 +63,7 @@ class Control(ControlMethods):
 
     @contextlib.contextmanager
     def connected(self) -> Iterator[Control]:
-        """A Control that uses one connection for all its calls. Only one thread or greenlet may use it at a time."""
+        """Yield a Control that reuses one connection. Only one thread or greenlet may use it at a time."""
         with self._connected() as connection:
             yield Control(self.app, connection)
 
@@ -74,7 +74,7 @@ class Control(ControlMethods):
             return
         settings = self.app.settings
         deadline = time.monotonic() + settings.broker.connect_timeout
-        # Without heartbeats, since nobody would send them between calls.
+        # No heartbeats, because nothing would send them between calls.
         options = replace(connection_options(settings), heartbeat=0.0, reply_timeout=REPLY_TIMEOUT)
         connection = open_any(settings.broker.url, options, deadline)
         try:
@@ -95,21 +95,21 @@ class Control(ControlMethods):
         pattern: str | None = None,
         matcher: str | None = None,
     ) -> Replies:
-        """Send any command, including those that users have added to their nodes.
+        """Send any command, including custom ones.
 
-        With ``reply``, returns the answers that come within ``timeout`` seconds; ends earlier when all nodes of
-        ``destination``, or ``limit`` nodes, have answered. ``callback`` is called with each answer as it comes.
-        ``pattern`` selects nodes by name; ``matcher`` says how it is written, ``glob`` or ``pcre``. Revokes,
-        pauses and limits for all nodes are also kept on the broker, for nodes that start later.
+        With ``reply``, return the replies that arrive within ``timeout`` seconds, or as soon as all nodes in
+        ``destination``, or ``limit`` nodes, have replied. ``callback`` is called with each reply as it arrives.
+        ``pattern`` selects nodes by name, and ``matcher`` is its syntax: ``glob`` or ``pcre``. Revokes, pauses and
+        limits addressed to all nodes are also stored on the broker, for nodes that start later.
         """
         nodes = [destination] if isinstance(destination, str) else destination
         revokes = None if nodes or pattern else revoked_by(command, arguments or {})
         if revokes is not None:
             revoke_store(self.app.settings).add(revokes, REPLY_TIMEOUT)
             tell_revoked(self.app.settings, revokes.ids)
-        order = None if nodes or pattern else ordered_by(command, arguments or {})
-        if order is not None:
-            order_store(self.app.settings).add(RevokedTasks([str(order)]), REPLY_TIMEOUT)
+        state_change = None if nodes or pattern else ordered_by(command, arguments or {})
+        if state_change is not None:
+            order_store(self.app.settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
         message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
         with self._connected() as connection:
             if not reply:
@@ -133,21 +133,20 @@ class Control(ControlMethods):
         pattern: str | None = None,
         matcher: str | None = None,
     ) -> Inspect:
-        """The commands that only ask: ``app.control.inspect().active()``."""
+        """Return the read-only commands: ``app.control.inspect().active()``."""
         options = {"timeout": timeout, "callback": callback, "limit": limit, "pattern": pattern, "matcher": matcher}
         return Inspect(self, destination, options)
 
     def ping(
         self, destination: Nodes = None, timeout: float = DEFAULT_TIMEOUT, *, limit: int | None = None
     ) -> list[Reply]:
-        """``[{node: {"ok": "pong"}}, ...]``, one for each node that answers."""
+        """Return ``[{node: {"ok": "pong"}}, ...]``, one item per node that replies."""
         return self.broadcast("ping", destination=destination, reply=True, timeout=timeout, limit=limit) or []
 
     def purge(self, queues: Sequence[str] | None = None) -> int:
-        """Delete what waits for the tasks of ``queues``; returns how many messages there were.
+        """Delete the waiting tasks of ``queues`` (default: ``[worker] queues``) and return how many there were.
 
-        Without ``queues``, these are the ones in ``[worker] queues``. It does the same as ``greenworker purge``: see
-        app/remote/purge. Running tasks go on.
+        This is the same as ``greenworker purge`` (see app/remote/purge). Running tasks are not affected.
         """
         names = self.app.settings.worker.taken_queues if queues is None else queues
         purge = Purge(self.app.settings, [self.app.queue_spec(name) for name in names])
@@ -156,7 +155,7 @@ class Control(ControlMethods):
         finally:
             purge.close()
         for note in purge.notes:
-            logger.warning("Not all was deleted: %s", note)
+            logger.warning("The purge was incomplete: %s", note)
         return deleted
 
     discard_all = purge
@@ -172,10 +171,10 @@ class Control(ControlMethods):
         destination: Nodes = None,
         **broadcast_options: Unpack[BroadcastOptions],
     ) -> Replies:
-        """Start to take tasks from a queue. ``options`` are those of a kombu Queue, for Celery's nodes."""
-        way = {"exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
+        """Start consuming from a queue. ``options`` are kombu Queue options, for Celery's nodes."""
+        binding = {"exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
         return self.broadcast(
-            "add_consumer", {"queue": queue, **way, **(options or {})}, destination, **broadcast_options
+            "add_consumer", {"queue": queue, **binding, **(options or {})}, destination, **broadcast_options
         )
 
     def pool_restart(
@@ -186,26 +185,26 @@ class Control(ControlMethods):
         destination: Nodes = None,
         **options: Unpack[BroadcastOptions],
     ) -> Replies:
-        """Restart the pool. Celery's nodes import ``modules``; with ``reload``, they reload those imported before."""
+        """Restart the pool. Celery's nodes import ``modules``, and with ``reload`` reload those already imported."""
         arguments = {"modules": modules, "reload": reload, "reloader": reloader}
         return self.broadcast("pool_restart", arguments, destination, **options)
 
 
 class Inspect(InspectMethods):
-    """Each method sends one command and returns ``{node: answer}``, or None if no node answered, as in Celery.
+    """Each method sends one command and returns ``{node: reply}``, or None if no node replied, as in Celery.
 
-    If ``destination`` is a single name, and not a list, the method returns just that node's answer. A node that fails
-    to answer the question returns ``{"error": text}``. All methods raise what Control's do.
+    If ``destination`` is a single name rather than a list, the method returns only that node's reply. A node on which
+    the command fails replies with ``{"error": text}``. The methods raise the same errors as Control's.
     """
 
     def __init__(self, control: Control, destination: Nodes, options: Mapping[str, Any]) -> None:
-        """``options`` are those of Control.broadcast."""
+        """``options`` are passed to Control.broadcast."""
         self._control = control
         self._destination = destination
         self._options = options
 
     def ask(self, command: str, **arguments: Any) -> Any:
-        """Send any command, including those that users have added to their nodes."""
+        """Send any command, including custom ones."""
         replies = self._control.broadcast(command, arguments, self._destination, reply=True, **self._options)
         if not replies:
             return None
@@ -215,5 +214,5 @@ class Inspect(InspectMethods):
     registered_tasks = InspectMethods.registered
 
     def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:
-        """Draw the references to ``n`` objects of a type; the answer names the image file on the node."""
+        """Graph the references to ``n`` objects of a type. The reply names the image file on the node."""
         return self.ask("objgraph", num=n, max_depth=max_depth, type=type)

@@ -1,4 +1,4 @@
-"""Finds dead letters, sends them again, and deletes them, for ``greenworker dead`` and the page of a worker."""
+"""Finds, requeues and deletes dead letters, for ``greenworker dead`` and the dashboard."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.protocol.dead_letters import Buried, read_buried, revived
 
 SUFFIX = ".dead"
-CHUNK = 100  # letters moved together
+CHUNK = 100  # dead letters moved together
 
-# Sees to letters of one queue; returns how many there still were.
+# Processes dead letters of one queue, and returns how many of them were still there.
 Action = Callable[["DeadQueue", "Sequence[Found]"], int]
 
 
 @record
 class Found:
-    """A letter, its decoded content, and the dead-letter queue that it is in."""
+    """A dead letter, its decoded content, and the dead-letter queue that holds it."""
 
     letter: Letter
     buried: Buried
@@ -30,23 +30,24 @@ class Found:
 
 
 def dead_name(queue: str) -> str:
-    """The dead-letter queue of ``queue``, which may be one itself."""
+    """Return the name of the dead-letter queue for ``queue``, which may already be one."""
     return queue if queue.endswith(SUFFIX) else f"{queue}{SUFFIX}"
 
 
-def find_letters(app: HasQueues, queues: Sequence[str], leaving: contextlib.ExitStack) -> Iterator[Found]:
-    """The dead letters of these queues, one queue after the other. They stay open until ``leaving`` ends: on RabbitMQ
-    nobody else sees the letters meanwhile.
+def find_letters(app: HasQueues, queues: Sequence[str], exit_stack: contextlib.ExitStack) -> Iterator[Found]:
+    """Yield the dead letters of each queue in turn.
+
+    The queues stay open until ``exit_stack`` closes. On RabbitMQ, other clients cannot see the messages until then.
     """
     for name in queues:
         dead = driver_for(app.settings).dead_queue(dead_name(name), publisher_options(app.settings))
-        leaving.callback(dead.close)
+        exit_stack.callback(dead.close)
         for letter in dead.letters():
             yield Found(letter, read_buried(letter.envelope, name.removesuffix(SUFFIX)), dead)
 
 
 def send_again(app: HasQueues, queue: DeadQueue, group: Sequence[Found]) -> int:
-    """Send letters of ``queue`` back to where they came from; returns how many of them were still there."""
+    """Requeue dead letters of ``queue`` to their original queues. Return how many of them were still there."""
     successors, now = [], SystemClock().utcnow()
     for each in group:
         spec = app.queue_spec(each.buried.burial.queue)

@@ -1,7 +1,7 @@
 """``app.events()``: the live stream of events that nodes and clients send about tasks and themselves.
 
-An event is a dictionary with a ``type`` such as ``task-received`` or ``worker-heartbeat``. As in Celery, a message
-holds one event or a list of them. Each receiver has its own queue, which disappears with it: events are not kept.
+An event is a dict with a ``type`` such as ``task-received`` or ``worker-heartbeat``. As in Celery, a message holds one
+event or a list of them. Each receiver has its own queue, which is deleted with it: events are not stored.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from greenworker.protocol.events import EXCHANGE, Event
 
 logger = logging.getLogger(__name__)
 
-EVENT_TTL = 5.0  # seconds that an event waits for a receiver that does not read
+EVENT_TTL = 5.0  # seconds that an event is kept for a receiver that is not consuming
 QUEUE_EXPIRES = 60.0  # seconds that a queue outlives its receiver
-ONE_WAIT = 1.0  # seconds of one read; heartbeats are sent between two reads
-SUBSCRIBE_WAIT = 0.01  # seconds of the first read, during which kombu subscribes if the broker is Redis
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.2, 5.0  # seconds between tries to connect again
+READ_TIMEOUT = 1.0  # seconds per read; heartbeats are sent between reads
+SUBSCRIBE_WAIT = 0.01  # seconds for the first read, during which kombu subscribes on Redis
+MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.2, 5.0  # seconds between reconnect attempts
 
 
 def event_queue(connection: Any, routing_key: str, **bounds: float) -> Any:
-    """A queue for one receiver, bound to the events with this ``routing_key``, on a kombu connection.
+    """Return a private queue for the events with ``routing_key``, on a kombu connection.
 
-    ``bounds`` are limits of a kombu Queue, such as ``max_length``. As in Celery, the exchange is a fanout one on Redis.
+    ``bounds`` are kombu Queue limits, such as ``max_length``. As in Celery, the exchange is a fanout on Redis.
     """
     kind = driver_over(connection).events_exchange
     return Queue(  # type: ignore[no-untyped-call]
@@ -52,38 +52,39 @@ def event_queue(connection: Any, routing_key: str, **bounds: float) -> Any:
 
 
 class Events:
-    """Iterates over events: forever, or until none has come for ``timeout`` seconds.
+    """Iterates over events, forever or until none has arrived for ``timeout`` seconds.
 
-    At the start it asks all nodes for a heartbeat, so that idle nodes show up too. A lost connection is opened again;
-    the events sent in between are missed. Only one thread or greenlet may iterate; others may read ``trouble``.
+    It starts by asking all nodes for a heartbeat, so that idle nodes show up too. It reconnects if the connection is
+    lost, and misses the events sent in the meantime. Only one thread or greenlet may iterate; others may read
+    ``connection_error``.
     """
 
     def __init__(self, app: HasSettings, timeout: float | None = None) -> None:
-        self.trouble: str | None = None  # why there is no connection at the moment; None if there is one
+        self.trouble: str | None = None  # why it is disconnected; None while connected
         self._app = app
         self._timeout = math.inf if timeout is None else timeout
-        self._quiet_at = math.inf  # when the timeout ends, on the monotonic clock
-        self._began = False  # whether it has connected once
+        self._deadline = math.inf  # the monotonic time at which the timeout expires
+        self._has_connected = False
 
     def __iter__(self) -> Iterator[Event]:
-        """Raises BrokerError or StateFolderError if the first connection fails; later on, only LoginRefusedError."""
-        self._heard()
+        """Raise BrokerError or StateFolderError if the first connection fails; after that, only LoginRefusedError."""
+        self._reset_deadline()
         connection = self._connect()
         while connection is not None:
             try:
-                yield from self._received(connection)
+                yield from self._receive(connection)
                 return
             except BrokerError as exc:
-                if not self._began:
+                if not self._has_connected:
                     raise
                 self.trouble = str(exc)
-                logger.warning("Events are missed until the broker is back: %s", exc)
+                logger.warning("Events will be missed until the broker is reachable again: %s", exc)
             finally:
-                connection.collect()  # release() might wait for a broker that is gone
+                connection.collect()  # release() could block on a dead broker
             connection = self._reconnect()
 
-    def _heard(self) -> None:
-        self._quiet_at = time.monotonic() + self._timeout
+    def _reset_deadline(self) -> None:
+        self._deadline = time.monotonic() + self._timeout
 
     def _connect(self) -> Any:
         settings = self._app.settings
@@ -92,11 +93,11 @@ class Events:
         )
 
     def _reconnect(self) -> Any:
-        """Try until there is a connection; returns None if the timeout ends first."""
-        pause = SHORTEST_PAUSE
-        while (left := self._quiet_at - time.monotonic()) > 0:
-            time.sleep(min(pause, left))
-            pause = min(2 * pause, LONGEST_PAUSE)
+        """Retry until connected, and return the connection. Return None if the timeout expires first."""
+        delay = MIN_RECONNECT_DELAY
+        while (remaining := self._deadline - time.monotonic()) > 0:
+            time.sleep(min(delay, remaining))
+            delay = min(2 * delay, MAX_RECONNECT_DELAY)
             try:
                 connection = self._connect()
             except LoginRefusedError:
@@ -108,25 +109,25 @@ class Events:
                 return connection
         return None
 
-    def _received(self, connection: Any) -> Iterator[Event]:
-        """The events from ``connection``, until the timeout ends. Raises BrokerError when the connection is lost."""
-        received: deque[Event] = deque()  # the events of one message; the next message is read once they are used up
+    def _receive(self, connection: Any) -> Iterator[Event]:
+        """Yield events from ``connection`` until the timeout expires. Raise BrokerError if the connection is lost."""
+        received: deque[Event] = deque()  # one message's events; the next is read once they are consumed
         queue = event_queue(connection, "#", message_ttl=EVENT_TTL)
         accept = self._app.settings.broker.accept
         with listening(connection, queue, lambda body: received.extend(_events_in(body)), accept, _drop):
-            self._began = True
+            self._has_connected = True
             drain(connection, SUBSCRIBE_WAIT)
             tell(connection, Broadcast("heartbeat"))
-            while (left := self._quiet_at - time.monotonic()) > 0:
-                drain(connection, min(left, ONE_WAIT))
+            while (remaining := self._deadline - time.monotonic()) > 0:
+                drain(connection, min(remaining, READ_TIMEOUT))
                 connection.heartbeat_check()
                 while received:
-                    self._heard()
+                    self._reset_deadline()
                     yield received.popleft()
 
 
 def _events_in(body: Any) -> list[Event]:
-    """The events of a message, which holds one or a list of them. Anything else is dropped with a log line."""
+    """Return the events in a message, which holds one or a list. Log and drop anything else."""
     events = body if isinstance(body, list) else [body]
     valid = [event for event in events if isinstance(event, dict) and isinstance(event.get("type"), str)]
     if len(valid) < len(events):
@@ -135,4 +136,4 @@ def _events_in(body: Any) -> list[Event]:
 
 
 def _drop(reason: object) -> None:
-    logger.warning("An event is dropped: %s", reason)
+    logger.warning("Dropping an event: %s", reason)

@@ -1,8 +1,10 @@
-"""Deletes what waits for the tasks of some queues, wherever that is: on the queues themselves, in the side queues of
-``max_running``, held back by the broker until it is due, and in workers that wait for a slot, an ETA or a rate limit.
+"""Deletes the waiting tasks of some queues, wherever they are.
 
-While this goes on, messages move from one of these places to another: a worker takes some off a queue, or has the
-broker hold them back. So all places are looked into again until nothing was found.
+They may be on the queues themselves, in the side queues of ``max_running``, delayed on the broker, or in a worker
+waiting for a slot, an ETA or a rate limit.
+
+Messages move between these locations during a purge: a worker prefetches some, or parks them on the broker. So the
+purge repeats until a round finds nothing.
 """
 
 from __future__ import annotations
@@ -24,15 +26,15 @@ from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
 from greenworker.limits.store import all_side_queues
 from greenworker.settings import Settings
 
-ROUNDS = 10  # at most; whoever sends all the time would keep it busy for ever
-DROP = "drop_waiting"  # the nodes' command
-UNKNOWN = {f"KeyError({DROP!r})", NO_COMMAND.format(DROP)}  # the answers of nodes that do not have it
-DROP_TIMEOUT = 30.0  # seconds for workers to delete what they have
+MAX_ROUNDS = 10  # at most; a continuous sender would otherwise keep the purge going forever
+DROP = "drop_waiting"  # the remote-control command
+UNKNOWN = {f"KeyError({DROP!r})", NO_COMMAND.format(DROP)}  # the replies of nodes that lack the command
+DROP_TIMEOUT = 30.0  # seconds for workers to delete the messages that they hold
 
 
 @record
 class Place:
-    """Where messages of ``queue`` waited: there, unless ``where`` says something else."""
+    """Where messages of ``queue`` were waiting: on the queue itself, unless ``where`` is set."""
 
     queue: str
     where: str = ""
@@ -42,14 +44,14 @@ class Place:
 
 
 class Purge:
-    """Used once, by one caller. All methods raise BrokerError, or StateFolderError for the embedded broker.
+    """A single purge, for one caller. All methods raise BrokerError, or StateFolderError for the embedded broker.
 
-    ``waiting``: how many messages are on each queue, side queues included; None for a queue that does not exist.
-    ``notes``: what could not be looked into, and why; complete when ``run`` returns.
+    ``waiting`` has the number of messages on each queue and side queue, or None if the queue does not exist. ``notes``
+    says what could not be purged and why; it is complete when ``run`` returns.
     """
 
     def __init__(self, settings: Settings, queues: Sequence[QueueSpec]) -> None:
-        """Connect to the broker, and count what is on the queues."""
+        """Connect to the broker and count the messages on the queues."""
         self.notes: list[str] = []
         self._settings = settings
         self._specs = queues
@@ -63,10 +65,10 @@ class Purge:
             raise
 
     def run(self) -> Counter[Place]:
-        """Delete it all; returns how many messages there were at each place."""
+        """Delete everything, and return the number of messages per location."""
         deleted: Counter[Place] = Counter()
         with _Nodes(self._settings, self._queues) as nodes:
-            for _ in range(ROUNDS):
+            for _ in range(MAX_ROUNDS):
                 found = self.purge_broker() + nodes.drop()
                 deleted += found
                 if not (found and nodes.names):  # without workers, nothing moves
@@ -79,9 +81,9 @@ class Purge:
         self._purger.close()
 
     def purge_broker(self) -> Counter[Place]:
-        """Delete what is on the broker, and not what workers have taken; returns the same as ``run``."""
-        held_back = self._purger.purge_delayed(self._specs)  # first, because it goes to the queues
-        deleted = Counter({Place(queue, "held back until it was due"): count for queue, count in held_back.items()})
+        """Delete the messages on the broker, but not those that workers hold. Return the same as ``run``."""
+        delayed = self._purger.purge_delayed(self._specs)  # first, because these move to the queues
+        deleted = Counter({Place(queue, "delayed on the broker"): count for queue, count in delayed.items()})
         names = [name for name, count in self.waiting.items() if count is not None]
         for name, count in zip(names, self._purger.purge(names), strict=True):
             deleted[Place(name)] += count
@@ -89,7 +91,7 @@ class Purge:
         return +deleted
 
     def _side_queues(self) -> list[str]:
-        """The side queues in which limits have put aside messages of the queues."""
+        """Return the side queues in which limits have deferred messages of these queues."""
         store = limit_store(self._settings)
         if store is None:
             return []
@@ -98,14 +100,14 @@ class Purge:
         except StateFolderError:
             return []  # no worker has created the file yet, so there are no side queues
         except LimitStoreError as exc:
-            self.notes.append(f"what limits have put aside is not deleted, for it cannot be looked for: {exc}")
+            self.notes.append(f"cannot list the side queues of limits, so they were not purged: {exc}")
             return []
         finally:
             store.close()
 
 
 class _Nodes:
-    """The workers that listen to remote control. ``names``: those that may still have something."""
+    """The workers that listen to remote control. ``names`` lists those that may still hold messages."""
 
     def __init__(self, settings: Settings, queues: Sequence[str]) -> None:
         self.names: list[str] = []
@@ -127,7 +129,7 @@ class _Nodes:
         self._connection.release()
 
     def drop(self) -> Counter[Place]:
-        """Have them delete what they wait to run; returns how many messages each had."""
+        """Ask the workers to delete their waiting messages, and return how many each held."""
         if not self.names:
             return Counter()
         broadcast = Broadcast(DROP, {"queues": list(self._queues)}, self.names)
@@ -141,17 +143,17 @@ class _Nodes:
             else:
                 reason = answer.get("error") if isinstance(answer, dict) else answer
                 if reason in UNKNOWN:
-                    reason = "it is Celery's, or an older version"
-                self.notes.append(f"{name} keeps the messages that it has taken: {reason!s:.200}")
+                    reason = "it is a Celery worker or an older version"
+                self.notes.append(f"{name} still holds its prefetched messages: {reason!s:.200}")
                 self.names = [each for each in self.names if each != name]
         return deleted
 
     def _count(self) -> int | None:
-        """How many there are; None if there are some, and nobody knows how many."""
+        """Return the number of workers, or None if there are some but their number is unknown."""
         if not can_broadcast(self._connection.default_channel):
             return 0
         listening = driver_over(self._connection).listening(self._connection)
         try:
             return listening.count_others(node_queue("nobody"))
         except listening.errors as exc:
-            raise BrokerError(f"it is not known whether workers listen: {exc}") from exc
+            raise BrokerError(f"cannot determine whether any workers are listening: {exc}") from exc

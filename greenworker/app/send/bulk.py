@@ -1,6 +1,6 @@
-"""Many tasks sent together: a chunk of them shares one round trip to the broker, in place of one each.
+"""Bulk sending: a chunk of tasks shares one round trip to the broker.
 
-At most a chunk is in memory at a time, so that the calls may come out of a generator without end.
+At most one chunk is in memory at a time, so the calls may come from an unbounded generator.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from greenworker.app.signature import Callee, Signature
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BulkError, PublishError
 
-CHUNK = 1_000  # messages that are confirmed together: more are not sent faster, and hold more memory
+CHUNK = 1_000  # messages confirmed together; larger chunks are no faster and use more memory
 
-Call = Mapping[str, Any] | Sequence[Any]  # a signature, or (task, args, kwargs, options), of which the task is enough
+Call = Mapping[str, Any] | Sequence[Any]  # a signature, or (task, args, kwargs, options) with only task required
 _Parts = tuple[str, Sequence[Any] | None, Mapping[str, Any] | None, Mapping[str, Any]]  # name, args, kwargs, options
 
 
@@ -32,50 +32,50 @@ def send_all(app: Client, calls: Iterable[Call]) -> list[AsyncResult]:
         if app.settings.task.always_eager:
             sent += [app.send_task(name, args, kwargs, **options) for name, args, kwargs, options in chunk]
         else:
-            sent += _send_chunk(app, _overridden(app, chunk), sent)
+            sent += _send_chunk(app, _apply_overrides(app, chunk), sent)
     return sent
 
 
-def _overridden(app: Client, chunk: list[_Parts]) -> list[_Parts]:
-    """``chunk``, or what the project's own ``apply_async`` and ``send_task`` make of it."""
+def _apply_overrides(app: Client, chunk: list[_Parts]) -> list[_Parts]:
+    """Return ``chunk`` after applying the project's overrides of ``apply_async`` and ``send_task``."""
     tasks = {name: app.tasks.find(name) for name in {name for name, _, _, _ in chunk}}
     if not any(is_overridden(app, task) for task in tasks.values()):
         return chunk
-    made = [each for parts in chunk for each in calls_made(app, tasks[parts[0]], overrides.Call(*parts))]
+    made = [each for parts in chunk for each in calls_made(app, tasks[parts[0]], overrides.SendCall(*parts))]
     return [(each.name, each.args, each.kwargs, each.options) for each in made]
 
 
 def _send_chunk(app: Client, chunk: Sequence[_Parts], sent: list[AsyncResult]) -> list[AsyncResult]:
     prepared: list[Outgoing] = []
     results: list[AsyncResult] = []
-    others: dict[str, str] = {}  # see unique.publish_locked
+    duplicates: dict[str, str] = {}  # see unique.publish_locked
     try:
-        # A router is code of the project and may send tasks, too: not while the publisher holds a connection for it.
+        # A router is project code and may send tasks itself, so it must not run while the publisher holds a connection.
         if app.router is not None or _may_lock(app, chunk):
             prepared += [app.prepare(name, args, kwargs, options) for name, args, kwargs, options in chunk]
-            publish_locked(app, prepared, others, app.outage_timeout)
-            results += [app.result_of(outgoing, others) for outgoing in prepared]
+            publish_locked(app, prepared, duplicates, app.outage_timeout)
+            results += [app.result_of(outgoing, duplicates) for outgoing in prepared]
         else:
-            outages.publish(app.publisher, _made_on_the_way(app, chunk, prepared, results), app.outage_timeout)
+            outages.publish(app.publisher, _prepare_lazily(app, chunk, prepared, results), app.outage_timeout)
     except PublishError as exc:
-        if len(prepared) < len(chunk):  # a call could not be made a message: raised as for any wrong call
+        if len(prepared) < len(chunk):  # a call failed to encode: raise as for any invalid call
             raise
-        raise _error(app, chunk, prepared, sent, exc, others=others) from exc
+        raise _bulk_error(app, chunk, prepared, sent, exc, duplicates=duplicates) from exc
     return results
 
 
 def _may_lock(app: Client, chunk: Sequence[_Parts]) -> bool:
-    if any("headers" in options for _, _, _, options in chunk):  # the lock of a message that is sent again
+    if any("headers" in options for _, _, _, options in chunk):  # a resent message may carry a lock header
         return True
     return any(may_lock(app.tasks.find(name), app.settings) for name in {name for name, _, _, _ in chunk})
 
 
-def _made_on_the_way(
+def _prepare_lazily(
     app: Client, chunk: Sequence[_Parts], prepared: list[Outgoing], results: list[AsyncResult]
 ) -> Iterator[Outgoing]:
-    """The messages of ``chunk``, each made when the publisher wants it, so that the broker has something to do sooner.
+    """Yield the messages of ``chunk`` lazily, so that the broker can start on the first ones sooner.
 
-    Each is added to ``prepared``, and its result to ``results``.
+    Each is appended to ``prepared``, and its result to ``results``.
     """
     for name, args, kwargs, options in chunk:
         outgoing = app.prepare(name, args, kwargs, options)
@@ -84,27 +84,27 @@ def _made_on_the_way(
         yield outgoing
 
 
-def _error(
+def _bulk_error(
     app: Client,
     chunk: Sequence[_Parts],
     prepared: Sequence[Outgoing],
     sent: list[AsyncResult],
     exc: PublishError,
     *,
-    others: Mapping[str, str],
+    duplicates: Mapping[str, str],
 ) -> BulkError:
-    """The error that has what was ``sent``, with those of ``chunk`` that were, and what was not."""
+    """Build the BulkError: add the published calls of ``chunk`` to ``sent``, and list the rest as unsent."""
     missing = set(map(id_of, prepared if exc.unpublished is None else exc.unpublished))
     unsent: list[Signature] = []
     for (name, args, kwargs, options), outgoing in zip(chunk, prepared, strict=True):
         task_id = id_of(outgoing)
-        if others.get(task_id, task_id) in missing:  # it, or the equal task that was to run for both
+        if duplicates.get(task_id, task_id) in missing:  # this task, or the equal one that was to run in its stead
             unsent.append(Signature(name, args, kwargs, {**options, "task_id": task_id}, app=app))
         else:
-            sent.append(app.result_of(outgoing, others))
+            sent.append(app.result_of(outgoing, duplicates))
     named = ", ".join(f"{each.task}[{each.options['task_id']}]" for each in unsent[:3])
     more = f" and {len(unsent) - 3} more" if len(unsent) > 3 else ""
-    error = BulkError(f"{len(sent)} tasks sent, then not {named}{more}: {exc}", sent, unsent)
+    error = BulkError(f"{len(sent)} task(s) sent, then failed to send {named}{more}: {exc}", sent, unsent)
     error.unpublished = exc.unpublished
     return error
 

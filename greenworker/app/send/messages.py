@@ -1,6 +1,7 @@
-"""From the arguments of ``apply_async`` to a TaskMessage: pure, the time and the sender's name are handed in.
+"""Builds a TaskMessage from the arguments of ``apply_async``. The time and the sender's name are passed in.
 
-Signatures (links, the rest of a chain) travel in it as plain dicts with six keys, which Celery reads and writes, too.
+Signatures (links, the rest of a chain) travel in the message as plain dicts with six keys, which Celery also reads and
+writes.
 """
 
 from __future__ import annotations
@@ -26,17 +27,18 @@ from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
 from greenworker.protocol.message import TaskMessage
 
+_PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 NOTHING_ROUTED: Mapping[str, Any] = MappingProxyType({})
 
 ROUTED = (*WAY, "priority")
 
-# Options of a task that travel in its messages, so that every worker sees what the sender meant.
+# Task options that are sent in its messages, so that every worker sees what the sender intended.
 SENT_ALWAYS = ("queue", "priority", "expires", "ignore_result")
-SENT_WITH_TASK = frozenset({"time_limit", "soft_time_limit", "serializer", "compression"})  # if the definition has them
+SENT_WITH_TASK = frozenset({"time_limit", "soft_time_limit", "serializer", "compression"})  # only if set on the task
 
 
 def _as_given(value: Any, option: str) -> Any:
-    """For options that _check_options has looked at."""
+    """Pass through an option that _check_options has already validated."""
     return value
 
 
@@ -44,8 +46,8 @@ def _links(value: Any, option: str) -> list[dict[str, Any]] | None:
     return plain_links(value)
 
 
-# Option -> the field of the message that it is for, and what reads it there: as a worker does, which would send what it
-# cannot read to the dead-letter queue.
+# Option -> its message field and validator. These are the worker's validators: it would dead-letter a message that
+# fails them.
 _FIELDS: Mapping[str, tuple[str, Callable[[Any, str], object]]] = {
     "task_id": ("id", functools.partial(fields.required_text, max_bytes=fields.MAX_ID_BYTES)),
     "root_id": ("root_id", fields.text),
@@ -65,27 +67,27 @@ _FIELDS: Mapping[str, tuple[str, Callable[[Any, str], object]]] = {
     "chain": ("chain", _links),
 }
 
-_VARIANT = {digit: "89ab"[int(digit, 16) % 4] for digit in "0123456789abcdef"}  # of a UUID by RFC 4122
+_VARIANT = {digit: "89ab"[int(digit, 16) % 4] for digit in "0123456789abcdef"}  # the RFC 4122 variant bits
 
 
 def sender_name() -> str:
-    """What this process is called where it sends tasks: as Celery's clients are."""
+    """Return this process's name as a sender, in the format of Celery's clients."""
     return _sender_name(os.getpid())
 
 
-@functools.lru_cache(maxsize=1)  # the system is asked once in each process
+@functools.lru_cache(maxsize=1)  # one hostname lookup per process
 def _sender_name(pid: int) -> str:
     return f"gen{pid}@{socket.gethostname()}"
 
 
 def new_id() -> str:
-    """A task's id: a random UUID, as ``uuid.uuid4`` makes it in three times the time."""
+    """Return a new task id: a random UUID, built in a third of the time that ``uuid.uuid4`` takes."""
     digits = os.urandom(16).hex()
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
 
 def id_of(outgoing: Outgoing) -> str:
-    """The id of the task that ``outgoing`` calls."""
+    """Return the task id of ``outgoing``."""
     task_id: str = outgoing.envelope.headers["id"]
     return task_id
 
@@ -93,12 +95,12 @@ def id_of(outgoing: Outgoing) -> str:
 def send_options(
     name: str, task: HasOptions | None, given: SendOptions, routed: Mapping[str, Any] = NOTHING_ROUTED
 ) -> SendOptions:
-    """``given`` over what its route says, that over what the task was defined with (app/send/routes.py).
+    """Merge the options of a call: ``given`` overrides ``routed``, which overrides the task's own (see routes.py).
 
     Raises TypeError for an unknown option.
 
-    An option that is given as None overrides what this process knows of the task: no expiry, and the time limits that
-    the worker knows. There is no such thing as no queue, so a way or priority of None is none that was given.
+    An explicit None overrides the task's value in this process: it means no expiry, or the time limits that the worker
+    knows. A destination or priority of None is ignored, because a message must go somewhere.
     """
     chosen: dict[str, Any] = {}
     if given:
@@ -126,18 +128,17 @@ def new_message(
     reply_to: str,
     parent: TaskContext | None,
 ) -> TaskMessage:
-    """The message of a new call of task ``name``.
+    """Build the message for a new call of task ``name``.
 
-    ``now`` tells the time, ``origin`` names the process, ``reply_to`` is where replies to it go. ``parent`` is the task
-    that a worker runs here, if any.
+    ``now`` returns the current time, ``origin`` names this process, and ``reply_to`` is its reply address. ``parent``
+    is the task that a worker is running in this context, if any.
 
-    Raises TypeError for arguments that are no list or mapping, ValueError for times, limits and links that make no
-    sense.
+    Raises TypeError if the arguments are not a list and a mapping, and ValueError for invalid times, limits or links.
     """
     if not isinstance(name, str) or not name:
         raise TypeError(f"expected the name of a task, got {name!r}")
     task_id = options.get("task_id")
-    task_id = str(task_id) if task_id else new_id()  # a UUID is taken, too; other types are refused below
+    task_id = str(task_id) if task_id else new_id()  # a UUID is accepted too; other types are rejected below
     message = TaskMessage(task_id, name, _sequence(name, args), _mapping(name, kwargs))
     message.correlation_id = message.root_id = message.id
     message.origin, message.reply_to = origin, reply_to
@@ -168,7 +169,7 @@ def _mapping(name: str, kwargs: Any) -> dict[str, Any]:
 
 
 def _check_options(name: str, options: SendOptions) -> None:
-    """What makes no sense is refused here, where its author can still mend it."""
+    """Reject invalid options in the sender, where the caller can still fix them."""
     where = f"task {name}"
     check_limits(where, options.get("time_limit"), options.get("soft_time_limit"))
     check_priority(where, options.get("priority"))
@@ -176,7 +177,7 @@ def _check_options(name: str, options: SendOptions) -> None:
 
 
 def _add_options(message: TaskMessage, options: SendOptions, now: Callable[[], datetime]) -> None:
-    """Set the fields that the options are for. Those without one say where the message goes, and how it is encoded."""
+    """Set the message fields for ``options``. Options without a field control routing and encoding."""
     for option, value in options.items():
         if value is not None and option in _FIELDS:
             name, read = _FIELDS[option]
@@ -189,30 +190,30 @@ def _add_options(message: TaskMessage, options: SendOptions, now: Callable[[], d
         if (when := options.get("countdown") or options.get("eta")) is not None:
             message.eta = due(when, now())
             if isinstance(when, datetime) and when.tzinfo is None:
-                _warn_of_zone(message.task, when)
+                _warn_of_naive_eta(message.task, when)
         if (expires := options.get("expires")) is not None:
             message.expires = due(expires, now())
     except ValueError as exc:
         raise ValueError(f"task {message.task}: {exc}") from None
 
 
-def _warn_of_zone(name: str, eta: datetime) -> None:
-    """Say, once for each line that sends so, that a date without a zone is UTC: it may be meant as local time."""
+def _warn_of_naive_eta(name: str, eta: datetime) -> None:
+    """Warn, once per calling line, that a naive datetime is treated as UTC: it may be meant as local time."""
     here = eta.replace(tzinfo=UTC).astimezone()
     if not here.utcoffset():
         return
     frame, level = sys._getframe(1), 2
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("greenworker."):
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(_PACKAGE_PREFIX):
         frame, level = frame.f_back, level + 1
     warnings.warn(
-        f"task {name}: eta {eta} has no time zone and counts as UTC, which is {here:%Y-%m-%d %H:%M:%S} here. "
-        "For local time use datetime.now().astimezone(), else datetime.now(UTC)",
+        f"task {name}: eta {eta} has no time zone and is treated as UTC, which is {here:%Y-%m-%d %H:%M:%S} here. "
+        "For local time use datetime.now().astimezone(), otherwise datetime.now(UTC)",
         stacklevel=level,
     )
 
 
 def serializer_of(content_type: str | None) -> str | None:
-    """The name of the serializer that writes ``content_type``; None if there is none."""
+    """Return the name of the serializer for ``content_type``, or None."""
     name: str | None = registry.type_to_name.get(content_type)
     return name
 
@@ -221,18 +222,18 @@ def serializer_of(content_type: str | None) -> str | None:
 
 
 class MalformedSignatureError(ValueError):
-    """A value was given as a signature, but is not one."""
+    """A value that was passed as a signature is not one."""
 
 
 def as_list(links: Any) -> list[Any] | None:
-    """``links`` as a list: a single signature becomes a list of one, None stays None."""
+    """Return ``links`` as a list: a single signature becomes a one-item list, and None stays None."""
     if links is None:
         return None
     return [links] if isinstance(links, Mapping) else list(links)
 
 
 def plain_links(links: Any) -> list[dict[str, Any]] | None:
-    """One or several signatures, and their links, as plain dicts, which every serializer can write.
+    """Convert one or more signatures, and their links, to plain dicts that every serializer can encode.
 
     Raises MalformedSignatureError.
     """
@@ -253,7 +254,7 @@ def _plain(link: Any) -> dict[str, Any]:
 
 
 def checked_signature(value: Any) -> dict[str, Any]:
-    """The signature with all six keys, whose types are checked. Other keys are kept."""
+    """Validate a signature and return it with all six keys. Other keys are preserved."""
     if not isinstance(value, Mapping):
         raise MalformedSignatureError(f"expected a signature, such as task.s(); got {type(value).__name__} {value!r}")
     task = value.get("task")
@@ -264,7 +265,9 @@ def checked_signature(value: Any) -> dict[str, Any]:
         raise MalformedSignatureError(f"signature of {task}: args must be a list, got {args!r}")
     for name, mapping in (("kwargs", kwargs), ("options", options)):
         if not isinstance(mapping, Mapping) or not all(isinstance(key, str) for key in mapping):
-            raise MalformedSignatureError(f"signature of {task}: {name} must be a mapping of names, got {mapping!r}")
+            raise MalformedSignatureError(
+                f"signature of {task}: {name} must be a mapping with str keys, got {mapping!r}"
+            )
     return {
         **value,
         "args": args,

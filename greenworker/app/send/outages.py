@@ -1,7 +1,7 @@
-"""Lets a task that publishes wait out a broker outage: if it failed instead, the work it has done would be lost.
+"""Lets a task wait out a broker outage when it publishes. Failing instead would lose the work it has done.
 
-The publishers themselves reconnect and retry until their timeout. This module retries what they do not: refusals that
-may pass, which must not hold one of the few connections while they last, and the other steps of sending a task.
+Publishers already reconnect and retry until their timeout. This module retries the rest: temporary refusals, which must
+not tie up one of the few connections while they last, and the other steps of sending a task.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from greenworker.errors import PublishError
 
 logger = logging.getLogger(__name__)
 
-TASK_PUBLISH_TIMEOUT = 300.0  # seconds; well below the 30 minutes after which RabbitMQ takes a task's message back
+TASK_PUBLISH_TIMEOUT = 300.0  # seconds; well below RabbitMQ's 30-minute limit for acking a task's message
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 WARN_AFTER = 5.0  # seconds of retries
 
@@ -25,28 +25,28 @@ Value = TypeVar("Value")
 
 
 def publish(publisher: Publisher, messages: Iterable[Outgoing], timeout: float | None) -> None:
-    """Publish ``messages``. Raises as ``Publisher.publish``.
+    """Publish ``messages``. Raises the same errors as ``Publisher.publish``.
 
     ``timeout`` is ``Client.outage_timeout``. Unless it is None, temporary refusals are retried for that long.
     """
     if timeout is None:
         publisher.publish(messages)
         return
-    left, deadline = list(messages), time.monotonic() + timeout
+    remaining, deadline = list(messages), time.monotonic() + timeout
 
     def publish_rest() -> None:
-        nonlocal left
+        nonlocal remaining
         try:
-            publisher.publish(left, max(RETRY_DELAY, deadline - time.monotonic()))
+            publisher.publish(remaining, max(RETRY_DELAY, deadline - time.monotonic()))
         except PublishError as exc:
-            left = list(exc.unpublished or left)
+            remaining = list(exc.unpublished or remaining)
             raise
 
     retry(publish_rest, lambda exc: isinstance(exc, PublishError) and exc.temporary, timeout)
 
 
 def retry(call: Callable[[], Value], is_outage: Callable[[Exception], bool], timeout: float | None) -> Value:
-    """Return ``call()``, which is retried for ``timeout`` seconds (None: not at all) while it fails with an outage."""
+    """Return ``call()``, retrying for up to ``timeout`` seconds (None: never) while it fails with an outage."""
     if timeout is None:
         return call()
     began, warned = time.monotonic(), False

@@ -1,8 +1,8 @@
-"""What a project's own ``apply_async`` or ``send_task`` makes of a call, for those who publish messages by themselves.
+"""Applies a project's overrides of ``apply_async`` and ``send_task`` for code that publishes messages directly.
 
-People override these two to add what each of their messages must have, such as a tenant or a trace. Beat, links and
-retries publish in ways of their own, and so cannot just call them. So the override runs, and the calls that it makes in
-the end are returned, not sent.
+Projects override these methods to add something to every message, such as a tenant or a trace id. Beat, links and
+retries do their own publishing and cannot simply call them. Instead, the override runs and the calls that it finally
+makes are recorded and returned, not sent.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _MARK = "__greenworker_original__"
 
 
 @record
-class Call:
+class SendCall:
     """The arguments of ``Client.send_task``."""
 
     name: str
@@ -29,49 +29,49 @@ class Call:
     options: Mapping[str, Any]
 
 
-class Sender(Protocol):
-    """What is asked of an App here."""
+class TaskSender(Protocol):
+    """The part of an App that this module uses."""
 
     @property
     def send_task(self) -> Callable[..., Any]:
-        """Sends a task by its name."""
+        """Sends a task by name."""
 
 
 class SendingTask(Protocol):
-    """What is asked of a task here."""
+    """The part of a task that this module uses."""
 
     @property
     def apply_async(self) -> Callable[..., Any]:
         """Sends the task."""
 
 
-class Keeper:
-    """Keeps what is sent with ``app`` while it is in force."""
+class CallRecorder:
+    """While set in RECORDER, records the calls made through ``app`` instead of sending them."""
 
-    def __init__(self, app: Sender) -> None:
+    def __init__(self, app: TaskSender) -> None:
         self.app = app
-        self.calls: list[Call] = []
+        self.calls: list[SendCall] = []
 
-    def keep(
+    def record(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
     ) -> str:
-        """Keep a call; returns the id of its task."""
+        """Record a call and return its task id."""
         task_id = str(options.get("task_id") or new_id())
-        self.calls.append(Call(name, args, kwargs, {**options, "task_id": task_id}))
+        self.calls.append(SendCall(name, args, kwargs, {**options, "task_id": task_id}))
         return task_id
 
 
-KEEPER: ContextVar[Keeper | None] = ContextVar("greenworker_keeper", default=None)
+RECORDER: ContextVar[CallRecorder | None] = ContextVar("greenworker_call_recorder", default=None)
 
 
 def original(function: Function) -> Function:
-    """Marks greenworker's own method, so that any other in its place is recognised, one that wraps it included."""
+    """Decorator: mark greenworker's own method, so that any replacement is detected, even one that wraps it."""
     setattr(function, _MARK, function)
     return function
 
 
-def is_overridden(app: Sender, task: SendingTask | None) -> bool:
-    """Whether the project has its own way to send ``task``; None: one that it does not know."""
+def is_overridden(app: TaskSender, task: SendingTask | None) -> bool:
+    """Return True if the project overrides how ``task`` is sent. ``task`` is None if it is not registered."""
     return not _is_original(app, "send_task") or (task is not None and not _is_original(task, "apply_async"))
 
 
@@ -82,18 +82,18 @@ def _is_original(owner: object, name: str) -> bool:
     return getattr(found, _MARK, None) is found
 
 
-def calls_made(app: Sender, task: SendingTask | None, call: Call) -> Sequence[Call]:
-    """What the project's own way to send makes of ``call``: usually one call, but it may be none, or several.
+def calls_made(app: TaskSender, task: SendingTask | None, call: SendCall) -> Sequence[SendCall]:
+    """Run ``call`` through the project's overrides and return the resulting calls: usually one, but any number.
 
-    Raises what the project's code raises.
+    Errors from the project's code propagate.
     """
-    keeper = Keeper(app)
-    token = KEEPER.set(keeper)
+    recorder = CallRecorder(app)
+    token = RECORDER.set(recorder)
     try:
         if task is None:
             app.send_task(call.name, call.args, call.kwargs, **call.options)
         else:
             task.apply_async(call.args, call.kwargs, **call.options)
     finally:
-        KEEPER.reset(token)
-    return keeper.calls
+        RECORDER.reset(token)
+    return recorder.calls

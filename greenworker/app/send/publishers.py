@@ -1,7 +1,7 @@
-"""Publishers that tell others what an App sends, each around the publisher that does the work.
+"""Publisher wrappers that report what an App sends, through signals and events.
 
-All new task messages go through them: calls, bulk, retries, links. Messages that are only moved (dead letters, tasks
-parked until their ETA) have neither signals nor events.
+All new task messages pass through them: calls, bulk sends, retries and links. Messages that are only moved (dead
+letters, tasks parked until their ETA) trigger neither signals nor events.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ from greenworker.signals import after_task_publish, before_task_publish
 
 logger = logging.getLogger(__name__)
 
-REPLACED_TIMEOUT = 1.0  # seconds to publish the events of retries, for which no task waits
+RETRY_EVENT_TIMEOUT = 1.0  # seconds to publish the events for retries; no task waits for them
 
 _HEADERS = ("root_id", "parent_id", "retries", "eta", "expires")  # copied from the task's headers into the event
 
 
 def is_a_task(headers: Mapping[str, Any]) -> bool:
-    """Whether a message with these headers calls a task, and is no dead letter."""
+    """Return True if these headers belong to a task call that is not a dead letter."""
     return "task" in headers and REASON_HEADER not in headers
 
 
 class SignallingPublisher:
-    """Implements broker/publisher.Publisher: sends the signals before_task_publish and after_task_publish.
+    """A Publisher that sends the before_task_publish and after_task_publish signals.
 
-    Costs next to nothing if they have no receivers.
+    It costs almost nothing if they have no receivers.
 
-    Receivers may change messages that are signed already (App.outgoing); with ``keys`` they are signed again.
+    Receivers may modify messages that are already signed (App.outgoing), so these are signed again with ``keys``.
     """
 
     def __init__(self, publisher: Publisher, keys: Sequence[str] = ()) -> None:
@@ -77,9 +77,9 @@ class SignallingPublisher:
         parked = [each.moves for each in replacements]
         given = [each.outgoing for each in replacements]
         sent = [each if moved else signal_before(each, self._keys) for each, moved in zip(given, parked, strict=True)]
-        told = [replace(each, outgoing=outgoing) for each, outgoing in zip(replacements, sent, strict=True)]
+        signalled = [replace(each, outgoing=outgoing) for each, outgoing in zip(replacements, sent, strict=True)]
         try:
-            self._publisher.replace(told, timeout)
+            self._publisher.replace(signalled, timeout)
         except PublishError as exc:
             exc.unpublished = _originals(exc.unpublished, zip(sent, given, strict=True))
             raise
@@ -95,7 +95,7 @@ class SignallingPublisher:
 
 
 def signal_before(outgoing: Outgoing, keys: Sequence[str]) -> Outgoing:
-    """Send before_task_publish. Returns ``outgoing`` with what receivers changed: headers, properties, arguments."""
+    """Send before_task_publish. Return ``outgoing`` with receivers' changes to headers, properties and arguments."""
     envelope = outgoing.envelope
     if not before_task_publish.receivers or not is_a_task(envelope.headers):
         return outgoing
@@ -108,7 +108,7 @@ def signal_before(outgoing: Outgoing, keys: Sequence[str]) -> Outgoing:
         properties=properties,
         declare=[outgoing.queue] if outgoing.queue is not None else [],
         retry_policy={},
-        **_way(outgoing),
+        **_destination(outgoing),
     )
     changed = Envelope(envelope.body, envelope.content_type, envelope.content_encoding, headers, properties)
     changed = changed if body == decode_call(envelope) else with_call(changed, body)
@@ -120,17 +120,17 @@ def signal_after(outgoing: Outgoing) -> None:
     headers = outgoing.envelope.headers
     if after_task_publish.receivers and is_a_task(headers):
         body = decode_call(outgoing.envelope)
-        after_task_publish.send(headers["task"], body=body, headers=dict(headers), **_way(outgoing))
+        after_task_publish.send(headers["task"], body=body, headers=dict(headers), **_destination(outgoing))
 
 
-def _way(outgoing: Outgoing) -> dict[str, Any]:
+def _destination(outgoing: Outgoing) -> dict[str, Any]:
     return {"exchange": outgoing.exchange, "routing_key": outgoing.routing_key}
 
 
 def _originals(
     unpublished: Sequence[Outgoing] | None, pairs: Iterable[tuple[Outgoing, Outgoing]]
 ) -> Sequence[Outgoing] | None:
-    """The messages as the caller handed them in, for those that were not published."""
+    """Map the unpublished messages back to the objects that the caller passed in."""
     if unpublished is None:
         return None
     missing = set(unpublished)
@@ -138,29 +138,29 @@ def _originals(
 
 
 def decode_call(envelope: Envelope) -> tuple[Any, ...]:
-    """``(args, kwargs, embed)`` of a message that this process encoded: whatever its serializer is, it is trusted."""
-    body, packed = envelope.body, envelope.headers.get("compression")
-    if packed:
-        body = compressions.decompress(body, packed, MAX_BODY_BYTES)
+    """Decode ``(args, kwargs, embed)`` from a message that this process encoded, so any serializer is trusted."""
+    body, compression = envelope.body, envelope.headers.get("compression")
+    if compression:
+        body = compressions.decompress(body, compression, MAX_BODY_BYTES)
     return tuple(decode(body, envelope.content_type, envelope.content_encoding, (str(envelope.content_type),)))
 
 
 def with_call(envelope: Envelope, call: Sequence[Any]) -> Envelope:
-    """``envelope`` with another call in it, encoded and compressed as the one before. Raises EncodeError."""
+    """Return ``envelope`` with ``call`` as its body, encoded and compressed as before. Raises EncodeError."""
     serializer = registry.type_to_name.get(envelope.content_type)
     if serializer is None:
-        raise EncodeError(f"no serializer writes {envelope.content_type}")
+        raise EncodeError(f"no serializer for content type {envelope.content_type}")
     body, _, _ = encode(call, serializer)
-    packed = envelope.headers.get("compression")
-    if packed:
-        body, _ = compressions.compress(body, packed)
+    compression = envelope.headers.get("compression")
+    if compression:
+        body, _ = compressions.compress(body, compression)
     return replace(envelope, body=body)
 
 
 class EventfulPublisher:
-    """Implements broker/publisher.Publisher: for ``[events] sent``, adds the events task-sent to each batch.
+    """A Publisher that adds task-sent events to each batch, for ``[events] sent``.
 
-    They are published together with the tasks, and so cost no extra round trip.
+    The events are published together with the tasks, so they cost no extra round trip.
     """
 
     def __init__(self, publisher: Publisher, broker_url: str) -> None:
@@ -184,15 +184,15 @@ class EventfulPublisher:
             exc.unpublished = [message for message in exc.unpublished if message not in events]
             if exc.unpublished:
                 raise
-            logger.info("The event task-sent is lost, its tasks are sent: %s", exc)
+            logger.info("The tasks were sent, but their task-sent event was lost: %s", exc)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         self._publisher.replace(replacements, timeout)
         sent = [each.outgoing for each in replacements if each.outgoing.envelope != each.delivery.envelope]
         try:
-            self._publisher.publish(self._events(sent), REPLACED_TIMEOUT)
+            self._publisher.publish(self._events(sent), RETRY_EVENT_TIMEOUT)
         except BrokerError as exc:
-            logger.info("The event task-sent of %d retries is lost: %s", len(sent), exc)
+            logger.info("The task-sent event for %d retried task(s) was lost: %s", len(sent), exc)
 
     def is_empty(self, queue: str) -> bool:
         return self._publisher.is_empty(queue)
@@ -201,7 +201,7 @@ class EventfulPublisher:
         self._publisher.close()
 
     def _events(self, messages: Sequence[Outgoing]) -> list[Outgoing]:
-        """One message with the events of the tasks among ``messages``; empty if there are none."""
+        """Return one message with the events for the tasks in ``messages``, or none if there are no tasks."""
         tasks = [message for message in messages if is_a_task(message.envelope.headers)]
         events = [encode_event("task-sent", _event_fields(task)) for task in tasks]
         return [event_message(events, sender_name(), self._clock, self._exchange_type)] if events else []

@@ -1,7 +1,7 @@
-"""The short way to a message: most calls of a task differ from the one before in arguments and ids alone.
+"""Message templates: the fast path for sending. Most calls of a task differ only in their arguments and ids.
 
-What the two have in common is kept as a draft, from which the next message is made in half of the time. It is the same
-as the long way makes it (``Client.prepare``).
+The common parts are cached as a template, from which the next message is built in half the time. The result is
+identical to that of the full path (``Client.prepare``).
 """
 
 from __future__ import annotations
@@ -15,43 +15,45 @@ from greenworker.protocol.message import Envelope, Limits, TaskMessage, embed, e
 from greenworker.protocol.signing import SIGNATURE_HEADER
 from greenworker.settings.model import Settings
 
-MOST_DRAFTS = 1_000  # names of tasks; a program may make up new ones without an end
-# Options whose values can be compared, and say the same in each call.
-_PLAIN = frozenset(
+MOST_DRAFTS = 1_000  # one per task name; a program may generate names without limit
+# Options whose values can be compared and mean the same in every call.
+_CACHEABLE_OPTIONS = frozenset(
     {"queue", "exchange", "routing_key", "priority", "ignore_result", "time_limit", "soft_time_limit", "serializer"}
 )
-# Headers that say something of one call alone: when it is due, and how its own bytes are packed or signed.
-_OF_ONE_CALL = frozenset({"eta", "expires", "compression", SIGNATURE_HEADER})
+# Headers that are specific to one call: when it is due, and how its body is compressed or signed.
+_PER_CALL_HEADERS = frozenset({"eta", "expires", "compression", SIGNATURE_HEADER})
 
 
 class Drafts:
-    """The drafts of an App, by name of the task."""
+    """An App's message templates, by task name."""
 
     def __init__(self) -> None:
         self._drafts: dict[str, Draft] = {}
 
     def find(self, name: str, options: SendOptions, settings: Settings) -> Draft | None:
-        """The draft for a call of the task ``name`` with ``options``, all those in force. None if it has to go the long
-        way.
-        """
-        draft = self._drafts.get(name)
-        return draft if draft is not None and draft.is_for(options, settings) else None
+        """Return the template for task ``name`` with these effective ``options``, or None if none matches."""
+        template = self._drafts.get(name)
+        return template if template is not None and template.matches(options, settings) else None
 
     def keep(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:
-        """Make a draft of ``outgoing``, which carries ``message``, if others can be made from it."""
-        has_place = message.task in self._drafts or len(self._drafts) < MOST_DRAFTS
-        if has_place and _PLAIN.issuperset(options) and _OF_ONE_CALL.isdisjoint(outgoing.envelope.headers):
+        """Cache ``outgoing``, which carries ``message``, as a template if it is suitable."""
+        has_room = message.task in self._drafts or len(self._drafts) < MOST_DRAFTS
+        if (
+            has_room
+            and _CACHEABLE_OPTIONS.issuperset(options)
+            and _PER_CALL_HEADERS.isdisjoint(outgoing.envelope.headers)
+        ):
             self._drafts[message.task] = Draft(options, settings, message, outgoing)
 
 
 class Draft:
-    """What calls of one task with the same options have in common. The body of the first is not kept."""
+    """The parts that calls of one task with the same options share. The first call's body is not retained."""
 
     def __init__(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:
         self._options = options
-        self._kinds = _kinds(options)
+        self._value_types = _value_types(options)
         self._settings = settings
-        self._way = outgoing.routing_key, outgoing.exchange, outgoing.queue
+        self._destination = outgoing.routing_key, outgoing.exchange, outgoing.queue
         self._headers = {**outgoing.envelope.headers, "argsrepr": "", "kwargsrepr": ""}
         self._properties = dict(outgoing.envelope.properties)
         self._time_limits = message.time_limit, message.soft_time_limit
@@ -59,12 +61,12 @@ class Draft:
         self._limits = Limits.of(settings.worker)
         self._serializer = options.get("serializer") or settings.task.serializer
 
-    def is_for(self, options: SendOptions, settings: Settings) -> bool:
-        """Whether a call with ``options`` can be made from it."""
-        return settings is self._settings and options == self._options and _kinds(options) == self._kinds
+    def matches(self, options: SendOptions, settings: Settings) -> bool:
+        """Return True if this template applies to a call with ``options``."""
+        return settings is self._settings and options == self._options and _value_types(options) == self._value_types
 
     def outgoing(self, message: TaskMessage, sent_at: datetime) -> Outgoing:
-        """``message`` as a call with the draft's options: its arguments, ids, ``origin`` and ``reply_to`` count.
+        """Build a message from the template and the arguments, ids, ``origin`` and ``reply_to`` of ``message``.
 
         Raises EncodeError.
         """
@@ -75,7 +77,7 @@ class Draft:
         headers = {
             **self._headers,
             "id": message.id,
-            "timelimit": [*self._time_limits],  # a list of its own: receivers of before_task_publish may change it
+            "timelimit": [*self._time_limits],  # a new list, because before_task_publish receivers may mutate it
             "root_id": message.root_id or message.id,
             "parent_id": message.parent_id,
             "argsrepr": bounded_repr(args),
@@ -88,9 +90,9 @@ class Draft:
             "reply_to": message.reply_to or "",
             "timestamp": int(sent_at.timestamp()),
         }
-        return Outgoing(Envelope(body, content_type, content_encoding, headers, properties), *self._way)
+        return Outgoing(Envelope(body, content_type, content_encoding, headers, properties), *self._destination)
 
 
-def _kinds(options: SendOptions) -> list[type]:
-    """True equals 1, but only one of them is a priority."""
+def _value_types(options: SendOptions) -> list[type]:
+    """Return the types of the values: True equals 1, but only one of them is a valid priority."""
     return [*map(type, options.values())]

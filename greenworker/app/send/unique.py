@@ -1,10 +1,10 @@
-"""The locks of unique tasks, on the sender's side.
+"""The sender's side of unique locks.
 
-Of several equal calls of a unique task only the first is sent; the others return its id. The message carries the name
-of its lock, so that the worker can keep and free it. Retries carry it, too.
+Of several equal calls of a unique task, only the first is sent; the others return its id. The message carries the name
+of its lock, so that the worker can renew and release it. Retries carry it too.
 
-A lock is no proof that its task is still there: queues are emptied, and other workers than greenworker's free no locks.
-So a sender who finds a lock taken looks for the task (lost_work.py), and takes the lock over if it is gone.
+A lock does not prove that its task still exists: queues get purged, and only greenworker's workers release locks. So a
+sender that finds a lock taken checks whether it is stale (stale_locks.py), and takes it over if so.
 """
 
 from __future__ import annotations
@@ -31,32 +31,32 @@ from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
-SHORTEST_LEASE = 0.001  # seconds, for a task that has expired
+MIN_LEASE = 0.001  # seconds, for a task that has already expired
 
 
 class HasStores(Protocol):
-    """What is asked of an App here. The store is opened when it is first needed."""
+    """The part of an App that this module uses. The store is opened on first use."""
 
     @property
     def publisher(self) -> Publisher:
-        """Publishes messages."""
+        """The App's publisher."""
 
     @property
     def limits(self) -> LimitStore:
-        """Keeps the locks."""
+        """The store that holds the locks."""
 
     @property
     def lost_work(self) -> StaleLocks:
-        """Finds out whose task is gone."""
+        """The detector of stale locks."""
 
 
 def may_lock(task: Limited | None, settings: Settings) -> TypeGuard[Limited]:
-    """Whether calls of ``task`` may need a lock, if they bring no headers of their own."""
+    """Return True if calls of ``task`` may need a lock, apart from one passed in their headers."""
     return task is not None and bool(task.unique or settings.limits)
 
 
 def add_lock(message: TaskMessage, task: LimitedTask, project: Project | None = None) -> None:
-    """For a unique task, write the name of the lock that equal calls share into ``message``. Raises EncodeError."""
+    """If the task is unique, add the name of the lock that equal calls share to ``message``. Raises EncodeError."""
     lock = _lock_of(message, task, project)
     if lock is not None:
         message.headers[LOCK_HEADER] = lock
@@ -67,18 +67,18 @@ def _lock_of(message: TaskMessage, task: LimitedTask, project: Project | None) -
     if unique is None:
         return None
     key = unique.key.of(task.name, message.args, message.kwargs, message.headers)
-    if project is not None:  # it shares its broker with others, whose tasks may have the same names
+    if project is not None:  # other projects on this broker may have tasks with the same name
         key += f":{project.name}"
     return [f"unique:{key}", unique.period]
 
 
 def with_own_lock(message: TaskMessage, task: LimitedTask | None, project: Project | None) -> TaskMessage:
-    """The ``message`` of a retry, which has another lock than the try before if it has other arguments."""
+    """Return a retry's ``message`` with the lock for its arguments, which may differ from the last attempt's."""
     if task is None or LOCK_HEADER not in message.headers:
         return message
     try:
         lock = _lock_of(message, task, project)
-    except EncodeError:  # it cannot be sent either, which says more
+    except EncodeError:  # sending it will fail too, with a better error
         return message
     if lock is None or lock[0] == message.headers[LOCK_HEADER][0]:
         return message
@@ -86,16 +86,16 @@ def with_own_lock(message: TaskMessage, task: LimitedTask | None, project: Proje
 
 
 def lock_claim(message: TaskMessage, clock: Clock, delay: float = 0.0) -> Claim | None:
-    """The claim that a waiting ``message`` has on its lock; None if it has no lock, or an unreadable one.
+    """Return the claim that a waiting ``message`` has on its lock, or None if it has no valid lock header.
 
-    ``delay``: seconds until the task is due.
+    ``delay`` is the number of seconds until the task is due.
     """
     claim = _claim(message.headers, message.id)
     if claim is None:
         return None
     if delay:
         claim = replace(claim, lease=claim.lease + delay)
-    return claim if message.expires is None else _until(claim, message.expires, clock.utcnow())
+    return claim if message.expires is None else _cap_at_expiry(claim, message.expires, clock.utcnow())
 
 
 def _claim(headers: Mapping[str, Any], task_id: object) -> Claim | None:
@@ -105,124 +105,128 @@ def _claim(headers: Mapping[str, Any], task_id: object) -> Claim | None:
     return None
 
 
-def _until(claim: Claim, expires: datetime, now: datetime) -> Claim:
-    """A task that has expired does not run, so its lock ends with it."""
-    return replace(claim, lease=max(SHORTEST_LEASE, min(claim.lease, (expires - now).total_seconds())))
+def _cap_at_expiry(claim: Claim, expires: datetime, now: datetime) -> Claim:
+    """Shorten the lease to the task's expiry, since an expired task does not run."""
+    return replace(claim, lease=max(MIN_LEASE, min(claim.lease, (expires - now).total_seconds())))
 
 
 def claim_in(envelope: Envelope) -> Claim | None:
-    """As ``lock_claim``, for a message that is not decoded; its lease does not heed when it expires."""
+    """Like ``lock_claim``, for an undecoded message. The lease ignores the message's expiry."""
     return _claim(envelope.headers, envelope.headers.get("id"))
 
 
 def _claim_to_send(outgoing: Outgoing) -> Claim | None:
-    """The claim of a message that is about to be published."""
+    """Return the claim of a message that is about to be published."""
     claim = claim_in(outgoing.envelope)
     if claim is None:
         return None
     expires = outgoing.envelope.headers.get("expires")
     if isinstance(expires, str):
-        claim = _until(claim, datetime.fromisoformat(expires), datetime.now(UTC))
+        claim = _cap_at_expiry(claim, datetime.fromisoformat(expires), datetime.now(UTC))
     spec = outgoing.queue
-    time_to_live = None if spec is None else spec.arguments.get("x-message-ttl")  # milliseconds on its queue
+    time_to_live = None if spec is None else spec.arguments.get("x-message-ttl")  # milliseconds
     if isinstance(time_to_live, (int, float)):
-        claim = replace(claim, lease=min(claim.lease, outgoing.delay + max(SHORTEST_LEASE, time_to_live / 1000)))
+        claim = replace(claim, lease=min(claim.lease, outgoing.delay + max(MIN_LEASE, time_to_live / 1000)))
     return replace(claim, work=Work(WAITS, queue_of(outgoing), -outgoing.delay))
 
 
 def queue_of(outgoing: Outgoing) -> str:
-    """The queue that a message goes to; an empty text if only the exchange knows."""
+    """Return the queue that a message goes to, or "" if only the exchange knows."""
     if outgoing.queue is not None:
         return outgoing.queue.name
     return "" if outgoing.exchange else outgoing.routing_key
 
 
 def free_lock(app: HasStores, envelope: Envelope) -> None:
-    """Free the lock of a message that will not run, so that equal calls can be sent again. Waits for the store, and
-    never raises.
+    """Release the lock of a message that will not run, so that equal calls can be sent again.
+
+    Blocks until the store replies, and never raises.
     """
     claim = claim_in(envelope)
-    _give(app, [] if claim is None else [claim])
+    _release(app, [] if claim is None else [claim])
 
 
 def publish_locked(
-    app: HasStores, prepared: Sequence[Outgoing], others: dict[str, str], timeout: float | None = None
+    app: HasStores, prepared: Sequence[Outgoing], duplicates: dict[str, str], timeout: float | None = None
 ) -> None:
-    """Take the locks of the messages, and publish those that get theirs, or need none.
+    """Acquire the messages' locks, and publish those that got theirs or need none.
 
-    The ids of the others are put into ``others``, each with the id of the equal task that holds the lock, before
-    anything is published. If anything fails, the locks of unsent ones are freed. Raises as Publisher.publish does,
-    and LimitStoreError, and AppError if there is no store for locks. ``timeout``: see ``Client.outage_timeout``.
+    Before anything is published, ``duplicates`` is filled with the id of each remaining message, mapped to the id of
+    the equal task that holds the lock. On failure, the locks of unsent messages are released. Raises the errors of
+    Publisher.publish, LimitStoreError, and AppError if there is no store for locks. For ``timeout``, see
+    ``Client.outage_timeout``.
     """
     locking = [claim for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
     if not locking:
         outages.publish(app.publisher, prepared, timeout)
         return
-    others.update(_of_no_project(app, locking))
-    claims = [claim for claim in locking if claim.holder not in others]
-    limits, marks = app.limits, app.lost_work.sending_markers(claims, timeout)
+    duplicates.update(_legacy_duplicates(app, locking))
+    claims = [claim for claim in locking if claim.holder not in duplicates]
+    limits, markers = app.limits, app.lost_work.sending_markers(claims, timeout)
     try:
-        # If this fails, some may be taken all the same: the answer is what was lost.
-        take = partial(limits.take, [*marks, *claims])
-        answers = outages.retry(take, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(marks) :]
+        # If this fails, some locks may still have been acquired: only the reply may be lost.
+        take = partial(limits.take, [*markers, *claims])
+        answers = outages.retry(take, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(markers) :]
         for claim, answer in zip(claims, _take_over(app, claims, answers), strict=True):
             if answer.holder != claim.holder:
-                others[claim.holder] = answer.holder
-        first = [outgoing for outgoing in prepared if id_of(outgoing) not in others]
-        if first:
-            outages.publish(app.publisher, first, timeout)
+                duplicates[claim.holder] = answer.holder
+        to_publish = [outgoing for outgoing in prepared if id_of(outgoing) not in duplicates]
+        if to_publish:
+            outages.publish(app.publisher, to_publish, timeout)
     except BaseException as exc:
-        _give(app, [*_unsent([claim for claim in claims if claim.holder not in others], exc), *marks])
+        _release(app, [*_unsent([claim for claim in claims if claim.holder not in duplicates], exc), *markers])
         raise
-    _drop_marks(limits, marks)
+    _clear_markers(limits, markers)
     for outgoing in prepared:
-        if id_of(outgoing) in others:
-            name, equal = outgoing.envelope.headers["task"], others[id_of(outgoing)]
-            logger.info("Task %s[%s] is not sent, for an equal one waits or runs: %s", name, id_of(outgoing), equal)
+        if id_of(outgoing) in duplicates:
+            name, equal = outgoing.envelope.headers["task"], duplicates[id_of(outgoing)]
+            logger.info("Task %s[%s] not sent: an equal task is waiting or running: %s", name, id_of(outgoing), equal)
 
 
-def _of_no_project(app: HasStores, locking: Sequence[Claim]) -> dict[str, str]:
-    """For calls of a project, the ids of equal tasks whose lock names none, as those of earlier versions do not.
+def _legacy_duplicates(app: HasStores, locking: Sequence[Claim]) -> dict[str, str]:
+    """Map a project's calls to equal tasks that hold a lock without a project name, as older versions take it.
 
-    Any project's worker runs these.
+    Any project's worker may run those tasks.
     """
-    plain = [
+    legacy = [
         replace(claim, name=name, places=0)
         for claim in locking
         if (name := ":".join(claim.name.split(":")[:2])) != claim.name
     ]
-    answers = app.limits.take([replace(claim, holder="") for claim in plain]) if plain else []
-    met = [LockConflict(claim, answer) for claim, answer in zip(plain, answers, strict=True) if answer.holder]
-    lost = app.lost_work.among(met) if met else []
-    _give(app, [replace(each.claim, holder=each.answer.holder) for each in lost])
-    gone = {each.answer.holder for each in lost}
-    return {each.claim.holder: each.answer.holder for each in met if each.answer.holder not in gone}
+    answers = app.limits.take([replace(claim, holder="") for claim in legacy]) if legacy else []
+    conflicts = [LockConflict(claim, answer) for claim, answer in zip(legacy, answers, strict=True) if answer.holder]
+    stale = app.lost_work.among(conflicts) if conflicts else []
+    _release(app, [replace(each.claim, holder=each.answer.holder) for each in stale])
+    stale_ids = {each.answer.holder for each in stale}
+    return {each.claim.holder: each.answer.holder for each in conflicts if each.answer.holder not in stale_ids}
 
 
 def _take_over(app: HasStores, claims: Sequence[Claim], answers: list[Answer]) -> list[Answer]:
     """Release the stale locks among ``answers`` and claim them again. Return the final answers."""
     limits = app.limits
     ours = {claim.holder for claim in claims}
-    met = {
+    conflicts = {
         claim.name: LockConflict(claim, answer)
         for claim, answer in zip(claims, answers, strict=True)
         if answer.holder not in ours
     }
-    lost = app.lost_work.among(list(met.values())) if met else []
-    if not lost:
+    stale = app.lost_work.among(list(conflicts.values())) if conflicts else []
+    if not stale:
         return answers
-    for each in lost:
-        logger.info("A unique task is sent although %s was, which is gone from the broker", each.answer.holder)
-    limits.give([(replace(each.claim, holder=each.answer.holder), NEVER) for each in lost])
-    names = {each.claim.name for each in lost}
+    for each in stale:
+        logger.info(
+            "Taking over the stale unique lock of task %s, which is no longer on the broker", each.answer.holder
+        )
+    limits.give([(replace(each.claim, holder=each.answer.holder), NEVER) for each in stale])
+    names = {each.claim.name for each in stale}
     again = iter(limits.take([claim for claim in claims if claim.name in names]))
     return [next(again) if claim.name in names else answer for claim, answer in zip(claims, answers, strict=True)]
 
 
-def _drop_marks(limits: LimitStore, marks: Sequence[Claim]) -> None:
+def _clear_markers(limits: LimitStore, markers: Sequence[Claim]) -> None:
     try:
-        if marks:
-            limits.give([(mark, NEVER) for mark in marks])
+        if markers:
+            limits.give([(marker, NEVER) for marker in markers])
     except GreenworkerError as exc:
         logger.warning("Cannot clear the sending markers of unique tasks, which will expire instead: %s", exc)
 
@@ -233,10 +237,12 @@ def _unsent(claims: Sequence[Claim], exc: BaseException) -> list[Claim]:
     return [claim for claim in claims if missing is None or claim.holder in missing]
 
 
-def _give(app: HasStores, claims: Sequence[Claim]) -> None:
+def _release(app: HasStores, claims: Sequence[Claim]) -> None:
     if not claims:
         return
     try:
         app.limits.give([(claim, NEVER) for claim in claims])
-    except GreenworkerError as failed:  # the first error is the one to raise
-        logger.warning("Equal tasks are refused for %g s, for their locks are not freed: %s", claims[0].lease, failed)
+    except GreenworkerError as failed:  # the caller raises the original error
+        logger.warning(
+            "Cannot release unique locks, so equal tasks may be refused for %g s: %s", claims[0].lease, failed
+        )

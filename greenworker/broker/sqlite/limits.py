@@ -22,7 +22,6 @@ from greenworker.limits.store import (
     LISTED,
     NEVER,
     REMEMBERED,
-    WAITS,
     Answer,
     Claim,
     LimitStoreOptions,

@@ -98,7 +98,7 @@ def test_a_missing_package_is_told(write: Write) -> None:
     write(found__tasks="")
     app = App("found", settings=Settings())
     for name in ("found.nothing", "found_nothing.at.all"):
-        with pytest.raises(AppError, match=rf"no tasks can be looked for in '{name}'"):
+        with pytest.raises(AppError, match=rf"cannot discover tasks in '{name}'"):
             app.autodiscover_tasks([name], force=True)
         app = App("found", settings=Settings())
 
@@ -143,5 +143,5 @@ def test_tasks_can_import_djangos_models(tmp_path: Path) -> None:
 def test_without_packages_it_is_djangos_apps_that_count(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     app = App("found", settings=Settings())
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
-    with pytest.raises(AppError, match="finds Django's apps, and DJANGO_SETTINGS_MODULE is not set"):
+    with pytest.raises(AppError, match="uses Django's installed apps, but DJANGO_SETTINGS_MODULE is not set"):
         app.autodiscover_tasks(force=True)

@@ -74,7 +74,7 @@ def test_a_module_that_this_user_may_not_read(write: Write, tmp_path: Path, monk
     shut = tmp_path / "project_shut"
     shut.mkdir()
     monkeypatch.setattr(os, "access", lambda path, mode: path != shut or mode == os.F_OK)
-    assert message("project_shut.tasks:app").endswith(f"on the Python path; this user may not read {shut}")
+    assert message("project_shut.tasks:app").endswith(f"on the Python path; this user cannot read {shut}")
 
 
 def test_dot_in_place_of_colon(write: Write) -> None:
@@ -117,7 +117,7 @@ def test_attribute_that_is_no_app(write: Write) -> None:
 @pytest.mark.parametrize("attribute", ["", ":app"])
 def test_celery_app_gets_its_own_sentence(write: Write, attribute: str) -> None:
     name = write("from celery import Celery\napp = Celery('shop', set_as_current=False)")
-    assert "found a celery.Celery; its tasks run here after a change of import" in message(name + attribute)
+    assert "found a celery.Celery; to run its tasks here, change the import" in message(name + attribute)
 
 
 @pytest.mark.parametrize("name", ["", ":app", "shop:", "shop..x:app", ".shop"])

@@ -14,10 +14,9 @@ from typing import Any
 import pytest
 
 from greenworker import App
-from greenworker.app.resources import Shared, with_code_values
 from greenworker.app.result import AsyncResult
 from greenworker.app.send.messages import sender_name
-from greenworker.app.services import open_results, results_options
+from greenworker.app.services import Shared, open_results, results_options, with_code_values
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 from greenworker.protocol.results import FAILURE, PENDING, RETRY, STARTED, SUCCESS, ResultMeta
 from greenworker.settings.load import load_settings

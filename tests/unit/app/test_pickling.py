@@ -42,7 +42,7 @@ def test_who_has_no_such_app_is_told(tmp_path: Path) -> None:
         timeout=30,
         check=False,
     )
-    assert "pickled with the App 'neither', and this process has none of that name" in done.stderr
+    assert "pickled with the App 'neither', but this process has no App of that name" in done.stderr
 
 
 def test_a_copy_of_a_task_is_another_task() -> None:

@@ -116,7 +116,7 @@ def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name() -> None:
             return x * m
 
         tasks.append(scale)
-    with pytest.raises(AppError, match=r"two tasks are named .* with m=2 was sent, and .* with m=3 would run"):
+    with pytest.raises(AppError, match=r"two tasks are named .* with m=2 was sent, but .* with m=3 would run"):
         tasks[0].s(10)
     assert tasks[1](10) == 30
 

@@ -120,9 +120,9 @@ def test_what_is_no_signature_is_refused_where_it_is_sent(app: App, link: Any, w
 def test_bars_do_not_merge_dicts_in_silence(app: App) -> None:
     define(app)
     add = app.tasks["signed.add"]
-    with pytest.raises(TypeError, match=r"chains .* are not here"):
+    with pytest.raises(TypeError, match=r"chains .* are not supported"):
         add.s(1) | add.s(2)
-    with pytest.raises(TypeError, match=r"chains .* are not here"):
+    with pytest.raises(TypeError, match=r"chains .* are not supported"):
         dict(add.s(1)) | add.s(2)
 
 
@@ -149,7 +149,7 @@ def test_copies_and_pickles(app: App) -> None:
 def test_one_of_a_name_alone_is_sent_through_the_current_app(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "_PROCESS", process.Process())
     named = greenworker.signature("signed.add", args=(2, 2), countdown=10)
-    with pytest.raises(AppError, match="there is none yet"):
+    with pytest.raises(AppError, match="none exists yet"):
         named.delay()
     current, other = Project(), Project(set_as_current=False)
     named.delay()

@@ -216,7 +216,7 @@ def test_tasks_of_a_loop_cannot_be_sent_under_each_others_name(app: App, values:
 
         tasks.append((scale, shift))
     for first, second, same_as_second in zip(*tasks, strict=True):
-        with pytest.raises(AppError, match=r"two tasks are named .* was sent, and .* with m=.* would run"):
+        with pytest.raises(AppError, match=r"two tasks are named .* was sent, but .* with m=.* would run"):
             first.delay(10)
         assert second.s(10) == same_as_second.s(10)
 
@@ -247,7 +247,7 @@ def test_attributes_of_the_function_do_not_hide_the_tasks_own(app: App) -> None:
 
 @pytest.mark.parametrize("thing", [int, 5])
 def test_only_functions_become_tasks(app: App, thing: Any) -> None:
-    with pytest.raises(TypeError, match="makes a task of a function"):
+    with pytest.raises(TypeError, match="expects a function"):
         app.task(thing)
 
 

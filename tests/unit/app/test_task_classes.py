@@ -106,7 +106,7 @@ def test_what_cannot_be_registered(app: App) -> None:
         def run(self) -> None: ...
 
     for wrong in (Empty(), Stranger(), 7):
-        with pytest.raises(TypeError, match="register_task takes a subclass of Task that has a run method"):
+        with pytest.raises(TypeError, match="register_task expects a subclass of Task with a run method"):
             app.register_task(wrong)  # type: ignore[arg-type]
     for make in (
         lambda: App("x", task_cls=Stranger),  # type: ignore[arg-type]

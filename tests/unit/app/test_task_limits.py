@@ -101,7 +101,7 @@ def test_calls_that_share_an_argument_or_a_header() -> None:
 
 
 def test_what_json_cannot_write_is_told() -> None:
-    with pytest.raises(EncodeError, match=r"task shop\.ship: calls are told apart by values that JSON can write"):
+    with pytest.raises(EncodeError, match=r"task shop\.ship: the values that identify a call must be JSON"):
         key("args")(object())
 
 

@@ -45,8 +45,8 @@ def test_arguments_are_checked() -> None:
         ({"ids": "a", "n": True}, "n = True"),
         ({"ids": "a", "n": 1.5}, "n = 1.5"),
         ({"ids": "a", "part": "x", "yes": 2}, "part = 'x'; yes = 2"),
-        ({"ids": "a", "m": 1}, "'m', which it does not have"),
-        ({"ids": "a", "node": 1}, "'node', which it does not have"),
+        ({"ids": "a", "m": 1}, "'m', which it does not take"),
+        ({"ids": "a", "node": 1}, "'node', which it does not take"),
     ]:
         with pytest.raises(ArgumentsError) as caught:
             answer(typed, **wrong)
@@ -62,12 +62,12 @@ def test_an_app_has_commands_of_its_own_beside_every_nodes() -> None:
 
     [command] = app.node_commands
     assert (command.name, command.group, command.function) == ("set_discount", "control", set_discount)
-    with pytest.raises(AppError, match="'ping': every node has one of this name"):
+    with pytest.raises(AppError, match="'ping': a built-in command has this name"):
 
         @app.inspect_command
         def ping(node: Any) -> None: ...
 
-    with pytest.raises(AppError, match="expected a function of the node"):
+    with pytest.raises(AppError, match="expected a function that takes the node"):
 
         @app.inspect_command
         def nothing() -> None: ...

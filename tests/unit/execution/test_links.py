@@ -228,7 +228,7 @@ def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> N
         (signature(options={"countdown": "soon"}), "countdown: expected a number"),
         (signature(options={"priority": 999}), "expected a whole number from 0 to 255"),
         (signature(options={"serializer": "none"}), "EncodeError"),
-        (signature(subtask_type="chord"), "chords are not here"),
+        (signature(subtask_type="chord"), "chords are not supported"),
         (signature(subtask_type="group"), "expected a list of signatures"),
     ],
 )
@@ -277,7 +277,7 @@ def test_a_result_that_cannot_be_stored_is_a_failure_to_its_errbacks_too(bench: 
 
 def test_a_chord_is_told_and_its_task_runs(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.settle(Succeeded(4), chord=signature("the.body"), group="g")
-    assert "chords are not here" in caplog.text
+    assert "chords are not supported" in caplog.text
     assert "the.body" in caplog.text
     assert (bench.states, bench.settlements) == (["SUCCESS"], [Settlement.ACK])
 

@@ -160,7 +160,7 @@ def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: L
     request.message.args = [{"a", "b"}]
     assert places.may_start(request)
     assert isinstance(request.stopping, Failed)
-    assert "calls are told apart by values that JSON can write" in str(request.stopping.error)
+    assert "the values that identify a call must be JSON-serializable" in str(request.stopping.error)
 
 
 def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(

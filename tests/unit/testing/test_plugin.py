@@ -135,7 +135,7 @@ def test_without_pytest_it_says_what_is_missing(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=REPOSITORY, capture_output=True, text=True, timeout=30.0, check=False
     )
-    assert "ImportError: greenworker.testing is a plugin of pytest, which is not installed: pip install" in done.stderr
+    assert "ImportError: greenworker.testing is a pytest plugin, but pytest is not installed: pip" in done.stderr
 
 
 def test_the_entry_point_names_the_plugin() -> None:

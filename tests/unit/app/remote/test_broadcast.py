@@ -11,4 +11,4 @@ def test_two_nodes_with_one_name_are_told(caplog: pytest.LogCaptureFixture) -> N
     assert by_node([{"a@x": 1}, {"b@x": 2}]) == {"a@x": 1, "b@x": 2}
     assert caplog.text == ""
     assert by_node([{"a@x": 1}, {"b@x": 2}, {"a@x": 3}]) == {"a@x": 3, "b@x": 2}
-    assert "Two nodes are called a@x" in caplog.text
+    assert "Two nodes are named a@x" in caplog.text

@@ -149,7 +149,7 @@ def test_the_error_names_what_is_not_published(app: App, known: bool) -> None:
     add, publisher = define(app), FailingPublisher(bad=1, known=known)
     app.use_publisher(publisher)
     endless = (add.s(number) for number in itertools.count())
-    with pytest.raises(BulkError, match=r"tasks sent, then not shop\.add\[.*\] and 99\d more: not published") as caught:
+    with pytest.raises(BulkError, match=r"failed to send shop\.add\[.*\] and 99\d more: not published") as caught:
         app.bulk(endless)
     error = caught.value
     first = 2 if known else 0

@@ -180,7 +180,7 @@ def test_a_date_without_a_zone_is_told_of_where_it_matters(
         time.tzset()
     assert len(recwarn) == warnings
     for warning in recwarn:
-        assert "counts as UTC, which is 2031-01-01 13:00:00 here" in str(warning.message)
+        assert "is treated as UTC, which is 2031-01-01 13:00:00 here" in str(warning.message)
         assert warning.filename == __file__
 
 
@@ -407,7 +407,7 @@ def test_settings_of_the_app_are_loaded_at_first_use(monkeypatch: pytest.MonkeyP
 def test_a_worker_that_reads_no_file_is_told_of_the_apps(caplog: pytest.LogCaptureFixture, file: str | None) -> None:
     """Its senders read that one, and may send to another broker."""
     App("shop", config=file, set_as_current=False).use_settings(Settings())
-    assert ("App(config='shop.ini') is not read here" in caplog.text) is (file is not None)
+    assert ("App(config='shop.ini') is ignored here" in caplog.text) is (file is not None)
     caplog.clear()
     given = Settings(origins={("worker", "app"): Origin("file", "other.ini:2")})
     App("shop", config=file, set_as_current=False).use_settings(given)
