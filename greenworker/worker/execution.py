@@ -1,6 +1,6 @@
-"""Builds the services that take a task from its receipt to its settlement, and the companions beside them.
+"""Builds the services that take a task from receipt to settlement, and the middleware around them.
 
-They outlive the connection to the broker. The Consumer step starts and stops them.
+They outlive the broker connection. The consumer step starts and stops them.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ logger = logging.getLogger(__name__)
 
 
 class Execution:
-    """All the services. ``tasks`` has those of a message's way in; the consumer's steps use the other public ones."""
+    """Owns the services. ``tasks`` holds those for incoming messages; consumer steps use the other public ones."""
 
     def __init__(self, worker: WorkController) -> None:
-        """Raises AppError if tasks have limits but there is no store for them, SettingsError for a faulty release."""
+        """Raise AppError if tasks have limits but no store for them, or SettingsError if ``release`` is invalid."""
         self._worker = worker
         self._app = app = worker.app
         released = worker.settings.worker.release
@@ -74,20 +74,20 @@ class Execution:
             self._hub_calls.reach,
         )
 
-        self._companions = Companions()
+        self._middleware = Companions()
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
         self.running = RunningTasks(worker.ledger, worker.pool, self._settler)
         self._limit_calls = _limit_calls(worker)
-        self._places = self._make_places()
-        self._crashes = Crashes(
+        self._limiter = self._make_limiter()
+        self._poison_detector = Crashes(
             start_log(worker.settings),
             worker.timer,
             worker.settings.task.max_crashes,
             self._resume,
-            on_deaths=lambda: worker.call_soon(_look_again),
+            on_deaths=lambda: worker.call_soon(_refresh_prefetch),
         )
-        self._companions.use(self._in_order())
+        self._middleware.use(self._ordered_middleware())
 
         rates = self._make_rates()
         folder = state_directory(worker.settings)
@@ -108,65 +108,66 @@ class Execution:
             dispatcher=dispatcher,
             settler=self._settler,
             dead_letters=dead_letters,
-            companions=self._companions,
+            companions=self._middleware,
             clock=worker.clock,
-            set_aside=None if self._places is None else self._places.set_aside,
-            deaths=lambda: self._crashes.deaths,
+            set_aside=None if self._limiter is None else self._limiter.set_aside,
+            deaths=lambda: self._poison_detector.deaths,
         )
 
     def start(self) -> None:
-        """Start, before there is a connection. Raises StateFolderError or LimitStoreError for an unusable file."""
+        """Start the services, before connecting. Raise StateFolderError or LimitStoreError if a file is unusable."""
         if self._limit_calls is not None:
             self._limit_calls.start()
-        if self._places is not None:
-            self._places.start()
+        if self._limiter is not None:
+            self._limiter.start()
         self._removed_limits.start()
         self.task_limits.apply()
         self.results.start()
         self._replacer.start()
 
     def stop(self) -> None:
-        """Stop, after the consumer: first what still publishes or stores something, then the stores and publishers."""
+        """Stop, after the consumer: first the services that still publish or store, then the stores and publishers."""
         self._coroutines.stop()
         self._replacer.stop()
         if self._limit_calls is not None:
             self._limit_calls.stop()
         self.results.stop()
-        self.events.stop()  # the Events step does not do it if the consumer ended without a connection
+        self.events.stop()  # the events step does not do this if the consumer stopped while disconnected
         self.broadcasts.close()
-        self._crashes.close()
+        self._poison_detector.close()
         self._early_acks.close()
         self._app.close()
         self._hub_calls.close()
 
     def recover(self) -> None:
-        """Clean up after dead worker processes. Call it in the consumer's loop."""
+        """Clean up after dead worker processes. Call from the consumer loop."""
         consumer = self._worker.consumer
         if consumer.source is not None and not consumer.closing.is_set():
             self._recovery.run(consumer.source)
 
     def connected(self) -> None:
-        """The consumer's loop is about to run on a new connection."""
+        """Prepare for a new connection, just before the consumer loop runs on it."""
         self._early_acks.record_session()
         self.recover()
 
     def blame(self, task_id: str) -> None:
-        """This process is about to end because of one task: see Crashes.blame. For a native thread."""
-        self._crashes.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
+        """Record that this task is about to take the process down: see PoisonDetector.blame. For native threads."""
+        self._poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
 
-    def _in_order(self) -> Iterator[Companion]:
-        """The companions of all runs, the outermost first. Any new one is entered here.
+    def _ordered_middleware(self) -> Iterator[Companion]:
+        """Yield the middleware for every task run, outermost first. Add new middleware here.
 
-        What may keep a task from starting comes before what is told that it starts. What holds something that others
-        wait for comes before the user code that needs it: a place is passed on after connections were given back.
+        Middleware that can prevent a task from starting comes before middleware that reports the start. Middleware that
+        holds a contended resource comes before the user code that needs it: a permit is released only after the task's
+        connections are.
         """
         worker, app, limits = self._worker, self._app, self._worker.capabilities.limits
-        yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # its lines enclose all others
-        yield self._crashes  # before the limits: a suspect may wait for long, and must not keep a place meanwhile
-        if self._places is not None:
-            yield self._places
+        yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
+        yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
+        if self._limiter is not None:
+            yield self._limiter
         if self._limit_calls is not None:
-            yield UniqueLocks(self._limit_calls, worker.clock)  # freed before the log or anybody else tells the end
+            yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
         yield TaskEvents(self.events)
         if worker.measures is not None:
             yield worker.measures
@@ -186,7 +187,7 @@ class Execution:
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,
-            companions=self._companions,
+            companions=self._middleware,
         )
 
     def _make_executor(self) -> TaskExecutor:
@@ -196,12 +197,12 @@ class Execution:
             timer=worker.timer,
             clock=worker.clock,
             coroutines=self._coroutines,
-            companions=self._companions,
+            companions=self._middleware,
             settler=self._settler,
             ledger=worker.ledger,
             revocations=worker.revocations,
             on_overdue=self.running.settle_overdue,
-            on_stuck=self._leave_place,
+            on_stuck=self._release_permit,
             limits=worker.capabilities.limits,
             ack_early=self._early_acks.ack,
         )
@@ -216,23 +217,23 @@ class Execution:
             ledger=worker.ledger,
             revocations=worker.revocations,
             rates=rates,
-            companions=self._companions,
+            companions=self._middleware,
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
             deferred_limit=worker.settings.worker.deferred_limit,
-            deferred_bytes=worker.prefetch_bytes // 2,  # the others need room, too
+            deferred_bytes=worker.prefetch_bytes // 2,  # leave room for the other messages
             can_park=self._app.publisher.can_park,
             queues=worker.queues,
         )
 
-    def _make_places(self) -> Places | None:
-        """The limits ``max_running``; None if no task has one."""
+    def _make_limiter(self) -> Places | None:
+        """Create the limiter for ``max_running``, or return None if no task uses it."""
         worker = self._worker
         limited = {task.name: limits_of(task) for task in self._app.tasks.values()}
         if self._limit_calls is None or not any(limits.max_running for limits in limited.values()):
             return None
-        places = Places(
+        limiter = Places(
             calls=self._limit_calls,
             settler=self._settler,
             consumer=lambda: worker.consumer,
@@ -245,13 +246,13 @@ class Execution:
         )
         for name, limits in limited.items():
             if limits.max_running is not None:
-                places.limit(name, limits.max_running, shared=limits.shared_running)
-        return places
+                limiter.limit(name, limits.max_running, shared=limits.shared_running)
+        return limiter
 
     def _make_rates(self) -> RateLimits:
-        """The rate limits of the tasks' options and of ``[limit PATTERN]``.
+        """Create the rate limits from the tasks' options and ``[limit PATTERN]``.
 
-        Rate limits that were set by remote control are applied later, and override these.
+        Rate limits set by remote control are applied later, and override these.
         """
         worker, calls = self._worker, self._limit_calls
 
@@ -277,14 +278,14 @@ class Execution:
     def _resume(self, request: Request) -> None:
         self.tasks.dispatcher.resume(request)
 
-    def _leave_place(self, request: Request) -> None:
-        """Its body is stopped for good, and never leaves its slot."""
-        if self._places is not None:
-            self._places.left(request)
+    def _release_permit(self, request: Request) -> None:
+        """Release the permit of a task whose body is suspended for good and will never leave its slot."""
+        if self._limiter is not None:
+            self._limiter.left(request)
 
 
-def _look_again() -> None:
-    """Given to the loop, which adapts the prefetch after each call."""
+def _refresh_prefetch() -> None:
+    """Do nothing. Scheduling this makes the loop update its prefetch count, as it does after every call."""
 
 
 def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDispatcher:
@@ -302,7 +303,7 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDis
 
 
 def _limit_calls(worker: WorkController) -> LimitCalls | None:
-    """The way to the store of limits that workers share; None if no task has any, or there is no store.
+    """Return the client of the shared limit store, or None if no task needs one or there is no store.
 
     Without a store, rate limits of scope cluster are divided among the live workers; other limits raise AppError.
     """
@@ -316,8 +317,8 @@ def _limit_calls(worker: WorkController) -> LimitCalls | None:
         if needed:
             raise no_limit_store(settings)
         logger.warning(
-            "Rate limits of scope cluster are shared out among the live workers, not measured: [results] url is no "
-            "Redis server"
+            "[results] url is not a Redis server, so rate limits of scope cluster are divided among the live workers "
+            "instead of being measured"
         )
         return None
     worker.app.use_limits(store)

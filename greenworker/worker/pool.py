@@ -72,7 +72,7 @@ class Pool(Step["WorkController"]):
         hang_after = parent.settings.guardian.hang_after
         hangs = HangWatch(parent.library, hang_after, parent.occupant, parent.blame_task)
 
-        def on_check(thread: int, now: float, due: float) -> None:
+        def on_sample(thread: int, now: float, due: float) -> None:
             parent.on_block(thread, now, due)
             hangs.look(thread, now, due)  # may terminate the process
 
@@ -88,7 +88,7 @@ class Pool(Step["WorkController"]):
             held_limit=2
             * (parent.settings.broker.heartbeat or DEFAULT_HEARTBEAT),  # the broker has disconnected us by then
             on_held=parent.on_gil_held,
-            on_look=on_check,
+            on_look=on_sample,
         )
         parent.loop_watch = LoopWatch(parent.library, parent.ledger, parent.timer, parent.clock, block_policy)
 

@@ -129,7 +129,7 @@ def test_a_step_names_itself() -> None:
     ("users", "text"),
     [
         ([step("extra", requires=("tow",))], r"Extra.* refers to unknown step 'tow'.* are: one, two, three"),
-        ([step("extra", before="tow")], r"Extra.* names 'tow'"),
+        ([step("extra", before="tow")], r"Extra.* unknown step 'tow'"),
         ([step("extra", before="two", after="one")], r"has both before and after: set only one"),
         ([step("extra", before="one", requires=("two",))], r"circular dependency.*Change .* of step .*Extra"),
         ([step("a", requires=("b",)), step("b", requires=("a",))], r"circular dependency.*step .*step "),

@@ -37,7 +37,7 @@ def test_early_modules_that_keep_unpatched_things_are_named(pool: str, tmp_path:
     )
     out = run_python(load_program("green_patching/early_module"), pool, str(tmp_path))
     lines = out.splitlines()
-    for name in ("socket.socket", "socket.create_connection", "time.sleep as 'nap'", "the lock 'LOCK'"):
+    for name in ("socket.socket", "socket.create_connection", "time.sleep as 'nap'", "the native lock 'LOCK'"):
         assert sum(name in line and line.startswith("early: ") for line in lines) == 1, (name, out)
     assert not [line for line in lines if "early.time" in line], out
 
@@ -91,7 +91,7 @@ def test_strict_makes_findings_an_error_that_names_each() -> None:
     findings = (Finding("a", "blocks", "mend it"), Finding("b", "keeps a lock", "import it later"))
     check(findings, strict=False)
     check((), strict=True)
-    with pytest.raises(PatchError, match=r"(?s)strict is on:\na: blocks; mend it\nb: keeps a lock; import it later"):
+    with pytest.raises(PatchError, match=r"(?s)strict is on.*:\na: blocks; mend it\nb: keeps a lock; import it later"):
         check(findings, strict=True)
 
 
