@@ -14,8 +14,9 @@ from celery.exceptions import WorkerLostError as CeleryWorkerLostError
 
 from greenworker.errors import WorkerLostError
 from greenworker.worker.recovery import MAX_REPORTS
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, counted
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 APP = "tests.support.crash_tasks:app"
 LONG = 600.0  # seconds; longer than any test

@@ -15,7 +15,8 @@ from celery import Celery
 
 from greenworker.errors import EXIT_CONFIG
 from tests.support.celery_worker import CeleryWorker
-from tests.support.worker import Worker, wait_until
+from tests.support.polling import wait_until
+from tests.support.worker import Worker
 
 PROJECT = "tests.support.projects.signalled"
 QUEUE = "signalled"

@@ -24,7 +24,7 @@ from greenworker.limits.store import (
     SideQueue,
     Work,
 )
-from tests.support.worker import wait_until
+from tests.support.polling import wait_until
 
 LONG, SHORT = 60.0, 0.1  # seconds
 SIDE = SideQueue("celery", "shop.add", "key")

@@ -9,8 +9,8 @@ import pytest
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded
 from tests.support.greenproc import green_pools
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import wait_until
 
 TASKS = ["-I", "tests.support.cpu_bound_tasks"]
 BLOCK = 0.6  # seconds: long enough for the watchdog to send its signal more than once

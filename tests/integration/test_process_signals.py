@@ -19,8 +19,9 @@ from greenworker.app.app import App
 from greenworker.app.result import AsyncResult
 from greenworker.errors import EXIT_OK
 from greenworker.settings import load_settings
+from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import READY, Worker, environment, wait_until, write_ini
+from tests.support.worker import READY, Worker, environment, write_ini
 
 SHOP = load_program("process_signals/shop")
 
