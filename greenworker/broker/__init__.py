@@ -1,1 +1,1 @@
-"""Brokers: receiving messages, settling and publishing them, over RabbitMQ, Redis, SQLite and kombu's transports."""
+"""Receiving, settling and publishing messages over RabbitMQ, Redis, SQLite and kombu's other transports."""

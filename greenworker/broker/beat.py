@@ -1,9 +1,10 @@
-"""What beat stores on the broker: the lease, which one node has and sends the periodic tasks; and each task's progress.
+"""Beat's state on the broker: the leader lease, whose holder sends the periodic tasks, and each task's progress.
 
-All nodes of an app share them. Where these have different periodic tasks, there are several leases (beat/leases.py). On
-every broker, to publish a task's messages and to store its progress is one atomic step, so that no task is left out or
-sent twice when a node dies. There is one exception: if RabbitMQ itself dies during that step, a message may be sent
-twice. Then both have the same id, and the second one says so in a header.
+All nodes of an app share this state. Nodes with different periodic tasks use different leases (beat/leases.py).
+
+On every broker, publishing a task's messages and storing its progress is one atomic step, so no run is skipped or
+duplicated when a node dies. The one exception: if RabbitMQ itself dies during that step, a message may be sent twice.
+Both copies then have the same id, and a header marks the second one.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from greenworker.errors import BrokerError
 
 @record
 class Progress:
-    """The progress of a periodic task. Times are in Unix seconds.
+    """The progress of a periodic task. Times are Unix timestamps.
 
-    ``done``: all due times up to this one are dealt with. ``sent``: the last due time for which a message was sent; 0
-    if there was none. ``schedule``: the schedule, as text, that both belong to; for another one they mean nothing.
+    * ``done``: all due times up to this one have been handled.
+    * ``sent``: the last due time for which a message was sent, or 0.
+    * ``schedule``: the text of the schedule that both refer to. They are meaningless for any other schedule.
     """
 
     done: int
@@ -33,14 +35,14 @@ class Progress:
 
     @classmethod
     def parse(cls, text: str) -> Progress:
-        """The Progress whose ``str()`` is ``text``."""
+        """Parse the result of ``str(progress)``."""
         done, sent, schedule = text.split(" ", 2)
         return cls(int(done), int(sent), schedule)
 
 
 @record
 class Tick:
-    """The messages to send now for the periodic task ``name``, and its progress after that."""
+    """The messages that are due for the periodic task ``name``, and its progress once they are sent."""
 
     name: str
     progress: Progress
@@ -48,48 +50,49 @@ class Tick:
 
 
 class BeatStore(Protocol):
-    """Used by one thread. It connects when it is first used, and again if it is used after ``close``.
+    """Beat's lease and progress on one broker. Not thread-safe. Connects on first use, and again after ``close``.
 
-    All methods except ``close`` may raise BrokerError or StateFolderError. Then it is not known whether the call has
-    had its effect.
+    Every method except ``close`` may raise BrokerError or StateFolderError, in which case the call may or may not have
+    taken effect.
     """
 
     def lead(self) -> bool:
-        """Take the lease if nobody has it, or renew it if we do; returns whether it is ours.
+        """Acquire the lease if it is free, or renew it if we hold it. Return whether we hold it.
 
-        Raises BrokerError if we had it but renewed it too late: another node may have had it for a while.
+        Raise BrokerError if we renewed it too late, because another node may have held it in the meantime.
         """
 
     def progress(self) -> dict[str, Progress]:
-        """The progress of each periodic task, by its name. This does not need the lease."""
+        """Return the progress of each periodic task by name. Does not require the lease."""
 
     def begin(self, progress: Mapping[str, Progress]) -> bool:
-        """Store ``progress`` in place of everything that was stored. Returns False, without doing so, if the lease is
-        lost.
-        """
+        """Replace all stored progress with ``progress``. Return False and do nothing if the lease is lost."""
 
     def send(self, ticks: Sequence[Tick]) -> bool:
-        """Publish the messages of several periodic tasks and store the progress of these tasks, in one step.
+        """Atomically publish the messages of several periodic tasks and store their progress.
 
-        Returns False, and does neither, if the lease is lost. Raises PublishError if messages cannot be published; its
-        ``unpublished`` has all messages of the ticks that were not done, although only one may be the cause.
+        Return False and do nothing if the lease is lost. Raise PublishError if publishing fails; its ``unpublished``
+        lists the messages of all incomplete ticks, even if only one message caused the failure.
         """
 
     def close(self) -> None:
-        """Give up the lease, so that another node can take it at once. Harmless twice, never raises."""
+        """Release the lease so that another node can take over immediately. Idempotent; never raises."""
 
 
 class LeaseOverError(BrokerError):
-    """This node had the lease, and did not renew it in time."""
+    """This node held the lease but did not renew it in time."""
 
     def __init__(self) -> None:
-        super().__init__("this node stood still for longer than [beat] lease_timeout; another may have sent them")
+        super().__init__("this node stalled for longer than [beat] lease_timeout; another node may have sent them")
 
 
 @record
 class BeatOptions:
-    """``app``: the name of the app whose periodic tasks these are. ``lease_timeout``: how many seconds a lease lasts
-    without being renewed. ``create``: whether to create the embedded broker's file if it is missing.
+    """Options for a BeatStore.
+
+    * ``app``: the name of the app that owns the periodic tasks.
+    * ``lease_timeout``: seconds until a lease expires unless it is renewed.
+    * ``create``: whether to create the embedded broker's file if it is missing.
     """
 
     app: str

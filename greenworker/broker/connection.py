@@ -1,4 +1,4 @@
-"""What all drivers need to connect: the options, how to fail over, and errors that say what is wrong and what to do."""
+"""Connection options, failover and actionable connection errors, shared by all drivers."""
 
 from __future__ import annotations
 
@@ -19,36 +19,33 @@ from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.urls import PARAMETERS, parameters_of
 
-# In front of a URL: kombu's transport is used, although greenworker has a driver of its own for this scheme. A Celery
-# project needs that if it has options which only kombu knows.
+# URL prefix that selects kombu's transport even though greenworker has a native driver for the scheme. Celery projects
+# need it if they use options that only kombu understands.
 KOMBU_PREFIX = "kombu+"
-SHORTEST_TRY = 0.1  # seconds that the brokers still to be tried share at least, even if the deadline is over
+SHORTEST_TRY = 0.1  # minimum seconds shared by the remaining brokers, even after the deadline
 
 _NOT_VERIFIED = frozenset({"none", "cert_none", "verify_none", "false", "no", "0"})
 _REFUSALS = (AccessRefused, NotAllowed, ssl.SSLCertVerificationError)
 
 
 class ConnectionLostError(BrokerError):
-    """The connection broke, or the broker closed it. Messages that were not settled will be delivered again."""
+    """The connection broke or the broker closed it. Unsettled messages will be redelivered."""
 
 
 class LoginRefusedError(BrokerError):
-    """The broker answers but does not let us in: user, password, rights or certificate. Trying again is no use."""
+    """The broker is reachable but rejects our user, password, permissions or certificate. Retrying is pointless."""
 
 
 @record
 class ConnectionOptions:
-    """How to connect, whatever the URL. Times in seconds; ``heartbeat`` 0 is off.
+    """Connection options that apply to any URL. Durations are in seconds; a ``heartbeat`` of 0 disables heartbeats.
 
-    ``reply_timeout``: how long a broker may take to answer, where no heartbeat says that it is there.
-    ``on_blocked`` is called with the reason when RabbitMQ stops taking messages, ``on_unblocked`` when it takes them
-    again. ``section``: the section of the settings that the URL comes from, for error messages.
-
-    ``make_kombu`` makes the kombu Connection of a URL, which is not opened yet, and takes its arguments. A Celery
-    project has its own, which adds what the project has set: transport options, the login method and the like. (It is
-    not used for Redis, unless that is served through kombu.)
-
-    The last three are kombu's transport options of the same names, for Redis; empty ones stand for kombu's defaults.
+    * ``reply_timeout``: how long to wait for a reply when there are no heartbeats to show that the broker is alive.
+    * ``on_blocked``: called with the reason when RabbitMQ blocks publishing. ``on_unblocked``: called when it resumes.
+    * ``section``: the settings section that the URL comes from, for error messages.
+    * ``make_kombu``: creates an unopened kombu Connection and takes the same arguments. A Celery project supplies its
+      own, which adds the project's transport options, login method and so on. The native Redis driver does not use it.
+    * ``global_keyprefix``, ``sep``, ``priority_steps``: kombu's Redis transport options. Empty means kombu's default.
     """
 
     connect_timeout: float = 5.0
@@ -68,7 +65,7 @@ class ConnectionOptions:
 
 
 def with_parameters(options: ConnectionOptions, url: str) -> ConnectionOptions:
-    """``options`` with what stands behind the ? of ``url``. Raises BrokerError for a time that is no number."""
+    """Return ``options`` updated with the query parameters of ``url``. Raise BrokerError for a non-numeric duration."""
     changes: dict[str, Any] = {}
     for name, value in parameters_of(url).items():
         field = PARAMETERS.get(name)
@@ -86,38 +83,38 @@ def with_parameters(options: ConnectionOptions, url: str) -> ConnectionOptions:
 
 
 def kombu_url(url: str) -> str:
-    """``url`` as kombu reads it correctly: characters that it would misread are percent-encoded.
+    """Return ``url`` with the characters that kombu would misparse percent-encoded.
 
-    kombu splits URLs at ``;``, and a password may contain any character. As in ``mask_url``, user and password end at
-    the last ``@``, so that logs show the host that is really used.
+    kombu splits URLs at ``;``, and a password may contain any character. As in ``mask_url``, the credentials end at the
+    last ``@``, so logs show the host that is actually used.
     """
     scheme, _, rest = url.partition("://")
-    user_part, at, place = rest.rpartition("@")
-    return f"{scheme.lower()}://{quote(user_part, safe=':%!$&()*+,=~')}{at}{place.replace(';', '%3B')}"
+    credentials, at, location = rest.rpartition("@")
+    return f"{scheme.lower()}://{quote(credentials, safe=':%!$&()*+,=~')}{at}{location.replace(';', '%3B')}"
 
 
 def open_kombu(url: str, make: Callable[[], Any]) -> Any:
-    """Make a ``kombu.Connection`` (untyped, as kombu is), and connect it.
+    """Create a ``kombu.Connection`` (kombu is untyped) with ``make``, connect it and return it.
 
-    Raises BrokerError if the broker cannot be reached, and LoginRefusedError if it refuses us; their texts never
-    contain the password.
+    Raise BrokerError if the broker is unreachable, or LoginRefusedError if it rejects the login. The error message
+    never contains the password.
     """
     try:
         connection = make()
-        connection.transport  # noqa: B018 - raises for an unknown transport now, where it is reported as a wrong URL
+        connection.transport  # noqa: B018 - an unknown transport raises here, where it is reported as a bad URL
     except (ValueError, KeyError, ImportError) as exc:
-        # Without the original error: the text of a ValueError may contain a part of the password ("port could not be
-        # cast ...'pass'").
-        raise BrokerError(f"broker {mask_url(url)}: {_url_reason(exc)}") from None
+        # Don't chain the original error: a ValueError may quote part of the password ("port could not be cast
+        # ...'pass'").
+        raise BrokerError(f"broker {mask_url(url)}: {_describe_url_error(exc)}") from None
     try:
-        # Not connect(), which would try twice, two seconds apart: callers decide when to try again.
+        # connect() would try twice, two seconds apart. Retrying is up to the caller.
         connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
     except StateFolderError:
         raise
-    except Exception as exc:  # drivers raise many kinds of errors; callers get one kind, which says what to do
+    except Exception as exc:  # transports raise many exception types; callers get one, with advice
         connection.collect()
         kind = LoginRefusedError if isinstance(exc, _REFUSALS) else BrokerError
-        reason = _url_reason(exc) if isinstance(exc, ImportError) else reason_of(exc)
+        reason = _describe_url_error(exc) if isinstance(exc, ImportError) else reason_of(exc)
         raise kind(f"broker {mask_url(url)}: {reason}") from exc
     return connection
 
@@ -128,10 +125,10 @@ def open_first(
     deadline: float,
     opener: Callable[[str, ConnectionOptions], Any],
 ) -> Any:
-    """Connect with ``opener`` to the first broker of a failover list that answers, by the monotonic ``deadline``.
+    """Connect with ``opener`` to the first broker in a failover list that responds before the monotonic ``deadline``.
 
-    The remaining time is divided among the brokers that are still to be tried, so that one that does not answer leaves
-    time for the others. Raises BrokerError with the reasons of all brokers; LoginRefusedError if each refused us.
+    The time left is divided among the brokers not yet tried, so an unresponsive one cannot use it all up. Raise
+    BrokerError with every broker's failure, or LoginRefusedError if all of them rejected the login.
     """
     errors: list[BrokerError] = []
     for index, url in enumerate(urls):
@@ -145,72 +142,72 @@ def open_first(
     raise kind("; ".join(map(str, errors)) or "no broker URL is set")
 
 
-def _url_reason(exc: Exception) -> str:
+def _describe_url_error(exc: Exception) -> str:
     if isinstance(exc, ValueError):
-        return "not a URL that can be read: expected scheme://user:password@host:port/vhost"
+        return "invalid URL: expected scheme://user:password@host:port/vhost"
     if isinstance(exc, ImportError):
         return f"its transport needs a package that is not installed: {exc.name or exc}"
-    return "kombu has no such transport; amqp://, amqps:// and sqlite:// are what greenworker is built for"
+    return "kombu has no such transport; greenworker is built for amqp://, amqps:// and sqlite://"
 
 
 def reason_of(exc: Exception, section: str = "broker") -> str:
-    """Tells people why a connection could not be opened, and what to do about it if that is known."""
+    """Explain why a connection could not be opened, and how to fix it if that is known."""
     text = f"{type(exc).__name__}: {exc}" if str(exc) else type(exc).__name__
     server = "broker" if section == "broker" else "server"
     reasons: tuple[tuple[type[Exception], str], ...] = (
         (AccessRefused, f"login refused: check the user and password in [{section}] url"),
         (NotAllowed, f"access to the virtual host refused: {getattr(exc, 'reply_text', exc)}"),
-        (UnexpectedFrame, "what answers there speaks no AMQP: is this the broker's AMQP port, 5672 (with TLS 5671)?"),
+        (UnexpectedFrame, "the server does not speak AMQP: is this the broker's AMQP port (5672, or 5671 for TLS)?"),
         (ConnectionRefusedError, f"connection refused: is the {server} running, and is the port right?"),
         (
             ConnectionError,
-            f"it hung up at once ({getattr(exc, 'strerror', None) or exc}): does this port speak what the URL says, "
-            "amqp:// or redis://, or the same with TLS, amqps:// or rediss://?",
+            f"the server closed the connection immediately ({getattr(exc, 'strerror', None) or exc}): does the URL "
+            "scheme match this port (amqp:// or redis://; amqps:// or rediss:// for TLS)?",
         ),
         (
             socket.gaierror,
-            f"the host's name was not found ({getattr(exc, 'strerror', exc)}): "
+            f"host name not found ({getattr(exc, 'strerror', exc)}): "
             f"check the name in [{section}] url, and this machine's DNS",
         ),
         (
             TimeoutError,
-            "no answer within [broker] connect_timeout: are host and port right, and is there a firewall in between?",
+            "no answer within [broker] connect_timeout: check the host and port, and any firewall in between",
         ),
         (
             ssl.SSLCertVerificationError,
             f"its certificate is not trusted ({getattr(exc, 'verify_message', exc)}): "
-            + _cure_of_certificate(getattr(exc, "verify_code", 0), section),
+            + _certificate_advice(getattr(exc, "verify_code", 0), section),
         ),
         (ssl.SSLError, f"TLS failed ({getattr(exc, 'reason', None) or exc}): is this the broker's TLS port?"),
     )
     return next((reason for kind, reason in reasons if isinstance(exc, kind)), text)
 
 
-def _cure_of_certificate(code: int, section: str) -> str:
-    """What to do about a refused certificate; ``code`` is OpenSSL's X509_V_ERR number."""
+def _certificate_advice(code: int, section: str) -> str:
+    """Return advice for a rejected certificate. ``code`` is OpenSSL's X509_V_ERR number."""
     if code in {9, 10}:  # not valid yet, expired
         return "renew it, or set this machine's clock"
-    if code in {62, 64}:  # another host name, another IP address
-        return f"put a name that it was made for into [{section}] url"
-    if 80 <= code <= 94:  # what only X509_V_FLAG_X509_STRICT refuses
+    if code in {62, 64}:  # host name mismatch, IP address mismatch
+        return f"use a host name from the certificate in [{section}] url"
+    if 80 <= code <= 94:  # errors that only occur with X509_V_FLAG_X509_STRICT
         return (
-            "Python 3.13 and later ask for this, whatever [broker] tls_ca says; make the authority's certificate anew "
+            "Python 3.13 and later require this, regardless of [broker] tls_ca; reissue the CA certificate "
             "with basicConstraints = critical,CA:TRUE, subjectKeyIdentifier = hash, keyUsage = critical,keyCertSign, "
-            "and the broker's with authorityKeyIdentifier = keyid"
+            "and the broker's certificate with authorityKeyIdentifier = keyid"
         )
-    return "set [broker] tls_ca to the file with its authority's certificate"
+    return "set [broker] tls_ca to the file with its CA certificate"
 
 
 def queue_depth(connection: Any, name: str) -> int | None:
-    """How many messages of the queue no consumer has taken; None if there is no such queue. Raises BrokerError."""
+    """Return the number of ready messages in the queue, or None if it does not exist. Raise BrokerError on failure."""
     errors = channel_errors(connection)
     try:
-        channel = connection.channel()  # a new one for each call, since to ask for a missing queue closes it
+        channel = connection.channel()  # a new one per call, because a missing queue closes the channel
         try:
             return int(channel.queue_declare(queue=name, passive=True).message_count)
         finally:
             with contextlib.suppress(*errors):
-                channel.close()  # py-amqp has opened it again after an error, and a connection has only 2,047
+                channel.close()  # py-amqp reopens it after an error, and a connection has only 2,047 channels
     except errors as exc:
         if getattr(exc, "reply_code", getattr(exc, "code", None)) in {404, "404"}:
             return None
@@ -218,5 +215,5 @@ def queue_depth(connection: Any, name: str) -> int | None:
 
 
 def channel_errors(connection: Any) -> tuple[type[Exception], ...]:
-    """The errors that a request on a channel of ``connection`` may raise."""
+    """Return the exception types that a request on a channel of ``connection`` may raise."""
     return (*connection.channel_errors, *connection.connection_errors)

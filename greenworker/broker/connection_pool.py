@@ -1,8 +1,8 @@
-"""What publishers over a network need: a limited set of connections, and a note on whether the broker takes messages.
+"""A bounded connection pool for network publishers, and tracking of whether the broker accepts messages.
 
-The rule the set keeps: a connection is used again only if everything on it went well. Whatever ends a call in the
-middle, such as a time limit thrown into a task, may have left half a message on the wire. (What is kept in Redis is
-reached over such a set, too: redis/links.py.)
+Invariant: a connection is reused only if its last use succeeded. An interrupted call (by a time limit raised in a task,
+for example) may have left half a message on the wire. The stores in Redis use such a pool too
+(redis/connection_pool.py).
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from greenworker.errors import PublishError
 
 logger = logging.getLogger(__name__)
 
-# Seconds after which an idle connection is not used again. Firewalls forget silent connections after some minutes, and
-# the first write over one that was forgotten raises no error.
+# Seconds after which an idle connection is discarded. Firewalls drop idle connections after a few minutes, and the
+# first write to a dropped connection raises no error.
 IDLE_LIMIT = 60.0
 CLOSE_TIMEOUT = 1.0
-# A wait for a connection is split into this many steps, and each counts only with its nominal length. So the time in
-# which CPU-bound tasks block the event loop, and nobody can read the broker's replies, hardly counts.
+# Waiting for a connection is split into this many steps, each counted at its nominal length. Time during which
+# CPU-bound tasks block the event loop, so that the broker's replies cannot be read, therefore barely counts.
 WAIT_STEPS = 50
 
 
-class Droppable(Protocol):
-    """One connection."""
+class PooledConnection(Protocol):
+    """A connection that can be pooled."""
 
     def drop(self) -> None:
-        """Hang up, without waiting for anybody."""
+        """Close the connection without waiting for the peer."""
 
     def is_lost(self) -> bool:
-        """Whether the process has closed its socket behind our back: see Lifeline."""
+        """Return whether other code in this process has closed the socket (see HeartbeatWriter.is_lost)."""
 
 
-Link = TypeVar("Link", bound=Droppable)
+ConnectionT = TypeVar("ConnectionT", bound=PooledConnection)
 
 
-class Links(Generic[Link]):
-    """A limited set of connections. Any greenlet or thread may take one, for itself alone, until it gives it back."""
+class Links(Generic[ConnectionT]):
+    """A bounded pool of connections. Any greenlet or thread may acquire one for its exclusive use."""
 
     def __init__(
         self,
@@ -51,28 +51,27 @@ class Links(Generic[Link]):
         refusal: str = "not published",
         setting: str = "[broker] publish_connections",
     ) -> None:
-        """``places``: how many connections there may be.
+        """Create a pool of at most ``size`` connections.
 
-        If none is free in time, ``error`` is raised. Its text begins with ``refusal`` and names ``setting``, the one
-        for the number of places.
+        ``error`` is raised if no connection becomes free in time. Its message starts with ``error_prefix`` and names
+        ``setting``, the setting for the pool size.
         """
-        self._places = places
-        self._error, self._refusal, self._setting = error, refusal, setting
-        # An entry for each place that is not in use: its connection and when that was last used (monotonic), or None if
-        # no connection is open.
-        self._idle: queue.LifoQueue[tuple[Link, float] | None] = queue.LifoQueue()
+        self._size = places
+        self._error, self._error_prefix, self._setting = error, refusal, setting
+        # One entry per unused permit: the connection and its last use (monotonic), or None if none is open.
+        self._idle: queue.LifoQueue[tuple[ConnectionT, float] | None] = queue.LifoQueue()
         self._closed = False
         for _ in range(places):
             self._idle.put(None)
 
-    def take(self, deadline: float) -> Link | None:
-        """Take a place, and return its connection; None if it has none and the caller is to open one.
+    def take(self, deadline: float) -> ConnectionT | None:
+        """Acquire a permit and return its connection, or None if the caller has to open one.
 
-        In both cases the caller must call ``give_back``. Raises ``error`` if no place is free by the monotonic
-        ``deadline``, or later if the event loop is blocked meanwhile.
+        Either way the caller must call ``release``. Raise ``error`` if no permit is free by the monotonic ``deadline``,
+        which is extended while the event loop is blocked.
         """
         if self._closed:
-            raise self._error(f"{self._refusal}: closed")
+            raise self._error(f"{self._error_prefix}: closed")
         step = max(0.0, deadline - time.monotonic()) / WAIT_STEPS
         for _ in range(WAIT_STEPS):
             try:
@@ -81,31 +80,31 @@ class Links(Generic[Link]):
             except queue.Empty:
                 continue
         else:
-            raise self._error(f"{self._refusal}: all {self._places} connections are busy ({self._setting})")
+            raise self._error(f"{self._error_prefix}: all {self._size} connections are busy ({self._setting})")
         if entry is None:
             return None
-        link, used_at = entry
-        if link.is_lost() or time.monotonic() - used_at > IDLE_LIMIT:
-            link.drop()
+        connection, used_at = entry
+        if connection.is_lost() or time.monotonic() - used_at > IDLE_LIMIT:
+            connection.drop()
             return None
-        return link
+        return connection
 
-    def give_back(self, link: Link | None, *, usable: bool) -> None:
-        """Give the place back, with its connection if there is one. ``usable``: whether everything on it went well."""
-        if link is not None and usable and not self._closed:
-            self._idle.put((link, time.monotonic()))
+    def give_back(self, connection: ConnectionT | None, *, usable: bool) -> None:
+        """Release the permit, with its connection if there is one. ``usable`` says whether the last use succeeded."""
+        if connection is not None and usable and not self._closed:
+            self._idle.put((connection, time.monotonic()))
             return
-        if link is not None:
-            link.drop()
+        if connection is not None:
+            connection.drop()
         self._idle.put(None)
 
     def close(self) -> None:
-        """Close the connections that are idle. One that is in use is closed when it is given back. Harmless twice."""
+        """Close the idle connections. Those in use are closed when they are released. Idempotent."""
         if self._closed:
             return
         self._closed = True
         deadline = time.monotonic() + CLOSE_TIMEOUT
-        for _ in range(self._places):
+        for _ in range(self._size):
             try:
                 entry = self._idle.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
@@ -115,36 +114,36 @@ class Links(Generic[Link]):
 
 
 class Blockade:
-    """Knows whether the broker takes messages at the moment, and logs when that changes.
+    """Tracks whether the broker currently accepts messages, and logs each change.
 
-    ``reason``: why it takes none, or None.
+    ``reason`` says why publishing is blocked, or is None.
     """
 
     def __init__(self) -> None:
         self.reason: str | None = None
 
     def begin(self, reason: str) -> None:
-        """The broker takes no messages, for ``reason``."""
+        """Record that the broker does not accept messages."""
         if self.reason is None:
-            logger.warning("The broker takes no messages for now (%s): publishing waits", reason)
+            logger.warning("The broker is not accepting messages (%s): publishing is blocked", reason)
         self.reason = reason
 
     def end(self) -> None:
-        """The broker has taken a message."""
+        """Record that the broker has accepted a message."""
         if self.reason is not None:
-            logger.warning("The broker takes messages again")
+            logger.warning("The broker accepts messages again")
         self.reason = None
 
 
 def not_published(reason: str, messages: Sequence[Outgoing]) -> PublishError:
-    """The error for ``messages`` that have not reached a queue."""
+    """Return the error for ``messages`` that did not reach a queue."""
     error = PublishError(f"not published: {reason}")
     error.unpublished = messages
     return error
 
 
 def not_confirmed(reason: str, messages: Sequence[Outgoing]) -> PublishError:
-    """The error for ``messages`` that the broker may have received, or may still receive."""
+    """Return the error for ``messages`` that the broker may have received, or may still receive."""
     error = PublishError(f"not confirmed; it may still be delivered: {reason}")
     error.unpublished = messages
     return error

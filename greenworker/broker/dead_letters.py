@@ -1,15 +1,15 @@
-"""Moves messages that cannot be run, or that a task has rejected, to the queue ``<queue>.dead``, with the reason; and
-has the interface for reading that queue.
+"""Dead-lettering, and the interface for reading a dead-letter queue.
 
-The dead letter is published and confirmed before the original is acked, so that no message is lost. Only if the
-operator has switched off ``dead_letter`` for a queue, its messages are dropped; then the log has the reason.
+A message that cannot be run, or that a task has rejected, is moved to ``<queue>.dead`` along with the reason. The dead
+letter is published and confirmed before the original is acked, so no message is lost. Messages are dropped only if the
+operator has turned ``dead_letter`` off for the queue, and the reason is then logged.
 
-For a queue of a Celery project, the broker may have a dead-letter exchange, from which the project expects what was
-rejected. Messages of such a queue are rejected, and the broker moves them; the log alone has the reason.
+A Celery project's queue may have a dead-letter exchange on the broker, where the project expects rejected messages.
+Messages from such a queue are rejected and the broker moves them. The reason then appears only in the log.
 
-The letters are read without emptying their queue. One is only taken out when the message sent in its place is on its
-queue, so that nothing is lost if the process is killed in between. On Redis and in the embedded broker both are one
-step. On RabbitMQ they are two: after a kill between them there is the message, and still the letter, too.
+Reading dead letters leaves them in their queue. A dead letter is removed only after its replacement has reached its
+queue, so nothing is lost if the process is killed in between. On Redis and the embedded broker this is one atomic step.
+On RabbitMQ it is two, and a kill between them leaves both the new message and the dead letter.
 """
 
 from __future__ import annotations
@@ -33,18 +33,19 @@ logger = logging.getLogger(__name__)
 
 
 class Burials(Protocol):
-    """The part of the worker's ledger that is needed here. A shutdown waits until all burials have ended."""
+    """The part of the worker's ledger that tracks pending dead letters. Shutdown waits for all of them."""
 
     def bury(self, delivery: Delivery) -> None:
-        """Note that a message is on its way to a dead-letter queue."""
+        """Record that a message is being moved to a dead-letter queue."""
 
     def end_burial(self, delivery: Delivery) -> None:
-        """Note that the message has arrived there, or that nothing more can be done for it."""
+        """Record that the message has been moved, or that the attempt was abandoned."""
 
 
 class DeadLetters:
-    """Makes dead letters, and buries deliveries that never became requests. Any greenlet or thread may call it; it does
-    not block.
+    """Builds dead letters, and dead-letters deliveries that never became requests.
+
+    Safe to call from any greenlet or thread. Never blocks.
     """
 
     def __init__(
@@ -57,7 +58,7 @@ class DeadLetters:
         self._hostname = hostname
 
     def bury(self, delivery: Delivery, kind: str, reason: str) -> None:
-        """Move ``delivery`` to its dead-letter queue. ``kind`` is one word (malformed, unknown, rejected)."""
+        """Move ``delivery`` to its dead-letter queue. ``kind`` is one word: malformed, unknown or rejected."""
         if self.is_for_broker(delivery, kind, reason):
             delivery.settle(Settlement.DISCARD)
             return
@@ -66,33 +67,33 @@ class DeadLetters:
             delivery.ack()
         else:
             self._ledger.bury(delivery)
-            self._replacer.put(Replacement(delivery, letter), functools.partial(self._buried, delivery))
+            self._replacer.put(Replacement(delivery, letter), functools.partial(self._on_replaced, delivery))
 
     def is_for_broker(self, delivery: Delivery, kind: str, reason: str) -> bool:
-        """Whether the broker itself moves ``delivery``, if it is settled with DISCARD. Then the reason is logged."""
+        """Return whether the broker dead-letters ``delivery`` itself when it is discarded. If so, log the reason."""
         queue = self._queues.get(delivery.queue)
-        # A side queue, where messages wait for a limit, has no dead-letter exchange.
+        # Side queues, where messages wait for a limit, have no dead-letter exchange.
         if queue is None or not queue.broker_buries or delivery.is_from_side_queue:
             return False
         logger.error(
-            "Message of queue %s (%s) is rejected, for the broker to move it as the project has set up there: %s%s",
-            *(queue.name, kind, reason, _task_of(delivery.envelope)),
+            "Rejecting message from queue %s (%s), for the broker to dead-letter as the project has configured: %s%s",
+            *(queue.name, kind, reason, _task_suffix(delivery.envelope)),
         )
         return True
 
     def letter(self, delivery: Delivery, kind: str, reason: str, tries: int = 0) -> Outgoing | None:
-        """Make the dead letter for ``delivery``, and log the reason.
+        """Build the dead letter for ``delivery`` and log the reason. Return None if the queue's ``dead_letter`` is off.
 
-        ``tries``: how often its task was started. Returns None if the queue's ``dead_letter`` is off.
+        ``tries`` is the number of times the task was started.
         """
         queue = self._queues.get(delivery.queue) or QueueSpec(delivery.queue)
         if not queue.dead_letter:
             logger.error(
-                "Message of queue %s (%s) is dropped, since [queue] dead_letter is off: %s", queue.name, kind, reason
+                "Dropping message from queue %s (%s) because [queue] dead_letter is off: %s", queue.name, kind, reason
             )
             return None
         logger.error(
-            "Message of queue %s (%s) goes to %s: %s%s",
+            "Moving message from queue %s (%s) to %s: %s%s",
             *(queue.name, kind, queue.dead_letter_queue, reason, _show_command(delivery.envelope)),
         )
         letter = dead_letter(
@@ -109,69 +110,71 @@ class DeadLetters:
             letter, target.name, queue=target, instead=lambda: Outgoing(without_body(letter), target.name, queue=target)
         )
 
-    def _buried(self, delivery: Delivery, fate: Fate) -> None:
-        """End the burial, whatever its ``fate``. If the letter was dropped, the broker delivers the message again; if
-        it cannot be sent, that was logged, and the message stays unacked.
+    def _on_replaced(self, delivery: Delivery, fate: Fate) -> None:
+        """Finish dead-lettering, whatever the ``fate``.
+
+        If the dead letter was dropped, the broker redelivers the message. If it was unsendable, that has been logged
+        and the message stays unacked.
         """
         self._ledger.end_burial(delivery)
 
 
 def _show_command(envelope: Envelope) -> str:
-    """The command that shows the letter; empty if the task's id is missing or cannot be copied into a shell."""
-    task_id = _plain_id(envelope)
+    """Return the command that shows the dead letter, or "" if the task id is missing or not safe for a shell."""
+    task_id = _safe_task_id(envelope)
     return f" (greenworker dead show {task_id})" if task_id else ""
 
 
-def _task_of(envelope: Envelope) -> str:
-    task_id = _plain_id(envelope)
+def _task_suffix(envelope: Envelope) -> str:
+    task_id = _safe_task_id(envelope)
     return f" (task {task_id})" if task_id else ""
 
 
-def _plain_id(envelope: Envelope) -> str | None:
-    """The task's id; None if it is missing or has characters that do not belong into a log or a shell."""
+def _safe_task_id(envelope: Envelope) -> str | None:
+    """Return the task id, or None if it is missing or contains characters that are unsafe in a log or a shell."""
     task_id = envelope.headers.get("id")
     return task_id if isinstance(task_id, str) and re.fullmatch(r"[\w.:\-]{8,255}", task_id) else None
 
 
 def dead_letter_spec(queue: QueueSpec) -> QueueSpec:
-    """The dead-letter queue of ``queue``."""
+    """Return the spec of the dead-letter queue for ``queue``."""
     return dataclasses.replace(queue.beside(queue.dead_letter_queue), max_priority=None)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Letter:
-    """A message in a dead-letter queue. By ``handle`` its DeadQueue finds it again."""
+    """A message in a dead-letter queue. Its DeadQueue identifies it by ``handle``."""
 
     envelope: Envelope
     handle: Any
 
 
 class DeadQueue(Protocol):
-    """One dead-letter queue. Used by one caller; everything raises BrokerError or StateFolderError."""
+    """One dead-letter queue. Not thread-safe. Every method may raise BrokerError or StateFolderError."""
 
     def letters(self) -> Iterator[Letter]:
-        """The letters that are in the queue now, which stay there; none if there is no such queue.
+        """Yield the dead letters currently in the queue without removing them. A missing queue counts as empty.
 
-        The oldest come first, except in a quorum queue that was read before.
+        The oldest come first, except in a quorum queue that has been read before.
         """
 
     def put_back(self) -> None:
-        """Let others have the letters that were read: on RabbitMQ nobody else sees them until then.
+        """Release the dead letters that were read. On RabbitMQ they are invisible to other clients until then.
 
-        After this, they can only be moved or dropped if they are found again.
+        After this, they must be reacquired before they can be moved or dropped.
         """
 
     def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
-        """Those of ``letters`` that are still in the queue, to be moved or dropped."""
+        """Return those of ``letters`` that are still in the queue, ready to be moved or dropped."""
 
     def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
-        """Publish a message for each letter, and take the letter out once that is confirmed.
+        """Publish a successor for each dead letter, and remove the dead letter once that is confirmed.
 
-        Returns how many letters were taken out; somebody else had taken out the others before.
+        Return how many were removed. The others had already been removed by another client.
         """
 
     def drop(self, letters: Sequence[Letter]) -> int:
-        """Delete letters; returns how many of them were still there."""
+        """Delete dead letters, and return how many of them were still in the queue."""
 
     def close(self) -> None:
-        """Close the connection. Letters that were only read stay in the queue."""
+        """Close the connection. Dead letters that were only read stay in the queue."""

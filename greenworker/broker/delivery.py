@@ -1,7 +1,7 @@
-"""A delivery: a message that a broker has given to this worker, to be settled exactly once, through its source.
+"""Deliveries (messages received from a broker), their settlement, and queue descriptions.
 
-The rule this file keeps: only the first settlement of a delivery counts. A second one does nothing and returns False,
-so that a late outcome (of a task that outlived its limit) can never ack a message twice.
+Invariant: only the first settlement of a delivery takes effect. Any later one is a no-op that returns False, so a late
+outcome (from a task that outlived its time limit) can never ack a message twice.
 """
 
 from __future__ import annotations
@@ -18,53 +18,54 @@ __all__ = ["ACK", "Binding", "Channel", "Delivery", "Envelope", "QueueSpec", "Re
 
 
 class Settlement(enum.Enum):
-    """What becomes of a delivery.
+    """How a delivery is settled with the broker.
 
-    DISCARD is only for queues of which the broker itself moves rejected messages elsewhere (QueueSpec.broker_buries):
-    any other queue would lose the message.
+    Use DISCARD only on queues whose rejected messages the broker dead-letters itself (QueueSpec.broker_dead_letters).
+    On any other queue the message would be lost.
     """
 
     ACK = "ack"
     REQUEUE = "requeue"
     DISCARD = "discard"
-    REPLACED = "replaced"  # acked by the broker, in the same atomic step that published the message in its place
+    REPLACED = "replaced"  # acked by the broker in the same atomic step that published its replacement
 
 
-ACK = Settlement.ACK  # an enum's members are slow to reach in Python 3.11, and this one is reached for every task
+ACK = Settlement.ACK  # enum member lookup is slow in Python 3.11, and every task needs this one
 
 
 class Channel(Protocol):
-    """What a delivery came over and is settled over: a channel of RabbitMQ, or else the whole source."""
+    """The path a delivery arrived on and is settled through: an AMQP channel, or for other brokers the source."""
 
     @property
     def closed(self) -> bool:
-        """Whether its connection is lost or given up. The broker delivers again what was not settled by then."""
+        """Whether the connection is lost or closed. The broker then redelivers all unsettled messages."""
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
-        """Queue the settlement for the loop to write, and wake the loop. Any greenlet or thread may call it; it does
-        not block.
+        """Queue the settlement and wake the consumer loop, which writes it.
+
+        Safe to call from any greenlet or thread. Never blocks.
         """
 
 
 class Unread(Protocol):
-    """A message in the form in which it came, which is decoded when it is needed: until then it takes less memory."""
+    """A message in its wire format. It is decoded on demand, because the raw form takes less memory."""
 
     @property
     def size(self) -> int:
-        """How many bytes its body has; with some brokers a little more."""
+        """The size of the body in bytes (slightly overestimated with some brokers)."""
 
     @property
     def raw(self) -> tuple[str | bytes, ...]:
-        """The message as it came: the arguments for ``Source.decode``."""
+        """The message as received, in the form of arguments for ``Source.decode``."""
 
     def read(self) -> Envelope:
-        """Decode the message. Never raises: of a message that cannot be decoded, the envelope has the body alone."""
+        """Decode the message. Never raises: if decoding fails, the envelope contains only the body."""
 
 
 class ReadBefore:
-    """An Unread whose envelope exists already, because it was needed to make the delivery.
+    """Base class for a RawMessage that already had to be decoded to build its delivery.
 
-    The first ``read`` returns that envelope and lets go of it; later calls decode the message again.
+    The first ``read`` returns that envelope and drops the reference to it. Later calls decode the message again.
     """
 
     __slots__ = ("_envelope",)
@@ -73,21 +74,21 @@ class ReadBefore:
         self._envelope: Envelope | None = envelope
 
     def read(self) -> Envelope:
-        """See Unread."""
+        """See RawMessage.read."""
         envelope, self._envelope = self._envelope, None
         return envelope or self.read_anew()
 
     def read_anew(self) -> Envelope:
-        """Decode the message again."""
+        """Decode the message from its raw form."""
         raise NotImplementedError
 
 
 @dataclass(slots=True, eq=False)
 class Delivery:
-    """A message that was taken off a queue, and its settlement.
+    """A message received from a queue, and its settlement.
 
-    ``tag`` identifies it to its ``channel`` only. After a reconnect that channel is closed: it drops the settlement,
-    and the broker delivers the message again.
+    ``tag`` is only meaningful to ``channel``. After a reconnect that channel is closed: it ignores the settlement, and
+    the broker redelivers the message.
     """
 
     tag: int | str
@@ -97,24 +98,25 @@ class Delivery:
     routing_key: str
     redelivered: bool
     channel: Channel
-    settled: Settlement | None = field(default=None)  # written by settle(); REPLACED by its channel
+    settled: Settlement | None = field(default=None)  # set by settle(), or to REPLACED by the channel
 
     @property
     def envelope(self) -> Envelope:
-        """The message, decoded. It may be decoded again at each call: few callers need it twice, and the message takes
-        half the memory if only its undecoded form is kept.
+        """The decoded message.
+
+        Every access may decode it again: few callers need it twice, and keeping only the raw form halves the memory.
         """
         content = self.content
         return content if isinstance(content, Envelope) else content.read()
 
     @property
     def size(self) -> int:
-        """How many bytes the message's body has; with some brokers a little more. Decodes nothing."""
+        """The size of the body in bytes (slightly overestimated with some brokers). Does not decode the message."""
         content = self.content
         return len(content.body) if isinstance(content, Envelope) else content.size
 
     def settle(self, settlement: Settlement) -> bool:
-        """Settle once; returns False, and does nothing, if it was settled before."""
+        """Settle the delivery. Return False and do nothing if it is already settled."""
         if self.settled is not None:
             return False
         self.settled = settlement
@@ -122,22 +124,22 @@ class Delivery:
         return True
 
     def ack(self) -> bool:
-        """Have the broker delete the message, which is dealt with."""
+        """Acknowledge the message, so that the broker deletes it."""
         return self.settle(ACK)
 
     def requeue(self) -> bool:
-        """Put the message back on its queue, for this or another worker."""
+        """Return the message to its queue, for this or another worker."""
         return self.settle(Settlement.REQUEUE)
 
     @property
     def is_from_side_queue(self) -> bool:
-        """Whether the message was fetched from another queue than ``queue`` (Source.fetch)."""
+        """Whether the message was fetched from a queue other than ``queue`` (see Source.fetch)."""
         return not self.exchange and self.routing_key != self.queue
 
 
 @record
 class Binding:
-    """An exchange that a queue gets messages from, and by which key."""
+    """An exchange and routing key that a queue is bound to."""
 
     exchange: str
     exchange_type: str
@@ -148,24 +150,24 @@ class Binding:
 class QueueSpec:
     """A queue as this worker declares and consumes it.
 
-    ``arguments``: the broker's own ones for the declaration (``x-...``). ``weight``: its share of the slots, relative
-    to other queues. ``dead_letter``: whether messages that cannot be run go to its dead-letter queue. ``declare``:
-    whether the worker may create it. ``own``: only greenworker uses it, and no message there may be dropped because it
-    was delivered often.
-
-    ``entity`` is the kombu Queue of a Celery project, which declares itself: clients and Celery's workers declare the
-    same one, and RabbitMQ refuses whoever says something else. The other fields then describe it as far as greenworker
-    has to know; ``exchange`` is empty if messages that are sent to the queue's name reach it.
-    ``broker_buries``: messages that cannot be run are rejected, and the broker does with them what the project has set
-    up there: a dead-letter exchange of RabbitMQ, a redrive policy of SQS.
+    * ``arguments``: broker-specific declaration arguments (``x-...``).
+    * ``weight``: the queue's share of the slots, relative to other queues.
+    * ``dead_letter``: whether messages that cannot be run go to the dead-letter queue.
+    * ``declare``: whether the worker may create the queue.
+    * ``internal``: only greenworker uses the queue, and no delivery limit may drop its messages.
+    * ``entity``: a Celery project's kombu Queue, which is then used for the declaration. Clients and Celery's workers
+      declare the same queue, and RabbitMQ rejects a declaration that differs. The other fields describe only what
+      greenworker needs to know; ``exchange`` is empty if messages sent to the queue's name reach it.
+    * ``broker_dead_letters``: messages that cannot be run are rejected, and the broker applies what the project has
+      configured: a RabbitMQ dead-letter exchange or an SQS redrive policy.
     """
 
     name: str
     type: str = "classic"  # "classic" | "quorum"
     durable: bool = True
-    exchange: str = ""  # "" is the default exchange: the routing key is the queue's name
+    exchange: str = ""  # "" is the default exchange, which routes by queue name
     exchange_type: str = "direct"
-    routing_key: str = ""  # "" stands for the queue's name
+    routing_key: str = ""  # "" means the queue name
     max_priority: int | None = None
     weight: int = 1
     arguments: Mapping[str, Any] = field(default_factory=dict)
@@ -177,42 +179,42 @@ class QueueSpec:
 
     @property
     def declared_as(self) -> Any:
-        """``entity``; None if this is a description of another queue, made from that of ``entity`` by ``replace``."""
+        """``entity``, or None if this spec was derived with ``replace`` and describes a different queue."""
         return self.entity if self.entity is not None and self.entity.name == self.name else None
 
     @property
     def auto_delete(self) -> bool:
-        """Whether the broker deletes the queue, with its messages, when its last consumer is cancelled."""
+        """Whether the broker deletes the queue and its messages when the last consumer is cancelled."""
         return self.declared_as is not None and bool(self.entity.auto_delete)
 
     @property
     def exclusive(self) -> bool:
-        """Whether the queue is for one connection alone, and is deleted with it."""
+        """Whether the queue belongs to a single connection and is deleted with it."""
         return self.declared_as is not None and bool(self.entity.exclusive)
 
     @property
     def temporary(self) -> bool:
-        """Whether the broker deletes the queue by itself once it is not used."""
+        """Whether the broker deletes the queue once it is no longer in use."""
         return self.auto_delete or self.exclusive or "x-expires" in self.arguments
 
     @property
     def private(self) -> bool:
-        """Whether only its consumer may declare it: an exclusive queue, or a worker's own one for broadcasts."""
+        """Whether only its consumer may declare the queue: it is exclusive, or a per-worker broadcast queue."""
         return self.exclusive or (self.auto_delete and self.exchange_type == "fanout")
 
     @property
     def consumer_arguments(self) -> dict[str, Any] | None:
-        """The arguments with which the queue is consumed, such as ``x-priority``."""
+        """The arguments for consuming the queue, such as ``x-priority``."""
         return None if self.declared_as is None else self.entity.consumer_arguments
 
     @property
     def bindings(self) -> Sequence[Binding]:
-        """All bindings of the queue, without the one of the default exchange."""
+        """All bindings of the queue, except the implicit one to the default exchange."""
         entity = self.declared_as
         if entity is None:
             key = self.routing_key or self.name
             return [Binding(self.exchange, self.exchange_type, key)] if self.exchange else []
-        # Each of them has an exchange and a routing key, as the entity itself has, which count only without bindings.
+        # Each binding has an exchange and a routing key. So does the entity, but its own apply only without bindings.
         return [
             Binding(each.exchange.name, each.exchange.type, each.routing_key or "")
             for each in entity.bindings or [entity]
@@ -220,9 +222,10 @@ class QueueSpec:
         ]
 
     def beside(self, name: str) -> QueueSpec:
-        """A queue for messages of this one that greenworker puts aside: as durable, and on the default exchange.
+        """Return the spec of an internal queue for messages that greenworker moves out of this one.
 
-        It has none of the special arguments, which might drop messages or move them elsewhere.
+        It has the same durability and uses the default exchange. It inherits no arguments, because those could drop or
+        reroute messages.
         """
         return replace(
             self,
@@ -239,5 +242,5 @@ class QueueSpec:
 
     @property
     def dead_letter_queue(self) -> str:
-        """The queue for messages that cannot be run."""
+        """The name of the queue for messages that cannot be run."""
         return f"{self.name}.dead"

@@ -1,9 +1,7 @@
-"""What greenworker asks of a kind of broker: the facts in which brokers differ, and the objects that each has its own
-classes for.
+"""The Driver interface: a broker's capabilities, and factories for its source, publisher and stores.
 
-Every kind of broker has a folder here, whose ``driver.py`` has its Driver. ``settings/urls.py`` has the table of them,
-by the schemes of URLs. A driver imports the rest of its folder where it is needed and not before, so that a worker
-never loads the code for other brokers.
+Each kind of broker has a subpackage whose ``driver.py`` defines its Driver. ``settings/urls.py`` maps URL schemes to
+them. A driver imports the rest of its subpackage lazily, so a worker never loads code for other brokers.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ if TYPE_CHECKING:
 
 @record
 class KombuAddress:
-    """What kombu is to be told of brokers. ``ssl``: its TLS options, or False."""
+    """The arguments that kombu needs to reach the brokers. ``ssl`` holds the TLS options, or False."""
 
     urls: Sequence[str]
     ssl: dict[str, Any] | bool = False
@@ -43,111 +41,115 @@ class KombuAddress:
 
 
 class Driver:
-    """A broker, or several of one kind to fail over to.
+    """A broker, or a failover list of brokers of the same kind.
 
-    Each kind must have ``open``, ``source`` and ``publisher`` of its own. All else that stands here is right for a
-    broker that has nothing of the sort: it does without, or raises an error that says so.
+    Subclasses must implement ``open``, ``source`` and ``publisher``. The other defaults suit a broker that lacks the
+    feature: they either do without it or raise an error that says so.
 
-    Whatever connects raises BrokerError (LoginRefusedError if trying again is no use), or StateFolderError for the
+    Methods that connect raise BrokerError (LoginRefusedError if retrying is pointless), or StateFolderError for the
     embedded broker.
     """
 
-    has_hub: ClassVar[bool] = False  # whether kombu's Hub can be used with it
-    takes_login: ClassVar[bool] = False  # whether it logs in by its URL and [broker] tls_*, not by options of kombu's
+    has_hub: ClassVar[bool] = False  # whether it works with kombu's Hub
+    takes_login: ClassVar[bool] = False  # whether login uses the URL and [broker] tls_*, not kombu options
     has_dead_letter_exchanges: ClassVar[bool] = False
-    has_delay_exchanges: ClassVar[bool] = False  # whether Celery's clients send tasks with an ETA through such
-    is_file: ClassVar[bool] = False  # whether it is a file, which only the processes of one machine reach
-    has_reply_queues: ClassVar[bool] = True  # whether results can be sent over it
-    events_exchange: ClassVar[str] = "topic"  # the type of the exchange for events, as Celery has it
+    has_delay_exchanges: ClassVar[bool] = False  # whether Celery's clients use them for tasks with an ETA
+    is_file: ClassVar[bool] = False  # whether it is a file, and so reachable from one machine only
+    has_reply_queues: ClassVar[bool] = True  # whether it can carry rpc:// results
+    events_exchange: ClassVar[str] = "topic"  # the exchange type that Celery uses for events
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         self.urls = urls
         self.connecting = connecting
 
-    # --- over kombu -------------------------------------------------------------------------------------------------
+    # --- kombu connections
+    # ----------------------------------------------------------------------------------------------
 
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:
-        """Connect; returns a ``kombu.Connection`` (untyped, as kombu is), for all that goes through kombu: remote
-        control, events, purging.
-        """
+        """Return an open ``kombu.Connection`` (kombu is untyped), for remote control, events and purging."""
         raise NotImplementedError
 
     def connect(self, deadline: float = math.inf) -> Any:
-        """As ``open``, to the first broker that answers, by the monotonic ``deadline``."""
+        """Like ``open``, but connect to the first broker that responds before the monotonic ``deadline``."""
         return open_first(self.urls, self.connecting, deadline, self.open)
 
     @staticmethod
     def listening(connection: Any) -> ListeningConnection:
-        """What is needed to listen for broadcasts on a kombu connection to this kind of broker."""
+        """Wrap a kombu connection to this kind of broker, to listen for broadcasts on it."""
         from greenworker.broker.listening import ListeningConnection
 
         return ListeningConnection(connection)
 
     def for_kombu(self) -> KombuAddress:
-        """How kombu's own client, such as that of a Celery project, reaches these brokers."""
+        """Return the address at which a plain kombu client, such as a Celery project's, reaches these brokers."""
         return KombuAddress([kombu_url(url) for url in self.urls])
 
     def identity(self, deadline: float) -> str:
-        """What tells this broker, as its clients see it, from others that they may use the same results store with.
+        """Return a string that distinguishes this broker from others whose clients share the same result store.
 
-        It may connect, by the monotonic ``deadline``.
+        May connect to the broker, until the monotonic ``deadline``.
         """
         return self.urls[0].partition("://")[2].rpartition("@")[2].partition("?")[0]
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
-        """Connect to the first URL, to receive messages. The source closes ``waiter`` when it is closed."""
+        """Connect to the first URL and return a source. Closing the source also closes ``waiter``."""
         raise NotImplementedError
 
     def publisher(self, options: PublisherOptions) -> Publisher:
-        """The publisher, which connects when it is first used."""
+        """Return a publisher, which connects on first use."""
         raise NotImplementedError
 
     @staticmethod
     def reply_queue(name: str, expires: float) -> QueueSpec | None:
-        """The ``Outgoing.queue`` for replies to the queue ``name``, with which the broker deletes that queue if it is
-        not used for ``expires`` seconds; None if it needs nothing of the kind.
+        """Return the ``Outgoing.queue`` that makes the reply queue ``name`` expire after ``expires`` idle seconds.
+
+        Return None if this broker does not need one.
         """
         return None
 
     def purger(self, options: PublisherOptions) -> Purger:
-        """Connect, to delete what waits on the broker."""
+        """Connect and return a Purger."""
         from greenworker.broker.purger import KombuPurger
 
         return KombuPurger(self.connect())
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
-        """Connect to the dead-letter queue called ``name``."""
+        """Connect and return the dead-letter queue ``name``."""
         raise UsageError(
-            f"dead letters can be read on RabbitMQ, Redis and the embedded broker; {mask_url(self.urls[0])} is none "
-            "of them"
+            "dead letters can only be read from RabbitMQ, Redis or the embedded broker, "
+            f"not from {mask_url(self.urls[0])}"
         )
 
-    # --- what else it keeps -----------------------------------------------------------------------------------------
+    # --- stores
+    # ---------------------------------------------------------------------------------------------------------
 
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
-        """Where beat keeps its lease and its progress."""
+        """Return the store for beat's lease and progress."""
         scheme = scheme_of(self.urls[0])
         raise BrokerError(f"beat needs RabbitMQ, Redis or the embedded broker; [broker] url is {scheme}://")
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
-        """Where revoked tasks are kept for workers that start later; or what else ``topic`` says, as their ids."""
+        """Return the store in which revokes persist for workers that start later.
+
+        With another ``topic``, the store holds that topic's entries in the same way as task ids.
+        """
         from greenworker.broker.task_stores import NoStore
 
         return NoStore()
 
     def start_log(self) -> StartLog | None:
-        """Where the starts of redelivered tasks are recorded for all nodes; None if it cannot keep them."""
+        """Return the cluster-wide log of started redelivered tasks, or None if this broker cannot store it."""
         return None
 
     def limit_store(self, options: LimitStoreOptions) -> LimitStore | None:
-        """Where the limits are kept that processes share; None if it cannot keep them."""
+        """Return the store for limits shared between processes, or None if this broker cannot store them."""
         return None
 
     def result_store(self, options: ResultsOptions) -> ResultStore:
-        """The store of results for a ``[results] url`` of this kind. Raises SettingsError if there is none."""
+        """Return the result store for a ``[results] url`` of this kind. Raise SettingsError if there is none."""
         raise SettingsError(
             [
                 "[results] url: expected redis://host:6379/0, rpc://, sqlite:////path/to/results.db or none, "

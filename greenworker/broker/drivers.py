@@ -1,4 +1,4 @@
-"""Finds the driver for a URL. Drivers themselves, and what they import, never import this module."""
+"""Driver lookup by URL. The drivers, and the modules they import, must never import this module."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from greenworker.settings.urls import BROKERS, KOMBU, broker_of
 
 
 def driver_of(url: str) -> type[Driver]:
-    """The driver for this URL of a broker or a results store. It is imported when it is first asked for."""
-    return _driver(broker_of(url).driver)
+    """Return the driver class for a broker or result store URL, importing it on first use."""
+    return _import_driver(broker_of(url).driver)
 
 
 def driver_behind(url: str) -> type[Driver]:
-    """The driver for this kind of broker, even if the URL asks for it to be served through kombu's transport."""
+    """Return the native driver class for this kind of broker, even if the URL selects kombu's transport."""
     return driver_of(url.removeprefix(KOMBU_PREFIX))
 
 
 def driver_over(connection: Any) -> type[Driver]:
-    """The driver for the kind of broker that an open kombu connection leads to, whoever has opened it."""
+    """Return the driver class for the broker behind an open kombu connection, including one that we did not open."""
     name = connection.transport.driver_type
-    return _driver(name if any(kind.driver == name for kind in BROKERS) else KOMBU.driver)
+    return _import_driver(name if any(kind.driver == name for kind in BROKERS) else KOMBU.driver)
 
 
 def driver_at(urls: Sequence[str], connecting: ConnectionOptions) -> Driver:
-    """The driver for a failover list of URLs, which must all be of the same kind of broker."""
+    """Return a driver for a failover list of URLs, which must all be for the same kind of broker."""
     return driver_of(urls[0])(urls, connecting)
 
 
@@ -53,7 +53,7 @@ def make_source(
     waiter: LoopWaiter,
     options: SourceOptions,
 ) -> Source:
-    """See Driver.source. If it fails, ``waiter`` is closed."""
+    """See Driver.source. Closes ``waiter`` on failure."""
     try:
         return driver_at([url], connecting).source(on_delivery, waiter, options)
     except BaseException:
@@ -61,6 +61,6 @@ def make_source(
         raise
 
 
-def _driver(folder: str) -> type[Driver]:
+def _import_driver(folder: str) -> type[Driver]:
     driver: type[Driver] = import_module(f"greenworker.broker.{folder}.driver").DRIVER
     return driver

@@ -1,7 +1,7 @@
-"""Publishes events: callers put them into a buffer of limited size, and one thread publishes many at a time.
+"""Event publishing: callers append to a bounded buffer, and one thread publishes the events in batches.
 
-The rule this file keeps: to send an event never takes time. While the broker cannot be reached, events wait in the
-buffer. If there are too many, the oldest are dropped, counted, and mentioned in the log.
+Invariant: sending an event never blocks. While the broker is unreachable, events accumulate in the buffer. On overflow
+the oldest are dropped, counted and reported in the log.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from greenworker.protocol.events import EXCHANGE, EncodedEvent, encode_event, en
 
 logger = logging.getLogger(__name__)
 
-BATCH = 500  # events in one message
-# Events that are confirmed together, and how long their text may be. A confirm takes some turns of the loop: if each
-# message waited for its own, a busy worker would publish fewer events than it makes.
+BATCH = 500  # events per message
+# Maximum number and size of the events confirmed in one round. A confirm takes several loop iterations, so if each
+# message waited for its own, a busy worker would produce events faster than it publishes them.
 ROUND, ROUND_BYTES = 20 * BATCH, 4 * units.MIB
-GATHER_TIME = 0.05  # seconds that events wait for others to share a message with
-PUBLISH_TIMEOUT = 5.0  # seconds for one round to be confirmed
+GATHER_TIME = 0.05  # seconds to wait for more events to share a message
+PUBLISH_TIMEOUT = 5.0  # seconds to wait for the confirms of one round
 RETRY_DELAY = 1.0
-STOP_TIMEOUT = 0.5  # seconds to publish the last events, worker-offline among them
+STOP_TIMEOUT = 0.5  # seconds to publish the last events, including worker-offline
 
 _KIND = re.compile(r"[\w.-]+", re.ASCII)
 
@@ -42,9 +42,9 @@ MakeLock = Callable[[], AbstractContextManager[Any]]
 
 
 class EventBuffer:
-    """Events that wait to be published. Any greenlet or thread may use it.
+    """Events waiting to be published. Safe to use from any greenlet or thread.
 
-    When there are more than ``limit`` events or ``limit_bytes`` of text, it drops the oldest; ``dropped`` counts them.
+    Above ``limit`` events or ``limit_bytes`` of text, the oldest events are dropped and counted in ``dropped``.
     """
 
     def __init__(self, limit: int, limit_bytes: int, make_lock: MakeLock) -> None:
@@ -52,13 +52,13 @@ class EventBuffer:
         self._limit, self._limit_bytes = limit, limit_bytes
         self._events: deque[EncodedEvent] = deque()
         self._bytes = 0
-        self._lock = make_lock()  # for all of the above
+        self._lock = make_lock()  # guards all of the above
 
     def __len__(self) -> int:
         return len(self._events)
 
     def put(self, event: EncodedEvent) -> bool:
-        """Append one; True if none was waiting. Does not wait."""
+        """Append an event without blocking. Return True if the buffer was empty."""
         events = self._events
         with self._lock:
             first = not events
@@ -70,7 +70,7 @@ class EventBuffer:
         return first
 
     def take(self, count: int, count_bytes: int) -> list[EncodedEvent]:
-        """Take out the oldest events: up to ``count``, or fewer if these have ``count_bytes`` of text."""
+        """Remove and return up to ``count`` of the oldest events, stopping once they total ``count_bytes``."""
         taken: list[EncodedEvent] = []
         taken_bytes = 0
         with self._lock:
@@ -82,10 +82,10 @@ class EventBuffer:
 
 
 class EventDispatcher:
-    """Sends the events of one node. Any greenlet or thread may call ``send`` and ``tell``.
+    """Sends one node's events. Any greenlet or thread may call ``send`` and ``send_encoded``.
 
-    ``task_events``: whether events of tasks are wanted, as the settings and remote control say. Callers look at it
-    before they make such an event. ``on_switch`` is called when it changes.
+    ``task_events`` says whether task events are enabled, by the settings or by remote control. Callers check it before
+    they build such an event. ``on_switch`` is called when it changes.
     """
 
     def __init__(
@@ -105,15 +105,15 @@ class EventDispatcher:
         self._hostname = hostname
         self._clock = clock
         self._buffer = buffer
-        self._unconfirmed: Sequence[Outgoing] = ()  # messages that the thread could not publish yet
-        self._trouble = False  # whether the log says that events cannot be published
-        self._told_dropped = 0  # the number of dropped events that the log has last mentioned
-        self._hurry = threading.Event()  # ends GATHER_TIME
+        self._unconfirmed: Sequence[Outgoing] = ()  # messages that the thread has not been able to publish yet
+        self._failure_logged = False  # whether a publishing failure has been logged
+        self._logged_dropped = 0  # the dropped count that was last logged
+        self._skip_delay = threading.Event()  # cuts BATCH_DELAY short
         self._thread = LoopThread("events", self._run)
 
     @property
     def task_events(self) -> bool:
-        """See above."""
+        """Whether task events are enabled."""
         return self._task_events
 
     @task_events.setter
@@ -123,64 +123,64 @@ class EventDispatcher:
 
     @property
     def running(self) -> bool:
-        """Whether events are being published; else they only wait in the buffer."""
+        """Whether events are being published. If not, they stay in the buffer."""
         return self._thread.running
 
     @property
     def dropped(self) -> int:
-        """How many events were dropped because the buffer was full."""
+        """The number of events dropped because the buffer was full."""
         return self._buffer.dropped
 
     def send(self, kind: str, fields: Mapping[str, Any] | None = None, *, at_once: bool = False, **more: Any) -> None:
-        """Send an event; ``kind`` is its type, such as ``worker-online``. Does not wait.
+        """Send an event of type ``kind``, such as ``worker-online``, without blocking.
 
-        ``more`` has fields, too, as Celery takes them. An event that cannot be encoded is dropped, and logged.
-        ``at_once``: other nodes wait for this one, so it does not wait for more events to share a message with.
+        Fields may also be passed as keyword arguments, as in Celery. An event that cannot be encoded is logged and
+        dropped. ``at_once`` skips the batching delay, for events that other nodes are waiting for.
         """
         if not _KIND.fullmatch(kind):
-            logger.warning("The event %r is not sent: expected a type of words and dashes, such as task-progress", kind)
+            logger.warning("Event %r not sent: expected a type made of words and dashes, such as task-progress", kind)
             return
         try:
             event = encode_event(kind, {**(fields or {}), **more})
         except (TypeError, ValueError, RecursionError) as exc:
-            logger.warning("The event %s is not sent: expected fields that JSON can hold: %s", kind, exc)
+            logger.warning("Event %s not sent: expected JSON-serializable fields: %s", kind, exc)
             return
         self.tell(event)
         if at_once:
-            self._hurry.set()
+            self._skip_delay.set()
 
     def tell(self, event: EncodedEvent) -> None:
-        """Send an event that is encoded already (see protocol/events.py). Does not wait."""
+        """Send an already encoded event (see protocol/events.py) without blocking."""
         if self._buffer.put(event):
             self._thread.ring()
 
     def message(self, kind: str, fields: Mapping[str, Any]) -> Outgoing:
-        """The message for an event, for callers that publish it themselves, together with something else."""
+        """Return the message for an event, for callers that publish it themselves along with other messages."""
         return self._message([encode_event(kind, fields)])
 
     def start(self) -> None:
-        """Begin to publish. Harmless twice."""
+        """Start publishing. Idempotent."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Publish what waits, for up to STOP_TIMEOUT, and stop. Harmless twice."""
-        self._hurry.set()
+        """Flush the buffer for up to STOP_TIMEOUT, then stop. Idempotent."""
+        self._skip_delay.set()
         self._thread.stop(STOP_TIMEOUT)
 
-    # --- in the thread ------------------------------------------------------------------------------------------
+    # --- publishing thread ------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._thread.stopping:
             self._thread.wait(IDLE_INTERVAL)
             if len(self._buffer):
-                self._hurry.wait(GATHER_TIME)
-            self._hurry.clear()
-            while not self._published(PUBLISH_TIMEOUT) and not self._thread.pause(RETRY_DELAY):
+                self._skip_delay.wait(GATHER_TIME)
+            self._skip_delay.clear()
+            while not self._flush(PUBLISH_TIMEOUT) and not self._thread.pause(RETRY_DELAY):
                 pass
-        self._published(STOP_TIMEOUT)
+        self._flush(STOP_TIMEOUT)
 
-    def _published(self, timeout: float) -> bool:
-        """Publish all events that wait; False if the broker does not take them now. ``timeout`` is for each round."""
+    def _flush(self, timeout: float) -> bool:
+        """Publish all buffered events, with ``timeout`` per round. Return False if the broker does not accept them."""
         while self._unconfirmed or len(self._buffer):
             self._unconfirmed = self._unconfirmed or self._messages(self._buffer.take(ROUND, ROUND_BYTES))
             try:
@@ -191,52 +191,53 @@ class EventDispatcher:
                 if isinstance(exc, RefusedError) and exc.final and self._unconfirmed:
                     self._drop_largest(exc)
                     continue
-                self._tell_trouble(exc)
+                self._log_failure(exc)
                 return False
             self._unconfirmed = ()
-        if self._trouble:
-            logger.warning("Events are sent again")
-            self._trouble = False
-        self._tell_dropped()
+        if self._failure_logged:
+            logger.warning("Sending events has resumed")
+            self._failure_logged = False
+        self._log_dropped()
         return True
 
     def _drop_largest(self, refusal: RefusedError) -> None:
-        """The broker will never take one of the unconfirmed messages: it is the size that RabbitMQ refuses for good."""
+        """Drop the largest unconfirmed message. RabbitMQ refuses a message permanently only for its size."""
         largest = max(self._unconfirmed, key=lambda message: len(message.envelope.body))
         self._unconfirmed = [message for message in self._unconfirmed if message is not largest]
         logger.warning(
-            "Events of %d bytes (%s) are dropped, since the broker will never take them; give them smaller fields: %s",
+            "Dropping %d bytes of events (%s) that the broker will never accept; use smaller fields: %s",
             len(largest.envelope.body),
             largest.routing_key,
             refusal,
         )
 
-    def _tell_trouble(self, exc: Exception) -> None:
-        if not self._trouble:
-            logger.warning("Events wait until they can be sent: %s", exc)
-            self._trouble = True
+    def _log_failure(self, exc: Exception) -> None:
+        if not self._failure_logged:
+            logger.warning("Cannot send events, buffering them: %s", exc)
+            self._failure_logged = True
 
-    def _tell_dropped(self) -> None:
-        """Log how many events were dropped: at the first one, and whenever the number has doubled, so that a broker
-        that is always too slow does not fill the log.
+    def _log_dropped(self) -> None:
+        """Log the number of dropped events at the first drop and whenever it doubles.
+
+        This keeps a permanently slow broker from flooding the log.
         """
-        if self.dropped > 2 * self._told_dropped:
-            self._told_dropped = self.dropped
+        if self.dropped > 2 * self._logged_dropped:
+            self._logged_dropped = self.dropped
             logger.warning(
-                "%d events were dropped so far: they came faster than the broker took them, and the buffer was full "
-                "([events] buffer_limit and buffer_bytes)",
+                "%d event(s) dropped so far: they were produced faster than the broker accepted them, and the buffer "
+                "was full ([events] buffer_limit and buffer_bytes)",
                 self.dropped,
             )
 
     def _messages(self, events: Sequence[EncodedEvent]) -> list[Outgoing]:
-        """The messages for ``events``: adjacent events of tasks travel together, and each other event alone.
+        """Return the messages for ``events``. Consecutive task events share a message; other events get one each.
 
-        The events stay in order, so that a node's worker-offline is the last one.
+        The order is preserved, so worker-offline is always a node's last event.
         """
         messages: list[Outgoing] = []
-        for of_tasks, neighbours in itertools.groupby(events, is_of_task):
-            together, size = list(neighbours), BATCH if of_tasks else 1
-            messages += [self._message(together[at : at + size]) for at in range(0, len(together), size)]
+        for are_task_events, run in itertools.groupby(events, is_of_task):
+            group, size = list(run), BATCH if are_task_events else 1
+            messages += [self._message(group[at : at + size]) for at in range(0, len(group), size)]
         return messages
 
     def _message(self, events: Sequence[EncodedEvent]) -> Outgoing:
@@ -244,7 +245,7 @@ class EventDispatcher:
 
 
 def event_message(events: Sequence[EncodedEvent], hostname: str, clock: LamportClock, exchange_type: str) -> Outgoing:
-    """The message for ``events``: one event, or several of tasks. ``hostname`` is the sender's name."""
-    last = clock.adjust(clock.value + len(events) - 1)  # a logical time for each, with one use of the clock's lock
+    """Return the message for one event or for several task events. ``hostname`` is the sender's node name."""
+    last = clock.adjust(clock.value + len(events) - 1)  # one tick per event, taking the clock's lock only once
     routing_key, envelope = encode_events(events, hostname, os.getpid(), last - len(events) + 1)
     return Outgoing(envelope, routing_key, EXCHANGE, mandatory=False, exchange_type=exchange_type)

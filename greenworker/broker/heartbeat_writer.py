@@ -1,8 +1,8 @@
-"""Lets a native thread send signs of life (heartbeats) over a connection while a task blocks the connection's thread.
+"""Lets a native thread write heartbeats to a connection while a task blocks the thread that owns it.
 
-The rule this file keeps: a sign of life never gets into the middle of other data. Everybody who writes on the
-connection does so inside ``with lifeline``, or takes its ``lock`` and calls ``finish``. If only a part of a sign could
-be written, its rest is written before anything else.
+Invariant: a heartbeat is never interleaved with other data. Every other write happens inside ``with writer``, or takes
+the writer's ``lock`` and calls ``finish`` first. If a heartbeat was only partly written, the remainder goes out before
+anything else.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ import posix
 import ssl
 from typing import Any
 
-_FULL = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class Lifeline:
-    """Belongs to one connection, whose socket does not block: ``attach`` it when connected, ``detach`` before closing.
+    """Writes heartbeats to one non-blocking socket. Call ``attach`` after connecting and ``detach`` before closing.
 
-    The lock is a native RLock, for which all greenlets of a thread are the same holder: no greenlet ever waits here for
-    another one. To keep the writes of its greenlets apart, the connection needs a lock of its own.
+    The lock is a native RLock, which treats all greenlets of a thread as the same owner, so a greenlet never waits here
+    for another one. The connection needs its own lock to serialize writes between greenlets.
     """
 
     def __init__(self) -> None:
         self.lock = _thread.RLock()
-        self.tail = b""  # the rest of a sign of which a part was written
+        self.tail = b""  # the remainder of a partly written heartbeat
         self._socket: Any = None
-        self._identity: tuple[int, int] | None = None  # of the socket, whatever file has its number
+        self._identity: tuple[int, int] | None = None  # detects reuse of the socket's file descriptor
 
     def attach(self, sock: Any) -> None:
-        """Send signs of life to ``sock`` from now on."""
+        """Send heartbeats to ``sock`` from now on."""
         with self.lock:
             self._socket, self.tail = sock, b""
             self._identity = identity_of(sock)
@@ -39,17 +39,17 @@ class Lifeline:
                 sock._sslobj = LockedTls(sock._sslobj, self.lock)
 
     def detach(self) -> None:
-        """Send no more signs. Call this before the socket is closed: another file may get its number at once.
+        """Stop sending heartbeats. Idempotent.
 
-        Harmless twice.
+        Call this before closing the socket, because its file descriptor may be reused immediately.
         """
         with self.lock:
             self._socket, self.tail = None, b""
 
     def is_lost(self) -> bool:
-        """Whether the socket was closed behind our back, as a process does with all open files to become a daemon.
+        """Return whether other code has closed the socket, as a process does with all its files when it daemonizes.
 
-        Another file may have its number by now. So the socket is forgotten then, and neither used nor closed.
+        The file descriptor may have been reused since, so the socket is then forgotten without being used or closed.
         """
         sock = self._socket
         if sock is None or identity_of(sock) == self._identity:
@@ -60,7 +60,7 @@ class Lifeline:
         return True
 
     def __del__(self) -> None:
-        self.is_lost()  # else Python would close the file that has the socket's number now
+        self.is_lost()  # otherwise Python would close whichever file has the descriptor now
 
     def __enter__(self) -> None:
         self.lock.acquire()
@@ -70,23 +70,23 @@ class Lifeline:
         self.lock.release()
 
     def finish(self) -> None:
-        """Write the ``tail``, if there is one. The caller has the lock."""
+        """Write the ``tail``, if any. The caller must hold the lock."""
         if self.tail:
             tail, self.tail = self.tail, b""
             self._socket.sendall(tail)
 
-    def send(self, sign: bytes) -> None:
-        """Write ``sign`` without waiting. For a native thread, while the connection's own thread is busy.
+    def send(self, heartbeat: bytes) -> None:
+        """Write ``heartbeat`` without blocking. Called from a native thread while the owning thread is busy.
 
-        Does nothing if that thread is in the middle of a write. Errors of the connection are not raised here: its owner
-        meets them at the next use.
+        Do nothing if that thread is in the middle of a write. Connection errors are not raised here; the owner gets
+        them on its next use of the connection.
         """
         if not self.lock.acquire(blocking=False):
             return
         try:
             if self._socket is not None:
-                left = self.tail or sign
-                self.tail = left  # TLS wants the same bytes again
+                left = self.tail or heartbeat
+                self.tail = left  # TLS requires a retry with the same bytes
                 self.tail = left[self._write(left) :]
         except OSError:
             self._socket, self.tail = None, b""
@@ -96,14 +96,14 @@ class Lifeline:
     def _write(self, data: bytes) -> int:
         tls = getattr(self._socket, "_sslobj", None)
         try:
-            # Not os.write, which is green where eventlet has patched it.
+            # Not os.write, which eventlet patches.
             return int(posix.write(self._socket.fileno(), data) if tls is None else tls.write(data))
-        except _FULL:
+        except _WOULD_BLOCK:
             return 0
 
 
 def identity_of(sock: Any) -> tuple[int, int] | None:
-    """Tells a socket from whatever has its number after it was closed; None if nothing has."""
+    """Return an identity that distinguishes ``sock`` from a later user of its descriptor, or None if that is closed."""
     try:
         status = os.fstat(sock.fileno())
     except (OSError, ValueError):  # closed
@@ -112,7 +112,7 @@ def identity_of(sock: Any) -> tuple[int, int] | None:
 
 
 class LockedTls:
-    """The ssl module's object inside a TLS socket, with a lock: OpenSSL must not be called by two threads at once."""
+    """Wraps a TLS socket's internal ssl object in a lock, because two threads must not call OpenSSL on it at once."""
 
     def __init__(self, tls: Any, lock: Any) -> None:
         self._tls = tls

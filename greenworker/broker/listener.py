@@ -1,13 +1,13 @@
-"""Receives what is broadcast to workers: remote control, and the events of other nodes.
+"""Receives broadcasts to workers: remote-control commands and other nodes' events.
 
-Rules this file keeps:
+Invariants:
 
-* It has a thread (green, if threads are) and a kombu connection of its own, so that neither the handling of a broadcast
-  nor a broker that does not answer ever holds up a task.
-* It connects again by itself, so that a worker whose consumer has no connection can still be asked for its state.
-* ``stop`` ends a wait at once, by breaking the connection.
-* If it cannot listen for more than a moment, the log says so once, and once more when it can again.
-* Before it listens, it counts those who do already, since they may know what this node has missed.
+* The listener has its own thread (green, if threading is patched) and its own kombu connection, so neither a broadcast
+  handler nor an unresponsive broker ever delays a task.
+* It reconnects by itself, so a worker can be inspected even while its consumer is disconnected.
+* ``stop`` interrupts a wait immediately by shutting down the connection.
+* An outage that lasts more than a moment is logged once, and so is the recovery.
+* Before it starts listening, it counts the nodes that already listen, because they may know what this node missed.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
 logger = logging.getLogger(__name__)
 
 RECONNECT_DELAY, RECONNECT_DELAY_MAX = 0.1, 3.0
-TELL_AFTER = 2.0  # seconds without a connection that are not logged: the consumer logs it if the broker restarts
-AT_ONCE = 0.001  # seconds; 0 means for ever to some transports
-STOP_TIMEOUT = 2.0  # seconds that ``stop`` waits for a message that is being handled
+LOG_OUTAGE_AFTER = 2.0  # seconds before an outage is logged; the consumer already logs a broker restart
+MIN_TIMEOUT = 0.001  # seconds; some transports treat 0 as no timeout
+STOP_TIMEOUT = 2.0  # seconds that ``stop`` waits for a running handler
 
 
 class NoBroadcastsError(BrokerError):
-    """The broker's transport has no broadcasts."""
+    """The broker's transport does not support broadcasts."""
 
 
 @record
 class Subscription:
     """A queue to listen to.
 
-    ``queue`` is called with the open connection and returns the kombu Queue to declare and consume. ``on_message`` is
-    called in the listener's thread with each kombu message, undecoded; errors that it raises are logged. ``on_taken``
-    is called with the connection if the queue existed before, so that another consumer may have it. Unless it raises a
-    BrokerError, ``Listener.start`` fails with its error.
+    * ``queue`` is called with the open connection and returns the kombu Queue to declare and consume.
+    * ``on_message`` is called in the listener's thread with each undecoded kombu message. Its exceptions are logged.
+    * ``on_conflict`` is called with a connection if the queue already existed, so another consumer may own it. If it
+      raises anything but a BrokerError, ``Listener.start`` fails with that exception.
     """
 
     queue: Callable[[Any], Any]
@@ -56,78 +56,78 @@ class Subscription:
 
 
 class Listener:
-    """Listens from ``start`` to ``stop``, and may be started again.
+    """Listens for broadcasts between ``start`` and ``stop``. Can be restarted.
 
-    ``connect`` returns an open kombu connection, or raises BrokerError. ``on_back`` is called in the listener's thread
-    when it listens again after its connection was lost: it has missed what was broadcast in between. ``_connection`` is
-    written by the thread that listens, and read by ``stop``.
+    ``connect`` returns an open kombu connection or raises BrokerError. ``on_reconnect`` is called in the listener's
+    thread when it resumes after a lost connection; broadcasts sent in between were missed. ``_connection`` is written
+    by the listener's thread and read by ``stop``.
     """
 
     def __init__(self, connect: Callable[[], Any], on_back: Callable[[], None] = lambda: None) -> None:
         self._connect = connect
-        self._on_back = on_back
+        self._on_reconnect = on_back
         self._subscriptions: list[Subscription] = []
         self._mailbox: Any = None
         self._on_open: Callable[[int | None], None] = lambda others: None
-        self._tried = threading.Event()  # an attempt to connect has ended
+        self._attempted = threading.Event()  # set when a connection attempt has finished
         self._connection: ListeningConnection | None = None
         self._thread = LoopThread("listener", self._run)
         self._delays = backoff(RECONNECT_DELAY, RECONNECT_DELAY_MAX)
-        self._deaf_since: float | None = None  # monotonic; None: it can listen
-        self._told = False  # whether the log says that it cannot
-        self._useless = False  # the broker has no broadcasts
+        self._outage_since: float | None = None  # monotonic; None while listening works
+        self._outage_logged = False  # whether the current outage has been logged
+        self._unsupported = False  # the broker does not support broadcasts
         self._has_listened = False
 
     @property
     def listening(self) -> bool:
-        """Whether it is connected just now."""
+        """Whether the listener is currently connected."""
         return self._connection is not None
 
     def subscribe(self, subscription: Subscription) -> None:
-        """Listen to one more queue, from the next connection on."""
+        """Add a queue to listen to, starting with the next connection."""
         self._subscriptions.append(subscription)
 
     def count_others(self, mailbox: Any, on_open: Callable[[int | None], None]) -> None:
-        """From the next connection on, count the nodes that listen already.
+        """Count the nodes that already listen, starting with the next connection.
 
-        ``mailbox`` is the kombu Queue for commands to this node, whether it has one or not. ``on_open`` is called
-        whenever this node begins to listen, with the number of the others; None if there are some, and nobody knows how
-        many. It must not wait.
+        ``mailbox`` is the kombu Queue for commands to this node, even if the node does not consume it. ``on_open`` is
+        called whenever this node starts listening, with the number of other nodes, or None if there are some but their
+        number is unknown. It must not block.
         """
         self._mailbox, self._on_open = mailbox, on_open
 
     def start(self) -> None:
-        """Connect and begin to listen. Harmless twice.
+        """Connect and start listening. Idempotent.
 
-        If the broker cannot be reached or refuses us, that is logged after a while, and tried again. If it has no
-        broadcasts, that is logged once.
+        If the broker is unreachable or refuses us, keep retrying and log it after a while. If it does not support
+        broadcasts, log that once.
         """
-        if self._thread.running or self._useless:
+        if self._thread.running or self._unsupported:
             return
         try:
             self._open()
         except NoBroadcastsError:
-            self._give_up()
+            self._disable()
             return
         except (BrokerError, StateFolderError) as exc:
-            self._note_fault(exc)
+            self._record_failure(exc)
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop, and wait up to STOP_TIMEOUT for a message that is being handled. Harmless twice."""
-        self._thread.stop(0.0)  # first, or it would connect again
+        """Stop listening, and wait up to STOP_TIMEOUT for a running handler. Idempotent."""
+        self._thread.stop(0.0)  # first, or the thread would reconnect
         connection = self._connection
         if connection is not None:
             connection.hang_up()
         if not self._thread.stop(STOP_TIMEOUT):
-            logger.warning("A remote command has not ended after %g s; the worker waits no longer for it", STOP_TIMEOUT)
+            logger.warning("A remote command is still running after %g s; no longer waiting for it", STOP_TIMEOUT)
 
     def hurry(self, timeout: float) -> None:
-        """If the connection was lost, connect now, and wait until that has succeeded or failed."""
+        """If the connection is lost, reconnect now and wait until the attempt has succeeded or failed."""
         if self._thread.running and self._connection is None:
-            self._tried.clear()
+            self._attempted.clear()
             self._thread.ring()
-            self._tried.wait(timeout)
+            self._attempted.wait(timeout)
 
     def keep_alive(self) -> None:
         """See Source.keep_alive."""
@@ -135,55 +135,56 @@ class Listener:
         if connection is not None:
             connection.keep_alive()
 
-    # --- in the thread ------------------------------------------------------------------------------------------
+    # --- listener thread --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._thread.stopping:
             try:
                 if self._connection is None:
                     self._open()
-                    self._on_back()
+                    self._on_reconnect()
                 self._listen()
             except NoBroadcastsError:
-                self._give_up()
+                self._disable()
                 return
             except (BrokerError, StateFolderError) as exc:
-                self._note_fault(exc)
-            except Exception as exc:  # kombu cannot read a broadcast; over a new connection, it does not come again
-                logger.error("A broadcast cannot be read; listening over a new connection: %r", exc)
+                self._record_failure(exc)
+            except Exception as exc:  # kombu cannot decode a broadcast; a new connection will not receive it again
+                logger.error("Cannot decode a broadcast; reconnecting: %r", exc)
             finally:
                 self._close()
-                self._tried.set()
+                self._attempted.set()
             self._thread.wait(next(self._delays))
 
-    def _give_up(self) -> None:
-        self._useless = True
+    def _disable(self) -> None:
+        self._unsupported = True
         logger.warning(
-            "Remote control and gossip do not work with this broker, since kombu's transport for it has no broadcasts"
+            "Remote control and gossip are unavailable: kombu's transport for this broker does not support broadcasts"
         )
 
-    def _note_fault(self, exc: GreenworkerError) -> None:
+    def _record_failure(self, exc: GreenworkerError) -> None:
         now = time.monotonic()
-        self._deaf_since = self._deaf_since or now
-        if not self._told and now - self._deaf_since >= TELL_AFTER:
-            self._told = True
+        self._outage_since = self._outage_since or now
+        if not self._outage_logged and now - self._outage_since >= LOG_OUTAGE_AFTER:
+            self._outage_logged = True
             logger.warning(
-                "Remote control does not reach this worker, which goes on running tasks (to do without remote control, "
+                "Remote control cannot reach this worker, which keeps running tasks (to disable remote control, "
                 "set [cluster] control = no): %s",
                 exc,
             )
 
-    def _note_health(self) -> None:
-        """A wait has ended without an error. Only this shows that the broker lets us listen: it may refuse that after
-        we have connected.
+    def _record_success(self) -> None:
+        """Record that a wait finished without an error.
+
+        Only that proves that listening works, because the broker may still refuse it after we have connected.
         """
-        if self._told:
-            logger.info("Remote control reaches this worker again")
+        if self._outage_logged:
+            logger.info("Remote control can reach this worker again")
         self._delays = backoff(RECONNECT_DELAY, RECONNECT_DELAY_MAX)
-        self._deaf_since, self._told = None, False
+        self._outage_since, self._outage_logged = None, False
 
     def _open(self) -> None:
-        """Connect and consume all queues. Raises BrokerError."""
+        """Connect and consume all queues. Raise BrokerError on failure."""
         others, kombu = self._count(self._connect())
         connection = driver_over(kombu).listening(kombu)
         try:
@@ -198,17 +199,17 @@ class Listener:
             raise
         except connection.errors as exc:
             kombu.collect()
-            raise _fault(kombu, exc) from exc
+            raise _broker_error(kombu, exc) from exc
         except BaseException:
             kombu.collect()
             raise
         self._connection = connection
         self._has_listened = True
         self._on_open(others)
-        self._tried.set()
+        self._attempted.set()
 
     def _count(self, kombu: Any) -> tuple[int | None, Any]:
-        """How many others listen, and the open connection to go on with. Raises BrokerError."""
+        """Return the number of other listeners and the connection to continue with. Raise BrokerError on failure."""
         if self._mailbox is None:
             return 0, kombu
         connection = driver_over(kombu).listening(kombu)
@@ -216,7 +217,7 @@ class Listener:
             return connection.count_others(self._mailbox) if can_broadcast(kombu.default_channel) else 0, kombu
         except connection.errors as exc:
             kombu.collect()
-            logger.warning("Other nodes cannot be asked which tasks are revoked: %s", exc)
+            logger.warning("Cannot ask other nodes for revoked tasks: %s", exc)
             return 0, self._connect()
         except BaseException:
             kombu.collect()
@@ -225,19 +226,21 @@ class Listener:
     def _consume(self, connection: ListeningConnection, channel: Any, subscription: Subscription) -> None:
         queue = subscription.queue(connection.kombu)
         taken = subscription.on_taken is not None and not connection.claim(channel, queue)
-        # Where both of a name hear what the Mingle step asks next, their answers show it, and nobody has to wait here.
+        # If two nodes with the same name both receive the Mingle step's next broadcast, their replies reveal the
+        # conflict, so there is no need to wait here.
         if taken and subscription.on_taken is not None and not (self._has_listened and connection.copies_by_consumer):
-            self._ask(subscription.on_taken)
+            self._report_conflict(subscription.on_taken)
         try:
             Consumer(channel, [queue], on_message=_guarded(subscription.on_message), no_ack=True).consume()  # type: ignore[no-untyped-call]
-        except ResourceLocked:  # only on RabbitMQ, which has exclusive queues
+        except ResourceLocked:  # only RabbitMQ has exclusive queues
             if subscription.on_taken is not None:
-                self._ask(subscription.on_taken)
+                self._report_conflict(subscription.on_taken)
             raise
 
-    def _ask(self, on_taken: Callable[[Any], None]) -> None:
-        """Call ``on_taken`` with a connection of its own. On Redis, kombu goes on to look at channels that were closed,
-        such as that of an answer, and breaks their connection by it.
+    def _report_conflict(self, on_taken: Callable[[Any], None]) -> None:
+        """Call ``on_conflict`` with a separate connection.
+
+        On Redis, kombu keeps polling closed channels, such as the one used for a reply, which breaks their connection.
         """
         kombu = self._connect()
         try:
@@ -246,26 +249,28 @@ class Listener:
             kombu.collect()
 
     def _listen(self) -> None:
-        """Handle messages until ``stop``. Raises BrokerError when the connection is lost."""
+        """Handle messages until ``stop``. Raise BrokerError if the connection is lost."""
         connection = self._connection
         assert connection is not None
-        known: list[Any] = []
-        turn, pause = TURN, min(connection.pause, TURN)
+        known_sockets: list[Any] = []
+        timeout, pause = TURN, min(connection.pause, TURN)
         try:
             while not self._thread.stopping:
                 try:
-                    connection.kombu.drain_events(timeout=AT_ONCE if pause else turn)
-                except TimeoutError:  # nothing came
+                    connection.kombu.drain_events(timeout=MIN_TIMEOUT if pause else timeout)
+                except TimeoutError:  # no messages
                     if pause:
-                        self._thread.wait(pause)  # not in kombu, where ``stop`` could not end it
-                turn = connection.check_life()
+                        self._thread.wait(pause)  # wait here, because ``stop`` could not interrupt a sleep in kombu
+                timeout = connection.check_life()
                 sockets = connection.sockets()
-                if known and sockets and sockets != known:  # redis-py has connected again, silently: see on_back
-                    raise ConnectionResetError("it was lost for a moment")
-                known = sockets or known
-                self._note_health()
+                if (
+                    known_sockets and sockets and sockets != known_sockets
+                ):  # redis-py reconnected silently, so broadcasts may be lost
+                    raise ConnectionResetError("the connection was briefly lost")
+                known_sockets = sockets or known_sockets
+                self._record_success()
         except connection.errors as exc:
-            raise _fault(connection.kombu, exc) from exc
+            raise _broker_error(connection.kombu, exc) from exc
 
     def _close(self) -> None:
         connection, self._connection = self._connection, None
@@ -274,7 +279,7 @@ class Listener:
 
 
 def can_broadcast(channel: Any) -> bool:
-    """Whether a message can be sent to all who listen. Of kombu's transports, some cannot do that."""
+    """Return whether the channel supports fanout, which some of kombu's transports do not."""
     return bool(getattr(channel, "supports_fanout", True))
 
 
@@ -282,15 +287,15 @@ def _guarded(on_message: Callable[[Any], None]) -> Callable[[Any], None]:
     def handle(message: Any) -> None:
         try:
             on_message(message)
-        except Exception:  # no message, whoever sent it, may stop the listener
-            logger.exception("A broadcast could not be handled")
+        except Exception:  # no message, from any sender, may stop the listener
+            logger.exception("Error while handling a broadcast")
 
     return handle
 
 
-def _fault(connection: Any, exc: Exception) -> BrokerError:
-    """The BrokerError for ``exc``. If the broker has refused to let us listen, it says which rights are needed."""
+def _broker_error(connection: Any, exc: Exception) -> BrokerError:
+    """Return the BrokerError for ``exc``. If the broker denied access, name the required permissions."""
     text = f"{type(exc).__name__}: {exc}"
     if isinstance(exc, tuple(connection.channel_errors)):
-        text += "; the worker needs the right to declare and read celery.pidbox and NODE.celery.pidbox"
+        text += "; the worker needs permission to declare and read celery.pidbox and NODE.celery.pidbox"
     return BrokerError(text)

@@ -1,4 +1,4 @@
-"""A kombu connection on which somebody listens for broadcasts: what kombu leaves to do there, by kind of broker."""
+"""A kombu connection used to listen for broadcasts, with the broker-specific operations that kombu lacks."""
 
 from __future__ import annotations
 
@@ -7,61 +7,61 @@ from typing import Any
 
 from greenworker.errors import BrokerError, StateFolderError
 
-TURN = 1.0  # seconds in one wait
+TURN = 1.0  # seconds per wait for messages
 
 
 class ListeningConnection:
-    """``kombu`` is the open connection, which one thread or greenlet uses. Any other may call ``hang_up``."""
+    """Wraps ``kombu``, an open connection used by one thread or greenlet. Any other may call ``interrupt``."""
 
-    copies_by_consumer = False  # each consumer gets a copy of a broadcast, even if two have the same queue
+    copies_by_consumer = False  # whether consumers of the same queue each get a copy of a broadcast
 
     def __init__(self, kombu: Any) -> None:
         self.kombu = kombu
 
     @property
     def pause(self) -> float:
-        """Seconds between two questions, if the transport asks the broker for messages again and again.
+        """Seconds between polls, if the transport polls the broker.
 
-        0 if it waits for them, in a way that ``hang_up`` ends.
+        0 if the transport blocks instead, in a wait that ``interrupt`` can end.
         """
         transport = self.kombu.transport
         return float(transport.polling_interval) if getattr(type(transport), "polling_interval", None) else 0.0
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
-        """What its methods, and those of its channels, raise when it is lost, or when the broker refuses something."""
+        """The exceptions that the connection and its channels raise if it is lost or the broker refuses a request."""
         return (OSError, StateFolderError, BrokerError, *self.kombu.connection_errors, *self.kombu.channel_errors)
 
     def claim(self, channel: Any, queue: Any) -> bool:
-        """Try to get ``queue`` for us alone. Returns False if another consumer has it, or had it and died.
+        """Try to claim ``queue`` exclusively. Return False if another consumer owns it, or owned it and died.
 
-        On RabbitMQ this does nothing and returns True: there it is the declaration of the exclusive queue that fails,
-        with RESOURCE_LOCKED.
+        On RabbitMQ this is a no-op that returns True, because declaring the exclusive queue fails with RESOURCE_LOCKED.
         """
         return True
 
     def begin(self) -> None:
-        """Have the broker send what is consumed. Redis' transport would otherwise wait for the first ``drain_events``,
-        and miss what is broadcast until then.
+        """Make the broker start delivering now.
+
+        The Redis transport would otherwise subscribe at the first ``drain_events`` and miss earlier broadcasts.
         """
 
     def count_others(self, mailbox: Any) -> int | None:
-        """How many other queues are bound to the fanout exchange of ``mailbox``, a kombu Queue of this node.
+        """Return how many other queues are bound to the fanout exchange of ``mailbox``, this node's kombu Queue.
 
-        None: there are some, and the broker does not tell how many. To be called before ``mailbox`` is bound, since not
-        every broker can leave it out. Raises one of ``errors`` if the broker cannot be asked; then the connection must
-        not be used any more.
+        Return None if there are some but the broker does not say how many. Call this before binding ``mailbox``,
+        because not every broker can exclude it. Raise one of ``errors`` on failure; the connection is unusable after
+        that.
         """
         channel = self.kombu.default_channel
         mailbox.exchange(channel).declare()
-        if not hasattr(channel, "get_table"):  # kombu's virtual transports have it
+        if not hasattr(channel, "get_table"):  # only kombu's virtual transports have it
             return None
         return len({queue for _, _, queue in channel.get_table(mailbox.exchange.name)} - {mailbox.name})
 
     def check_life(self) -> float:
-        """Check whether the broker is still there; returns in how many seconds to check again.
+        """Check that the broker is still alive, and return the seconds until the next check.
 
-        Raises one of ``errors`` if it is not.
+        Raise one of ``errors`` if it is not.
         """
         if self.kombu.supports_heartbeats and self.kombu.heartbeat:
             self.kombu.heartbeat_check()
@@ -70,21 +70,21 @@ class ListeningConnection:
 
     def keep_alive(self) -> None:
         """See Source.keep_alive. Only greenworker's own transports need it."""
-        opened = self.kombu._connection  # its property ``connection`` would connect again
+        opened = self.kombu._connection  # the ``connection`` property would reconnect
         if hasattr(opened, "keep_alive"):
             opened.keep_alive()
 
     def hang_up(self) -> None:
-        """Break the connection, so that whoever waits on it gets an error at once."""
+        """Shut down the connection, so that any wait on it fails immediately."""
         if not self.kombu.connected:
-            return  # what follows would make kombu connect again
+            return  # the code below would make kombu reconnect
         for sock in self.sockets():
             try:
                 sock.shutdown(socket.SHUT_RDWR)
             except OSError:
-                pass  # it is closed already
+                pass  # already closed
 
     def sockets(self) -> list[Any]:
-        """The open sockets; the embedded broker has none."""
+        """Return the open sockets. The embedded broker has none."""
         sock = getattr(self.kombu._connection, "sock", None)
         return [sock] if sock else []

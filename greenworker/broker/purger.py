@@ -1,4 +1,4 @@
-"""The interface for deleting what waits on a broker, and the one for brokers that only kombu knows."""
+"""The interface for purging queues, and its implementation for kombu's transports."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from greenworker.errors import BrokerError
 
 
 class Purger(Protocol):
-    """One connection, however many queues there are. Used by one caller; raises BrokerError or StateFolderError."""
+    """Purges any number of queues over one connection. Not thread-safe. Raises BrokerError or StateFolderError."""
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
-        """How many messages of each queue no consumer has taken; None for a queue that does not exist."""
+        """Return the number of ready messages in each queue, or None for a queue that does not exist."""
 
     def purge(self, queues: Sequence[str]) -> list[int]:
-        """Delete these messages; returns how many there were in each queue."""
+        """Delete the ready messages, and return how many each queue had."""
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
-        """Delete what the broker holds back for these queues until it is due; returns how many messages of each."""
+        """Delete the delayed messages that the broker holds for these queues, and return the count per queue."""
 
     def close(self) -> None:
         """Disconnect."""
 
 
 class KombuPurger:
-    """A Purger over an open kombu connection. Such brokers hold nothing back."""
+    """A Purger on an open kombu connection. These brokers hold no delayed messages."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection

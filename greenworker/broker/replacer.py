@@ -1,19 +1,19 @@
-"""Publishes, in the background, the messages that replace deliveries: retries, links, dead letters, postponed tasks.
+"""Background publishing of the messages that replace deliveries: retries, links, dead letters and deferred tasks.
 
-Rules this file keeps:
+Invariants:
 
-* Neither the loop nor a task's slot waits for the broker's confirmation. One thread publishes all replacements that
-  wait, together.
-* Only ``Publisher.replace`` acks the delivery, after its replacement was confirmed. What could not be published is
-  tried again while the delivery is still ours. Once its connection is lost, the broker delivers the original again:
-  then the replacement is dropped, or the work would be done twice.
-* For each replacement, ``done(fate)`` is called once.
-* One message that cannot be published does not hold up the others, and no error of a publisher ends the thread, because
-  all replacements of the worker go through it.
-* What the broker will never take is given up, and the log and the task's outcome say so. What an operator can mend,
-  such as a missing right, is tried again more and more slowly, and the log says so once.
-* The prefetch limits how many replacements of unacked deliveries wait. For those of early-acked ones, which exist only
-  here, slots apply backpressure by calling ``wait_for_room``.
+* Neither the consumer loop nor a task's slot waits for a publisher confirm. One thread publishes all pending
+  replacements in batches.
+* Only ``Publisher.replace`` acks the delivery, once its replacement is confirmed. A failed publish is retried as long
+  as we hold the delivery. If its connection is lost, the broker redelivers the original, so the replacement is dropped
+  to avoid doing the work twice.
+* ``done(fate)`` is called exactly once per replacement.
+* A message that cannot be published does not hold up the others, and no publisher error kills the thread, because all
+  of the worker's replacements go through it.
+* A message that the broker will never accept is abandoned, which the log and the task's outcome report. A refusal that
+  an operator can fix, such as a missing permission, is retried with backoff and logged once.
+* The prefetch bounds the number of pending replacements of unacked deliveries. Those of early-acked deliveries exist
+  only here, so slots apply backpressure by calling ``wait_for_capacity``.
 """
 
 from __future__ import annotations
@@ -35,31 +35,31 @@ from greenworker.errors import EncodeError, PublishError, RefusedError
 
 logger = logging.getLogger(__name__)
 
-BATCH = 1_000  # most replacements in one round trip; with RabbitMQ each takes half as long as in a batch of 200
+BATCH = 1_000  # max replacements per round trip; on RabbitMQ each takes half as long as in a batch of 200
 RETRY_DELAY, RETRY_DELAY_MAX = 0.2, 5.0
 REFUSED_DELAY, REFUSED_DELAY_MAX = 1.0, 60.0
-LOOK_INTERVAL = 1.0  # seconds between two looks at what was refused
+REFUSED_CHECK_INTERVAL = 1.0  # seconds between checks of the refused messages
 STOP_TIMEOUT = 5.0
-MAX_ACKED = 2 * BATCH  # waiting replacements of early-acked deliveries, from which on slots wait
-ROOM_INTERVAL, ROOM_TIMEOUT = 0.25, 300.0
+MAX_ACKED = 2 * BATCH  # slots wait once this many replacements of early-acked deliveries are pending
+BACKPRESSURE_INTERVAL, BACKPRESSURE_TIMEOUT = 0.25, 300.0
 
-# What encoders raise for headers or properties that do not fit into a message: ours, json's, py-amqp's.
+# What the encoders (ours, json's and py-amqp's) raise for headers or properties that a message cannot hold.
 _UNSENDABLE = (EncodeError, struct.error, TypeError, ValueError, OverflowError, RecursionError)
 
 
 class Fate(enum.Enum):
-    """What became of a replacement."""
+    """The outcome of a replacement."""
 
-    PUBLISHED = "published"  # and its delivery acked
-    DROPPED = "dropped"  # not published, because its delivery is not ours any more: the broker delivers it again
-    UNSENDABLE = "unsendable"  # never published, because it cannot be encoded for this broker, or is too large for it
+    PUBLISHED = "published"  # and its delivery is acked
+    DROPPED = "dropped"  # not published, because we no longer hold the delivery and the broker redelivers it
+    UNSENDABLE = "unsendable"  # never published: it cannot be encoded for this broker, or is too large
 
 
 @record
 class Addition:
-    """A message that is published because of a delivery, but leaves it unsettled.
+    """A message published on behalf of a delivery without settling it.
 
-    If a task has several links, all but the last one are additions. The last one replaces the delivery.
+    If a task has several links, the last one replaces the delivery and the others are additions.
     """
 
     delivery: Delivery
@@ -68,7 +68,7 @@ class Addition:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Entry:
-    """A replacement, and who wants to know its fate."""
+    """A replacement and the callback for its fate."""
 
     replacement: Replacement | Addition
     done: Callable[[Fate], None]
@@ -79,7 +79,7 @@ Route = tuple[str, str]  # exchange, routing key
 
 @dataclass(slots=True, eq=False)
 class _Refused:
-    """What the broker does not take on one route until somebody mends that. ``due_at`` is monotonic."""
+    """The messages that the broker refuses on one route until an operator fixes the cause. ``due_at`` is monotonic."""
 
     entries: list[_Entry] = field(default_factory=list)
     delays: Iterator[float] = field(default_factory=lambda: backoff(REFUSED_DELAY, REFUSED_DELAY_MAX))
@@ -87,29 +87,29 @@ class _Refused:
 
 
 class Replacer:
-    """Takes replacements from any greenlet or thread, and publishes them in a thread of its own."""
+    """Accepts replacements from any greenlet or thread and publishes them in its own thread."""
 
     def __init__(self, publisher: Publisher, retry_delay: float = RETRY_DELAY) -> None:
         self._publisher = publisher
-        # Failed messages wait behind all others, so that a message that no queue takes does not hold up the others.
+        # Failed messages go to the back of the queue, so an unroutable message does not hold up the others.
         self._thread = QueueThread(
             "replacer",
             self._work,
             most=BATCH,
             retry_delays=(retry_delay, RETRY_DELAY_MAX),
             failed_first=False,
-            upkeep=self._try_refused,
+            upkeep=self._retry_refused,
         )
-        self._refused: dict[Route, _Refused] = {}  # used by the thread only
-        self._acked: set[_Entry] = set()  # unfinished entries whose delivery was acked early
+        self._refused: dict[Route, _Refused] = {}  # used only by the thread
+        self._acked: set[_Entry] = set()  # pending entries whose delivery was acked early
 
     def start(self) -> None:
         self._thread.start()
 
     def put(self, replacement: Replacement | Addition, done: Callable[[Fate], None]) -> None:
-        """Have ``replacement`` published soon and its delivery acked (not that of an Addition).
+        """Queue ``replacement`` for publishing. Its delivery is acked afterwards, unless it is an Addition.
 
-        ``done`` is called with its Fate, in the replacer's thread, and must not block.
+        ``done`` is called with the Fate in the replacer's thread and must not block.
         """
         entry = _Entry(replacement, done)
         if replacement.delivery.settled is not None:
@@ -117,16 +117,16 @@ class Replacer:
         self._thread.put(entry)
 
     def wait_for_room(self) -> None:
-        """Wait while too many replacements of early-acked deliveries are unpublished, for up to ROOM_TIMEOUT.
+        """Wait, for up to BACKPRESSURE_TIMEOUT, while too many replacements of early-acked deliveries are pending.
 
-        Otherwise a broker that delivers but takes no messages would move a queue of retrying tasks into this process.
+        Otherwise a broker that delivers messages but accepts none would drain a queue of retrying tasks into memory.
         """
-        deadline = time.monotonic() + ROOM_TIMEOUT
+        deadline = time.monotonic() + BACKPRESSURE_TIMEOUT
         while len(self._acked) >= MAX_ACKED and time.monotonic() < deadline:
-            time.sleep(ROOM_INTERVAL)
+            time.sleep(BACKPRESSURE_INTERVAL)
 
     def stop(self) -> None:
-        """Publish what still waits, for up to STOP_TIMEOUT. For the rest, the broker delivers the originals again."""
+        """Flush pending replacements for up to STOP_TIMEOUT. The broker redelivers the originals of the rest."""
         self._thread.stop(STOP_TIMEOUT)
 
     def _work(self, entries: Sequence[_Entry]) -> Sequence[_Entry]:
@@ -135,62 +135,62 @@ class Replacer:
             delivery = entry.replacement.delivery
             if _is_lost(delivery):
                 logger.info(
-                    "A replacement of a message of %s is dropped: the connection is lost, so the broker delivers the "
-                    "message itself again",
+                    "Dropping the replacement of a message from queue %s: the connection was lost, so the broker "
+                    "redelivers the original",
                     delivery.queue,
                 )
-                self._tell(entry, Fate.DROPPED)
+                self._finish(entry, Fate.DROPPED)
             else:
                 batch.append(entry)
         return self._replace(batch) if batch else ()
 
     def _replace(self, batch: Sequence[_Entry]) -> list[_Entry]:
-        """Publish a batch; returns the entries to try again."""
+        """Publish a batch and return the entries to retry."""
         failed: list[_Entry] = []
         try:
             self._publisher.replace([_as_replacement(entry.replacement) for entry in batch])
         except _UNSENDABLE:
             if len(batch) > 1:
-                return list(batch)  # one of them cannot be encoded; batches get smaller until it is alone in one
+                return list(batch)  # one of them cannot be encoded; batches shrink until it is isolated
             logger.exception(
-                "A message to replace one of queue %s cannot be encoded", batch[0].replacement.delivery.queue
+                "Cannot encode the replacement of a message from queue %s", batch[0].replacement.delivery.queue
             )
-            self._tell(batch[0], Fate.UNSENDABLE)
+            self._finish(batch[0], Fate.UNSENDABLE)
             return []
         except RefusedError as exc:
-            left = batch if exc.unpublished is None else _of(batch, exc.unpublished)
-            self._published([entry for entry in batch if entry not in left])
-            return self._sort_out(left, exc)
-        except Exception as exc:  # drivers raise many kinds while the broker is away, and the thread must go on
+            left = batch if exc.unpublished is None else _entries_for(batch, exc.unpublished)
+            self._on_published([entry for entry in batch if entry not in left])
+            return self._isolate_refused(left, exc)
+        except Exception as exc:  # drivers raise many types during an outage, and the thread must survive
             failed = list(batch)
             if isinstance(exc, PublishError) and exc.unpublished is not None:
-                failed = _of(batch, exc.unpublished)
+                failed = _entries_for(batch, exc.unpublished)
             logger.warning(
-                "%d retries, links or dead letters cannot be published now, trying again (the first: for queue %s): %s",
+                "Cannot publish %d retries, links or dead letters (the first is for queue %s), retrying: %s",
                 len(failed),
                 failed[0].replacement.outgoing.routing_key if failed else "none",
                 exc,
             )
-        self._published([entry for entry in batch if entry not in failed])
+        self._on_published([entry for entry in batch if entry not in failed])
         return failed
 
-    def _published(self, entries: Sequence[_Entry]) -> None:
+    def _on_published(self, entries: Sequence[_Entry]) -> None:
         for entry in entries:
             if self._refused and (refused := self._refused.pop(_route(entry), None)) is not None:
-                logger.info("What is published to %s is taken again", _name(_route(entry)))
+                logger.info("The broker accepts messages for %s again", _describe_route(_route(entry)))
                 for waiting in refused.entries:
                     self._thread.put(waiting)
-            self._tell(entry, _fate(entry.replacement))
+            self._finish(entry, _fate(entry.replacement))
 
-    # --- what the broker refuses --------------------------------------------------------------------------------
+    # --- refused messages -------------------------------------------------------------------------------------------
 
-    def _sort_out(self, entries: Sequence[_Entry], refusal: RefusedError) -> list[_Entry]:
-        """Find out which of ``entries`` the broker refuses, by publishing fewer at a time; returns as ``_replace``."""
+    def _isolate_refused(self, entries: Sequence[_Entry], refusal: RefusedError) -> list[_Entry]:
+        """Find out which ``entries`` the broker refuses by publishing smaller batches. Return the entries to retry."""
         if not entries:
             return []
         if refusal.final:
             if len(entries) == 1:
-                self._give_up(entries[0], refusal)
+                self._abandon(entries[0], refusal)
                 return []
             half = len(entries) // 2
             return [*self._replace(entries[:half]), *self._replace(entries[half:])]
@@ -199,36 +199,36 @@ class Replacer:
             routes.setdefault(_route(entry), []).append(entry)
         if len(routes) > 1:
             return [failed for each in routes.values() for failed in self._replace(each)]
-        self._set_aside(_route(entries[0]), entries, refusal)
+        self._retry_later(_route(entries[0]), entries, refusal)
         return []
 
-    def _give_up(self, entry: _Entry, refusal: RefusedError) -> None:
+    def _abandon(self, entry: _Entry, refusal: RefusedError) -> None:
         outgoing, delivery = entry.replacement.outgoing, entry.replacement.delivery
         logger.error(
-            "A message that follows one of queue %s %s, since the broker will never take it: %s",
+            "The follow-up to a message from queue %s %s, because the broker will never accept it: %s",
             delivery.queue,
             "is not published" if outgoing.instead is None else "is published without its body",
             refusal,
         )
         if outgoing.instead is None:
-            self._tell(entry, Fate.UNSENDABLE)
+            self._finish(entry, Fate.UNSENDABLE)
         else:
             self._acked.discard(entry)
             self.put(dataclasses.replace(entry.replacement, outgoing=outgoing.instead()), entry.done)
 
-    def _set_aside(self, route: Route, entries: Sequence[_Entry], refusal: RefusedError) -> None:
+    def _retry_later(self, route: Route, entries: Sequence[_Entry], refusal: RefusedError) -> None:
         if route not in self._refused:
             logger.warning(
-                "Retries, links or dead letters cannot be published to %s, and are tried again until they can: %s",
-                _name(route),
+                "Cannot publish retries, links or dead letters to %s; retrying until the broker accepts them: %s",
+                _describe_route(route),
                 refusal,
             )
         refused = self._refused.setdefault(route, _Refused())
         refused.entries += entries
         refused.due_at = time.monotonic() + next(refused.delays)
 
-    def _try_refused(self) -> float:
-        """Try again what is due, or belongs to a lost connection; returns in how many seconds to call this again."""
+    def _retry_refused(self) -> float:
+        """Resubmit refused entries that are due or whose connection is lost. Return the seconds until the next call."""
         now = time.monotonic()
         for route, refused in list(self._refused.items()):
             if now < refused.due_at and not any(_is_lost(entry.replacement.delivery) for entry in refused.entries):
@@ -238,25 +238,23 @@ class Replacer:
             for entry in refused.entries:
                 self._thread.put(entry)
             refused.entries, refused.due_at = [], now + REFUSED_DELAY_MAX
-        return LOOK_INTERVAL if self._refused else IDLE_INTERVAL
+        return REFUSED_CHECK_INTERVAL if self._refused else IDLE_INTERVAL
 
-    def _tell(self, entry: _Entry, fate: Fate) -> None:
+    def _finish(self, entry: _Entry, fate: Fate) -> None:
         self._acked.discard(entry)
         try:
             entry.done(fate)
-        except Exception:  # an error over one request must not end the thread, which serves all
-            logger.exception(
-                "An error over a message of queue %s, after the attempt to replace it", entry.replacement.delivery.queue
-            )
+        except Exception:  # an error in one request must not kill the thread that serves them all
+            logger.exception("Error after trying to replace a message from queue %s", entry.replacement.delivery.queue)
 
 
 def _is_lost(delivery: Delivery) -> bool:
-    """Whether the broker delivers the message again."""
+    """Return whether the delivery's connection is lost, so that the broker will redeliver it."""
     return delivery.settled is None and delivery.channel.closed
 
 
-def _of(entries: Sequence[_Entry], messages: Sequence[Outgoing]) -> list[_Entry]:
-    """Those of ``entries`` whose message is among ``messages``."""
+def _entries_for(entries: Sequence[_Entry], messages: Sequence[Outgoing]) -> list[_Entry]:
+    """Return the ``entries`` whose message is in ``messages``."""
     wanted = set(messages)
     return [entry for entry in entries if entry.replacement.outgoing in wanted]
 
@@ -265,14 +263,15 @@ def _route(entry: _Entry) -> Route:
     return entry.replacement.outgoing.exchange, entry.replacement.outgoing.routing_key
 
 
-def _name(route: Route) -> str:
+def _describe_route(route: Route) -> str:
     exchange, routing_key = route
     return f"exchange {exchange} with routing key {routing_key}" if exchange else f"queue {routing_key}"
 
 
 def _as_replacement(entry: Replacement | Addition) -> Replacement:
-    """What the publisher is given for an entry. For an addition, that is a replacement of a copy of the delivery which
-    is marked as acked, so that the delivery itself is left as it is.
+    """Return the Replacement to pass to the publisher.
+
+    An addition becomes the replacement of a copy of its delivery, marked as acked, so the real delivery is untouched.
     """
     if isinstance(entry, Replacement):
         return entry
@@ -280,9 +279,9 @@ def _as_replacement(entry: Replacement | Addition) -> Replacement:
 
 
 def _fate(published: Replacement | Addition) -> Fate:
-    """The fate of a replacement for which the publisher has raised no error.
+    """Return the fate of a replacement for which the publisher raised no error.
 
-    If the delivery is unsettled even so, it was not ours any more, and nothing was published.
+    If the delivery is still unsettled, we no longer held it and nothing was published.
     """
     if isinstance(published, Replacement) and published.delivery.settled is None:
         return Fate.DROPPED

@@ -1,22 +1,22 @@
-"""Lets callers that publish at the same time share a round trip to the broker: fifty cost little more than one.
+"""Batches concurrent publishes into one round trip to the broker, so that fifty cost little more than one.
 
-A trip publishes the messages of one or several callers over one connection. There are as many places for trips as there
-are connections. A caller that finds a place free gives others that are about to publish a moment to join, and then
-publishes their messages together with its own. If there are many callers (CROWD), it takes only half of them, so that
-two trips overlap: while the broker stores the messages of one, those of the other are made. While no place is free,
-callers wait in a line. The first one gets the next place, and takes messages of the others along.
+A batch publishes the messages of one or more callers over one connection, and there is one permit per connection. A
+caller that finds a free permit becomes the leader: it briefly lets other callers join, then publishes their messages
+with its own. With many callers (SPLIT_THRESHOLD) it takes only half of them, so that two batches overlap: the messages
+of one are built while the broker stores those of the other. When no permit is free, callers queue up. The first in the
+queue gets the next permit and leads the next batch.
 
-Rules this file keeps:
+Invariants:
 
-* Nobody waits in the line while a place is free, unless a caller is just gathering others. After a trip its place goes
-  to the first in the line, whatever became of the trip.
-* Messages that failed on a shared trip are tried once more on a trip of their own, so that a caller only gets errors
-  over its own messages.
-* A shared trip runs in a greenlet (or thread) of its own. If a time limit is thrown into the caller that started it,
-  that caller stops waiting, but the trip goes on: if it ended, the messages of the others would be published twice.
-* Only the broker's silence counts towards a caller's timeout. The timeout restarts whenever a trip is confirmed, and
-  time in which the event loop is blocked hardly counts (WAIT_STEPS).
-* A shared trip has the longest timeout of its callers. A caller with a shorter one just stops waiting for it.
+* No caller is queued while a permit is free, except while a leader is collecting its batch. After a batch, successful
+  or not, its permit passes to the first caller in the queue.
+* Messages that fail in a shared batch are retried once in a batch of their own, so a caller only sees errors caused by
+  its own messages.
+* A shared batch runs in its own greenlet (or thread). If a time limit interrupts the leader, the leader stops waiting
+  but the batch continues. Aborting it would publish the other callers' messages twice.
+* Only time in which the broker is silent counts towards a caller's timeout. The timeout restarts whenever any batch is
+  confirmed, and time in which the event loop is blocked barely counts (WAIT_STEPS).
+* A shared batch uses the longest timeout among its callers. A caller with a shorter one simply stops waiting.
 """
 
 from __future__ import annotations
@@ -32,84 +32,86 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError, RefusedError
 from greenworker.green.backends import is_patched
 
-MOST_TOGETHER = 500  # messages on a shared trip; more would save nothing, and the first caller would wait longer
-CROWD = 20  # callers; fewer are not worth a second trip
-END_TIMEOUT = 1.0  # seconds after their timeout that callers wait for the outcome of their trip, and so for its error
+MAX_BATCH = 500  # messages per shared batch; more would save nothing and delay the leader
+CROWD = 20  # callers; fewer are not worth a second batch
+OUTCOME_TIMEOUT = 1.0  # seconds that a timed-out caller still waits for its batch's outcome, to get the real error
 
 
 class _Call:
-    """One caller's messages. ``left`` has those that are not confirmed yet; the trip that takes them along writes it.
+    """One caller's messages.
 
-    ``alone``: they must have a trip of their own. ``remaining``: the seconds of ``timeout`` that are not used up.
+    ``pending`` holds those not yet confirmed, and is updated by the batch that carries them. ``alone`` means that they
+    need a batch of their own. ``remaining`` is the unused part of ``timeout``, in seconds.
     """
 
-    __slots__ = ("alone", "failure", "goes", "left", "remaining", "timeout", "woken")
+    __slots__ = ("alone", "failure", "leads", "pending", "remaining", "timeout", "woken")
 
     def __init__(self, messages: Sequence[Outgoing], timeout: float) -> None:
-        self.left = list(messages)
+        self.pending = list(messages)
         self.timeout = self.remaining = timeout
         self.alone = False
-        self.failure: BaseException | None = None  # the error of the shared trip
-        self.goes = False  # whether the caller was woken to make a trip; else another one has taken its messages along
+        self.failure: BaseException | None = None  # the error of the shared batch
+        self.leads = False  # True if woken to lead a batch, False if another batch took the messages
         self.woken: threading.Event
 
 
 class RoundTrips:
-    """At most ``places`` trips at a time. Any greenlet or thread may publish."""
+    """Runs at most ``connections`` batches at a time. Any greenlet or thread may publish."""
 
     def __init__(self, places: int, trip: Callable[[Sequence[Outgoing], float], None]) -> None:
-        """``trip(messages, deadline)`` publishes messages by the monotonic deadline, or raises PublishError, which has
-        those that were not published.
+        """``trip(messages, deadline)`` performs one round trip: it publishes the messages by the monotonic deadline, or
+        raises a PublishError that lists the unpublished ones.
         """
-        self._places = self._free = places
+        self._connections = self._free = places
         self._trip = trip
-        self._gathers = False  # whether a caller is about to start a trip, and will take others in the line along
+        self._collecting = False  # whether a leader is about to start a batch and will take queued callers
         self._line: deque[_Call] = deque()
-        self._aboard = 0  # callers whose messages are under way
-        self._lock = threading.Lock()  # for the four above
-        self._confirmed = 0  # trips so far; callers only check whether it has changed
+        self._in_flight = 0  # callers whose messages are in flight
+        self._lock = threading.Lock()  # guards the four fields above
+        self._confirmed = 0  # batches confirmed so far; callers only check whether it changed
 
     def publish(self, messages: Sequence[Outgoing], timeout: float) -> None:
-        """Publish ``messages``; returns when all are confirmed. Raises PublishError, which has those that were not."""
+        """Publish ``messages`` and wait for all confirms. Raise a PublishError that lists the unconfirmed ones."""
         call = _Call(messages, timeout)
-        self._travel(call)
-        if call.left:
+        self._submit(call)
+        if call.pending:
             if call.remaining <= 0:
-                raise _own(call)
+                raise _caller_error(call)
             call.alone = True
-            self._travel(call)
+            self._submit(call)
 
-    def _travel(self, call: _Call) -> None:
-        """Wait until the call's messages have been on a trip. Then ``call.left`` has those that were not confirmed."""
+    def _submit(self, call: _Call) -> None:
+        """Wait until a batch has carried the call's messages. ``call.pending`` then holds the unconfirmed ones."""
         with self._lock:
-            goes = self._free > 0 and not self._gathers
-            if goes:
+            leads = self._free > 0 and not self._collecting
+            if leads:
                 self._free -= 1
-                self._gathers = True
+                self._collecting = True
             else:
-                call.goes, call.woken = False, threading.Event()
+                call.leads, call.woken = False, threading.Event()
                 self._line.append(call)
-        if goes or self._is_next(call):
-            self._go(call)
+        if leads or self._wait_in_queue(call):
+            self._lead(call)
 
-    def _is_next(self, call: _Call) -> bool:
-        """Wait in the line. Returns True if the caller has to make a trip itself, False if its messages have been on
-        another one's. Raises PublishError after the timeout.
+    def _wait_in_queue(self, call: _Call) -> bool:
+        """Wait in the queue. Return True if the caller must lead a batch, or False if another batch took its messages.
+
+        Raise PublishError on timeout.
         """
         try:
             if self._wait(call):
-                return call.goes
-        except BaseException:  # thrown into this greenlet: it must neither stay in the line nor keep a place
-            self._leave_line(call)
+                return call.leads
+        except BaseException:  # the greenlet was interrupted: it must leave the queue and release any permit
+            self._leave_queue(call)
             raise
-        if self._leave_line(call):
-            reason = f"all {self._places} connections are busy ([broker] publish_connections)"
-            raise not_published(reason, call.left)
+        if self._leave_queue(call):
+            reason = f"all {self._connections} connections are busy ([broker] publish_connections)"
+            raise not_published(reason, call.pending)
         _await_outcome(call)
         return False
 
     def _wait(self, call: _Call) -> bool:
-        """Wait until the call is woken; False if its timeout runs out first."""
+        """Wait until the call is woken. Return False on timeout."""
         while call.remaining > 0:
             confirmed, step = self._confirmed, min(call.remaining, call.timeout / WAIT_STEPS)
             if call.woken.wait(step):
@@ -117,133 +119,133 @@ class RoundTrips:
             call.remaining = call.remaining - step if confirmed == self._confirmed else call.timeout
         return False
 
-    def _leave_line(self, call: _Call) -> bool:
-        """Take the call out of the line; False if another trip has taken its messages along already.
+    def _leave_queue(self, call: _Call) -> bool:
+        """Remove the call from the queue. Return False if another batch has already taken its messages.
 
-        If the call was given a place meanwhile, the next one gets it.
+        If the call was granted a permit in the meantime, pass it on.
         """
         with self._lock:
-            waits = call in self._line
-            if waits:
+            was_queued = call in self._line
+            if was_queued:
                 self._line.remove(call)
-            if call.goes:
-                self._gathers = False
-        if call.goes:
-            self._hand_on()
-        return waits or call.goes
+            if call.leads:
+                self._collecting = False
+        if call.leads:
+            self._release_permit()
+        return was_queued or call.leads
 
-    def _go(self, call: _Call) -> None:
+    def _lead(self, call: _Call) -> None:
         try:
-            company = self._gather(call)
-        except BaseException:  # such as a time limit thrown into this greenlet, before others have joined
-            self._arrive(1)
+            followers = self._collect(call)
+        except BaseException:  # for example a time limit raised in this greenlet before others joined
+            self._finish_batch(1)
             raise
-        if not company:
-            self._carry([call])
+        if not followers:
+            self._run_batch([call])
             return
         call.woken = threading.Event()
         try:
-            _thread.start_new_thread(self._carry, ([call, *company],))
-        except RuntimeError:  # the system gives no more threads
-            self._carry([call, *company])
+            _thread.start_new_thread(self._run_batch, ([call, *followers],))
+        except RuntimeError:  # the OS refuses to start another thread
+            self._run_batch([call, *followers])
         if not self._wait(call):
             _await_outcome(call)
 
-    def _carry(self, together: Sequence[_Call]) -> None:
+    def _run_batch(self, calls: Sequence[_Call]) -> None:
         try:
-            self._publish(together, time.monotonic() + max(each.remaining for each in together))
+            self._publish(calls, time.monotonic() + max(each.remaining for each in calls))
         finally:
-            if len(together) > 1:
-                for each in together:
+            if len(calls) > 1:
+                for each in calls:
                     each.woken.set()
-            self._arrive(len(together))
+            self._finish_batch(len(calls))
 
-    def _arrive(self, callers: int) -> None:
+    def _finish_batch(self, callers: int) -> None:
         with self._lock:
-            self._aboard -= callers
-        self._hand_on()
+            self._in_flight -= callers
+        self._release_permit()
 
-    def _publish(self, together: Sequence[_Call], deadline: float) -> None:
+    def _publish(self, calls: Sequence[_Call], deadline: float) -> None:
         try:
-            self._trip([message for each in together for message in each.left], deadline)
-        except BaseException as exc:  # PublishError; or EncodeError, and then none was published
-            if len(together) == 1:
+            self._trip([message for each in calls for message in each.pending], deadline)
+        except BaseException as exc:  # PublishError, or EncodeError, in which case nothing was published
+            if len(calls) == 1:
                 raise
             is_timeout = (
                 time.monotonic() >= deadline and isinstance(exc, PublishError) and not isinstance(exc, RefusedError)
             )
-            for each in together:
+            for each in calls:
                 each.failure = exc
-                if is_timeout:  # another trip could publish the messages twice
+                if is_timeout:  # a retry could publish the messages twice
                     each.timeout = each.remaining = 0.0
                 if isinstance(exc, PublishError):
                     missing = set(exc.unpublished or ())
-                    each.left = [message for message in each.left if message in missing]
+                    each.pending = [message for message in each.pending if message in missing]
         else:
             self._confirmed += 1
-            for each in together:
-                each.left = []
+            for each in calls:
+                each.pending = []
 
-    def _gather(self, call: _Call) -> list[_Call]:
-        """Choose who joins the trip: the first calls in the line, up to one that needs a trip of its own.
+    def _collect(self, call: _Call) -> list[_Call]:
+        """Return the calls that join the batch: the head of the queue, up to the first call that must go alone.
 
-        Counts all of them as ``_aboard``, and the caller.
+        They and the leader are counted as ``_in_flight``.
         """
-        company: list[_Call] = []
-        count = len(call.left)
+        followers: list[_Call] = []
+        count = len(call.pending)
         try:
             if not call.alone:
                 _let_others_join()
                 with self._lock:
-                    callers = self._aboard + 1 + len(self._line)
-                    seats = callers if callers < CROWD else callers // 2
-                    while self._line and not self._line[0].alone and len(company) < seats:
-                        count += len(self._line[0].left)
-                        if count > MOST_TOGETHER:
+                    callers = self._in_flight + 1 + len(self._line)
+                    max_followers = callers if callers < CROWD else callers // 2
+                    while self._line and not self._line[0].alone and len(followers) < max_followers:
+                        count += len(self._line[0].pending)
+                        if count > MAX_BATCH:
                             break
-                        company.append(self._line.popleft())
+                        followers.append(self._line.popleft())
         finally:
             with self._lock:
-                self._aboard += 1 + len(company)
-                self._gathers = False
-        self._start_next()  # there may be a free place for a caller that did not fit in
-        return company
+                self._in_flight += 1 + len(followers)
+                self._collecting = False
+        self._start_next()  # a permit may be free for a caller that did not fit into this batch
+        return followers
 
-    def _hand_on(self) -> None:
+    def _release_permit(self) -> None:
         with self._lock:
             self._free += 1
         self._start_next()
 
     def _start_next(self) -> None:
-        """Let the first in the line start a trip, if there is a place and nobody is gathering others."""
+        """Wake the first queued caller to lead a batch, if a permit is free and no other leader is collecting."""
         with self._lock:
-            if not self._line or not self._free or self._gathers:
+            if not self._line or not self._free or self._collecting:
                 return
             self._free -= 1
-            self._gathers = True
-            following = self._line.popleft()
-            following.goes = True
-        following.woken.set()
+            self._collecting = True
+            leader = self._line.popleft()
+            leader.leads = True
+        leader.woken.set()
 
 
 def _let_others_join() -> None:
-    """Let all greenlets run that are ready: those that publish join the line.
+    """Yield to all runnable greenlets, so that those about to publish join the queue.
 
-    Threads run at any time, and one that sleeps for 0 seconds does so for 60 us.
+    Native threads need no yield, and sleep(0) would cost them 60 us.
     """
     if is_patched():
         time.sleep(0)
 
 
 def _await_outcome(call: _Call) -> None:
-    """Give the trip that carries a timed-out call a moment to end. Raises PublishError if it goes on."""
-    if not call.woken.wait(END_TIMEOUT):
-        raise not_confirmed("the broker did not answer in time", call.left)
+    """Give the batch that carries a timed-out call a moment to finish. Raise PublishError if it does not."""
+    if not call.woken.wait(OUTCOME_TIMEOUT):
+        raise not_confirmed("the broker did not answer in time", call.pending)
 
 
-def _own(call: _Call) -> PublishError:
-    """The error of a shared trip, for the messages of one caller."""
+def _caller_error(call: _Call) -> PublishError:
+    """Return the error of a shared batch, narrowed to one caller's messages."""
     error = PublishError(str(call.failure))
-    error.unpublished = call.left
+    error.unpublished = call.pending
     error.__cause__ = call.failure
     return error

@@ -1,13 +1,13 @@
-"""Results over rpc: they are sent over the broker to the process that has sent the task, as Celery's rpc backend does
-it.
+"""The rpc:// result store: like Celery's rpc backend, it sends results over the broker to the task's sender.
 
-The worker publishes a result to the default exchange, with the task's ``reply_to`` as routing key and the task's id as
-``correlation_id``. If a task has no ``reply_to``, or the queue is gone, nobody wants the result, and that is no error.
+The worker publishes each result to the default exchange, with the task's ``reply_to`` as the routing key and the task
+id as ``correlation_id``. If the task has no ``reply_to`` or the queue is gone, the result is not wanted, which is not
+an error.
 
-Each process that sends tasks has one reply queue, and keeps the latest results that came there. The queue is declared
-as in Celery's rpc backend: durable, but the broker deletes it when its consumer is gone, or when it was not used for as
-long as results are kept. So results that come while the connection is down are lost, as with Celery. Where that is not
-acceptable, results have to be stored.
+Each sending process has one reply queue and caches the latest results from it. The queue is declared as in Celery's rpc
+backend: it is durable, but the broker deletes it when its consumer disconnects or when it has been unused for the
+result expiry time. As with Celery, results that arrive while the connection is down are therefore lost. Use a
+persistent result store if that is unacceptable.
 """
 
 from __future__ import annotations
@@ -38,33 +38,33 @@ logger = logging.getLogger(__name__)
 TRANSIENT, PERSISTENT = 1, 2
 
 KEPT_LIMIT = 10_000  # states
-KEPT_BYTES = 64 * 1024 * 1024  # of their documents
-DROPPED_LIMIT = 100_000  # ids, of 0.2 KB
+KEPT_BYTES = 64 * 1024 * 1024  # total size of their documents
+MAX_EVICTED_IDS = 100_000  # ids, at 0.2 KB each
 
-TURN = 0.5  # seconds of one wait for messages
+POLL_TIMEOUT = 0.5  # seconds per wait for messages
 READY_TIMEOUT = 10.0
 RECONNECT_DELAY, RECONNECT_DELAY_MAX = 0.1, 5.0
 JOIN_TIMEOUT = 3.0
 
-OnReply = Callable[[str, bytes | str, str, str], None]  # task id, document, content type and encoding
+OnReply = Callable[[str, bytes | str, str, str], None]  # task id, document, content type, content encoding
 
 
 class RpcResults(WrittenResults):
-    """The ResultStore (results/store.py) behind ``rpc://``."""
+    """The ResultStore (results/store.py) for ``rpc://``."""
 
     def __init__(self, broker: Driver, publisher: Callable[[], Publisher], options: ResultsOptions) -> None:
-        """``publisher`` returns the publisher of ``broker``, and opens it if necessary."""
+        """``publisher`` returns the publisher for ``broker``, opening it if necessary."""
         super().__init__(f"rpc:// over {mask(tuple(broker.urls))}", options)
         self._broker = broker
         self._publisher = publisher
         self._delivery_mode = PERSISTENT if options.persistent else TRANSIENT
         self._replies = ReplyQueue(str(uuid.uuid4()), broker.connect, self._on_reply, expires=options.expires)
-        self._lock = threading.Lock()  # guards the two below
-        self._kept = KeptReplies()
+        self._lock = threading.Lock()  # guards the two fields below
+        self._kept = ReplyCache()
         self._waits: dict[str, list[_Wait]] = {}
 
     def start(self) -> None:
-        """Opens no connection: the publisher does that, and ``reply_to`` for the reply queue."""
+        """Start the writer. The publisher connects on first use, and the reply queue in ``reply_to``."""
         self.writer.start()
 
     def reply_to(self) -> str:
@@ -74,7 +74,7 @@ class RpcResults(WrittenResults):
         self.writer.stop()
         self._replies.stop()
 
-    # --- writing, by the writer's thread ------------------------------------------------------------------------
+    # --- writing (in the writer's thread) ---------------------------------------------------------------------------
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
         outgoing = {record: self._outgoing(record) for record in batch if record.meta.reply_to}
@@ -83,12 +83,12 @@ class RpcResults(WrittenResults):
         try:
             self._publisher().publish(list(outgoing.values()))
         except PublishError as exc:
-            left = set(outgoing.values() if exc.unpublished is None else exc.unpublished)
-            # RabbitMQ refuses a message with a channel error, Redis if the key that it is addressed to is not a list.
-            # Which message it was is only known if it was alone.
+            unpublished = set(outgoing.values() if exc.unpublished is None else exc.unpublished)
+            # RabbitMQ refuses a message with a channel error, and Redis refuses it if the target key is not a list. We
+            # only know which message was refused if it was the only one.
             refused = len(outgoing) == 1 and (isinstance(exc.__cause__, ChannelError) or "WRONGTYPE" in str(exc))
             reason = RefusedRecordError(str(exc)) if refused else exc
-            return {record: reason for record, message in outgoing.items() if message in left}
+            return {record: reason for record, message in outgoing.items() if message in unpublished}
         return {}
 
     def _outgoing(self, record: Record) -> Outgoing:
@@ -123,7 +123,7 @@ class RpcResults(WrittenResults):
                 return wait.meta
             self._waits.setdefault(task_id, []).append(wait)
         try:
-            wait.over.wait(timeout)
+            wait.finished.wait(timeout)
         finally:
             with self._lock:
                 self._waits[task_id].remove(wait)
@@ -141,29 +141,29 @@ class RpcResults(WrittenResults):
         return self.decoded(task_id, reply.document, reply.content_type, reply.content_encoding)
 
     def _on_reply(self, task_id: str, document: bytes | str, content_type: str, content_encoding: str) -> None:
-        """Called in the reply queue's thread. Raises ResultsError for a message that is not a result."""
+        """Handle a reply, in the reply queue's thread. Raise ResultsError if the message is not a result."""
         meta = self.decoded(task_id, document, content_type, content_encoding)
         with self._lock:
             known = self._kept.get(meta.task_id)
             if known is not None and (known.status == SUCCESS or (known.status in READY_STATES and not is_final(meta))):
-                return  # an older state that has come late
-            self._kept.keep(meta.task_id, Reply(meta.status, document, content_type, content_encoding))
+                return  # an older state that arrived late
+            self._kept.put(meta.task_id, Reply(meta.status, document, content_type, content_encoding))
             for wait in self._waits.get(meta.task_id, ()):
-                wait.meta = meta  # handed over here, since it may be dropped before the waiting thread wakes
+                wait.meta = meta  # pass it directly, because it may be evicted before the waiter wakes up
                 if is_final(meta):
-                    wait.over.set()
+                    wait.finished.set()
 
 
 class _Wait:
-    """A caller that waits for a result; ``meta`` is the latest state."""
+    """A caller waiting for a result. ``meta`` is the latest state."""
 
     def __init__(self) -> None:
-        self.over = threading.Event()
+        self.finished = threading.Event()
         self.meta: ResultMeta | None = None
 
 
 class Reply(NamedTuple):
-    """A state as it was received. Each caller decodes it anew, because an exception keeps its raiser's frames."""
+    """A task state as received. Each caller decodes its own copy, because a raised exception retains stack frames."""
 
     status: str
     document: bytes | str
@@ -171,67 +171,66 @@ class Reply(NamedTuple):
     content_encoding: str
 
 
-class KeptReplies:
-    """The latest state of each task, limited in number and size. The owner's lock guards it.
+class ReplyCache:
+    """The latest state of each task, bounded in count and size. Guarded by the owner's lock.
 
-    The ids of results that were dropped are remembered for longer, so that whoever asks for one gets an error and does
-    not wait for ever.
+    The ids of evicted results are remembered longer, so that asking for one raises an error instead of waiting forever.
     """
 
     def __init__(self) -> None:
-        self._replies: OrderedDict[str, Reply] = OrderedDict()  # by task id, the newest last
+        self._replies: OrderedDict[str, Reply] = OrderedDict()  # by task id, newest last
         self._bytes = 0
-        self._dropped: OrderedDict[str, None] = OrderedDict()  # ids, the newest last
+        self._evicted: OrderedDict[str, None] = OrderedDict()  # ids, newest last
 
     def __len__(self) -> int:
         return len(self._replies)
 
     def get(self, task_id: str) -> Reply | None:
-        """The latest state, if it is kept."""
+        """Return the latest state, if it is cached."""
         return self._replies.get(task_id)
 
     def read(self, task_id: str) -> Reply | None:
-        """As ``get``, but raises ResultsError for a result that has come and was dropped."""
-        if task_id in self._dropped:
+        """Like ``get``, but raise ResultsError if the result arrived and has been evicted."""
+        if task_id in self._evicted:
             raise ResultsError(
-                f"the result of task {task_id} came and was dropped: with [results] url = rpc:// the sender keeps the "
-                f"latest {KEPT_LIMIT:,}, of {KEPT_BYTES >> 20} MiB at most. Read them sooner, send with ignore_result "
-                "what nobody reads, or store results, in Redis for one"
+                f"the result of task {task_id} arrived but was evicted: with [results] url = rpc:// the sender caches "
+                f"the latest {KEPT_LIMIT:,} results, up to {KEPT_BYTES >> 20} MiB. Read results sooner, send tasks "
+                "whose result is never read with ignore_result, or use a result store such as Redis"
             )
         return self._replies.get(task_id)
 
-    def keep(self, task_id: str, reply: Reply) -> None:
-        """Keep ``reply`` in place of the task's last one."""
+    def put(self, task_id: str, reply: Reply) -> None:
+        """Cache ``reply``, replacing the task's previous state."""
         self.forget(task_id)
         self._replies[task_id] = reply
         self._bytes += len(reply.document)
         while len(self._replies) > KEPT_LIMIT or (self._bytes > KEPT_BYTES and len(self._replies) > 1):
-            self._drop()
+            self._evict_oldest()
 
     def forget(self, task_id: str) -> None:
-        """Remove everything about this task."""
-        self._dropped.pop(task_id, None)
+        """Remove all traces of this task."""
+        self._evicted.pop(task_id, None)
         reply = self._replies.pop(task_id, None)
         if reply is not None:
             self._bytes -= len(reply.document)
 
-    def _drop(self) -> None:
+    def _evict_oldest(self) -> None:
         task_id, reply = self._replies.popitem(last=False)
         self._bytes -= len(reply.document)
-        if reply.status in READY_STATES:  # otherwise the result is still to come
-            self._dropped[task_id] = None
-            if len(self._dropped) > DROPPED_LIMIT:
-                self._dropped.popitem(last=False)
+        if reply.status in READY_STATES:  # otherwise the final result is still to come
+            self._evicted[task_id] = None
+            if len(self._evicted) > MAX_EVICTED_IDS:
+                self._evicted.popitem(last=False)
 
 
 class ReplyQueue:
-    """The queue, read by one thread for everybody in the process who waits for a result.
+    """The reply queue ``name``, consumed by one thread on behalf of all waiters in the process.
 
-    Any greenlet or thread may call ``ensure``. ``name`` is the queue's.
+    Any greenlet or thread may call ``ensure``.
     """
 
     def __init__(self, name: str, connect: Callable[[], Any], on_reply: OnReply, *, expires: float | None) -> None:
-        """``connect`` opens a kombu connection. ``on_reply`` is called in the thread. It may raise ResultsError."""
+        """``connect`` opens a kombu connection. ``on_reply`` runs in the queue's thread and may raise ResultsError."""
         self.name = name
         self._connect = connect
         self._on_reply = on_reply
@@ -245,18 +244,18 @@ class ReplyQueue:
         )
         self._thread = LoopThread("replies", self._serve)
         self._ready = threading.Event()
-        self._error: Exception | None = None  # why there is no connection; written by the thread
+        self._error: Exception | None = None  # the last connection error; written by the thread
 
     def ensure(self) -> str:
-        """Have the queue exist and be read; returns its name. Raises BrokerError after READY_TIMEOUT seconds."""
+        """Ensure that the queue exists and is consumed, and return its name. Raise BrokerError after READY_TIMEOUT."""
         if not self._ready.is_set():
             self._thread.start()
             if not self._ready.wait(READY_TIMEOUT):
-                raise BrokerError(f"the queue for results of what this process sends cannot be declared: {self._error}")
+                raise BrokerError(f"cannot declare this process's reply queue for results: {self._error}")
         return self.name
 
     def stop(self) -> None:
-        """End the thread, after which the broker deletes the queue. ``ensure`` makes it again."""
+        """Stop the thread, after which the broker deletes the queue. ``ensure`` recreates it."""
         self._thread.stop(JOIN_TIMEOUT)
 
     def _serve(self) -> None:
@@ -268,12 +267,15 @@ class ReplyQueue:
                 self._consume(connection)
                 delay = RECONNECT_DELAY
                 while not self._thread.stopping:
-                    self._turn(connection)
-            except Exception as exc:  # a driver may raise anything, and everybody who waits depends on this thread
+                    self._poll(connection)
+            except Exception as exc:  # a driver may raise anything, and all waiters depend on this thread
                 self._error = exc
                 lost = self._ready.is_set()
                 logger.log(
-                    logging.WARNING if lost else logging.DEBUG, "No results come, next try in %.1f s: %s", delay, exc
+                    logging.WARNING if lost else logging.DEBUG,
+                    "Cannot receive results, retrying in %.1f s: %s",
+                    delay,
+                    exc,
                 )
             finally:
                 self._ready.clear()
@@ -289,11 +291,11 @@ class ReplyQueue:
         consumer.consume()  # type: ignore[no-untyped-call]
         self._ready.set()
 
-    def _turn(self, connection: Any) -> None:
+    def _poll(self, connection: Any) -> None:
         try:
-            connection.drain_events(timeout=TURN)
+            connection.drain_events(timeout=POLL_TIMEOUT)
         except TimeoutError:
-            pass  # nothing came
+            pass  # no messages
         if connection.heartbeat:
             connection.heartbeat_check()
 
@@ -302,4 +304,4 @@ class ReplyQueue:
         try:
             self._on_reply(task_id, message.body, message.content_type, message.content_encoding)
         except ResultsError as exc:
-            logger.error("A message on the queue for results is none: %s", exc)
+            logger.error("A message on the reply queue is not a result: %s", exc)

@@ -1,11 +1,15 @@
-"""A source: the connection over which a worker receives messages and settles them. Each broker has its own class.
+"""The Source interface: the connection a worker receives and settles messages on. Each broker implements it.
 
-Who may call what is the same for all of them. ``settle`` and ``wake``: any greenlet or thread. ``keep_alive``: a native
-thread. Everything else: the consumer's loop alone. ``pump`` is one turn of that loop: it writes the settlements that
-wait in the outbox, then receives messages, and waits for the socket or the outbox, whichever is ready first. So a
-settlement never waits for the next message.
+All implementations follow the same threading rules:
 
-When the connection is lost, the method that notices it raises ConnectionLostError (broker/connection.py).
+* ``settle`` and ``wake`` may be called from any greenlet or thread.
+* ``keep_alive`` is called from a native thread.
+* Everything else is called only from the consumer loop.
+
+``pump`` is one iteration of that loop. It writes the settlements in the outbox, then waits for the socket or the
+outbox, whichever is ready first, and receives messages. A settlement therefore never has to wait for the next message.
+
+Whichever method notices that the connection is lost raises ConnectionLostError (broker/connection.py).
 """
 
 from __future__ import annotations
@@ -19,15 +23,16 @@ from typing import Any, Protocol
 from greenworker.base.records import record
 from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec
 
-# Where so many bytes of messages may be here, the first ones are fetched as all others. With less, they are fetched
-# carefully: their size is not known yet, and an earlier process may have died of them.
+# With at least this much ``prefetch_bytes``, the full prefetch applies from the start. With less, the prefetch ramps
+# up: message sizes are not known yet, and large messages may have killed the previous process.
 AMPLE_BYTES = 512 * 1024 * 1024
 
 
 class Project(Protocol):
-    """The project whose tasks a worker runs. ``name`` is the same in all its processes, ``tasks`` has their names.
+    """The project whose tasks a worker runs.
 
-    ``is_installed``: it is a package, of which there may be other copies.
+    ``name`` is the same in all its processes, and ``tasks`` holds the task names. ``is_installed`` means that the
+    project is an installed package, so other copies of it may exist.
     """
 
     name: str
@@ -37,127 +42,130 @@ class Project(Protocol):
     def tasks(self) -> Collection[str]: ...
 
     def code_of(self, task: str) -> str:
-        """A digest of the task's code (protocol/claims.py)."""
+        """Return a digest of the task's code (see protocol/claims.py)."""
 
 
 @record
 class SourceOptions:
-    """How to consume. Times in seconds."""
+    """Options for consuming. Durations are in seconds."""
 
-    # Each queue may fill the whole prefetch. If they shared it, messages of later queues could keep the first one out.
+    # Each queue may use the whole prefetch. If they shared it, messages from later queues could starve the first.
     strict_order: bool = False
     prefetch_bytes: int = sys.maxsize  # see Source.set_prefetch_bytes
-    alternatives: bool = False  # there are other brokers to fail over to
+    alternatives: bool = False  # whether there are other brokers to fail over to
 
     # RabbitMQ only
-    waits_for_queues: bool = False  # wait for a missing queue that we may not declare, instead of raising an error
-    # Called in the loop when the broker takes all unsettled messages back although the connection still stands, before
-    # it delivers them again.
+    waits_for_queues: bool = False  # wait for a missing queue that we may not declare, instead of raising
+    # Called in the consumer loop when the broker requeues all unsettled messages while the connection stays open,
+    # before it redelivers them.
     on_taken_back: Callable[[], None] = lambda: None
 
-    # Redis only: called in the loop when the source has connected again by itself, before it takes more messages.
+    # Redis only: called in the consumer loop after the source has reconnected by itself, before it fetches again.
     on_back: Callable[[], None] = lambda: None
     visibility_timeout: float = 3_600.0
 
     lease_timeout: float = 60.0  # Redis and the embedded broker
 
-    # The embedded broker's file
+    # Embedded broker only
     synchronous: str = "normal"
     file_group: str | None = None
-    project: Project | None = None  # if others may share the file, each with workers of its own
+    project: Project | None = None  # set if other projects, each with their own workers, may share the file
 
 
 class Source(Channel, Protocol):
-    """Delivers messages and takes settlements, over one connection. After a reconnect a new source takes its place."""
+    """Receives and settles messages over one connection. A reconnect replaces the source with a new one."""
 
     on_delivery: Callable[[Delivery], None]
 
     @property
     def unsettled(self) -> int:
-        """How many messages were delivered and are not settled yet."""
+        """The number of delivered messages that are not settled yet."""
 
     @property
     def away(self) -> bool:
-        """Whether the broker cannot be reached just now. Any thread may ask. A source may connect again by itself."""
+        """Whether the broker is currently unreachable; some sources reconnect by themselves. Thread-safe."""
 
     @property
     def session(self) -> str:
-        """The id of the lease on its messages. Empty if the broker has no leases."""
+        """The id of the lease on this source's messages, or "" if the broker has no leases."""
 
     def release(self, session: str) -> None:
         """End the ``session`` of a process that is known to be dead, so that its messages are redelivered now."""
 
     def decode(self, *raw: Any) -> Envelope:
-        """Decode ``Unread.raw`` of a message that a source of this class has delivered."""
+        """Decode the ``RawMessage.raw`` of a message that was delivered by a source of this class."""
 
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
-        """Write the acks of ``deliveries`` and wait until the broker has them. False: call again later."""
+        """Write the acks of ``deliveries`` and wait for the broker to process them.
+
+        Return False if the caller must try again later.
+        """
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
-        """Declare and consume the queues; at most ``prefetch`` messages are unsettled at a time, over all queues.
+        """Declare and consume ``queues``, with at most ``prefetch`` unsettled messages across all of them.
 
-        Raises BrokerError for a queue that is missing and may not be declared.
+        Raise BrokerError if a queue is missing and may not be declared.
         """
 
     def add_queue(self, queue: QueueSpec, *, retry: bool = False) -> None:
-        """Consume one more queue. Raises BrokerError as ``start`` does.
+        """Start consuming another queue. Raise BrokerError like ``start``.
 
-        With ``retry``, a queue that RabbitMQ refuses raises nothing, but is tried again until it can be consumed.
+        With ``retry``, a queue that RabbitMQ refuses raises no error and is retried until it can be consumed.
         """
 
     def cancel_queue(self, name: str) -> None:
-        """Stop consuming a queue. Messages that were delivered from it already are still ours to run and settle."""
+        """Stop consuming a queue. Messages already delivered from it must still be run and settled."""
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
-        """Take up to ``count`` messages, now, from a queue that is not consumed; returns how many there were.
+        """Fetch up to ``count`` messages right now from a queue that is not consumed, and return how many there were.
 
-        Returns None if the source is stopped or has no connection at the moment. The messages are passed to
-        ``on_delivery`` before this returns, as deliveries of the queue ``origin``, so that their retries and dead
-        letters belong to that queue. Their routing key is ``queue``, and they return there if they are requeued.
+        Return None if the source is stopped or currently disconnected. The messages are passed to ``on_delivery``
+        before this returns. They are deliveries of the queue ``origin``, so their retries and dead letters go to that
+        queue. Their routing key is ``queue``, which is also where they are requeued.
         """
 
     def discard(self, queue: QueueSpec) -> None:
         """Delete a queue that is not consumed, if it is empty."""
 
     def set_prefetch(self, count: int) -> None:
-        """Change the limit at the next turn. Messages beyond a smaller limit that were delivered already stay ours."""
+        """Change the prefetch in the next loop iteration. Lowering it does not requeue delivered messages."""
 
     def set_prefetch_bytes(self, size: int) -> None:
-        """Take no further message while the bodies of the unsettled ones have ``size`` bytes or more.
+        """Stop receiving while the bodies of unsettled messages total ``size`` bytes or more.
 
-        So there may be one that is larger. kombu's transports do without this limit.
+        The last message received may exceed the limit. kombu's transports ignore it.
         """
 
     def pump(self, timeout: float) -> None:
-        """One turn of the loop, ``timeout`` seconds at most."""
+        """Run one iteration of the consumer loop, for at most ``timeout`` seconds."""
 
     def flush(self) -> None:
-        """Write all settlements that are in the outbox."""
+        """Write all settlements in the outbox."""
 
     def stop(self) -> None:
-        """Take no more messages and requeue those that still arrive. Settlements are still written. Harmless twice."""
+        """Stop receiving, and requeue messages still in transit. Settlements are still written. Idempotent."""
 
     def wake(self) -> None:
-        """End the wait in ``pump`` now."""
+        """Interrupt the wait in ``pump``."""
 
     def keep_alive(self) -> None:
-        """Send a heartbeat, or renew a lease, if it is due: a task is keeping the loop from doing so.
+        """Send a heartbeat or renew the lease, if due, while a task blocks the event loop.
 
-        Called a few times a second by a native thread. It takes no lock that a greenlet may hold, and never raises.
+        Called a few times per second from a native thread. Never raises, and takes no lock that a greenlet may hold.
         """
 
     def close(self) -> None:
-        """Write the outbox, requeue all unsettled messages, disconnect. Never raises, also on a lost connection."""
+        """Flush the outbox, requeue unsettled messages and disconnect. Never raises, even if the connection is lost."""
 
 
 def room_by_queue(
     queues: Sequence[str], prefetch: int, unsettled: Counter[str], settling: Counter[str], *, strict: bool
 ) -> dict[str, int]:
-    """How many messages may be taken from each of ``queues`` now.
+    """Return how many more messages may be fetched from each of ``queues``.
 
-    ``unsettled`` counts the unsettled messages by queue, ``settling`` those of them that are about to be settled.
-    Without ``strict`` the queues share the prefetch. With it each queue may fill the whole prefetch, but the queues
-    after one that has done so get nothing, so that the first queue is always served first.
+    ``unsettled`` counts unsettled messages per queue, and ``settling`` counts those about to be settled. Without
+    ``strict``, the queues share the prefetch. With it, each queue may use the whole prefetch, but once a queue has done
+    so the queues after it get nothing, so the first queue is always served first.
     """
     if strict:
         each = {name: prefetch - unsettled[name] + settling[name] for name in queues}

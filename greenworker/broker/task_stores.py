@@ -1,13 +1,13 @@
-"""The interfaces of two stores that all nodes share: of revoked tasks, and of redelivered tasks that are running.
+"""Interfaces of two cluster-wide stores: revoked tasks, and redelivered tasks that are running.
 
-**Revoked tasks** are kept for workers that start later or had no connection when a revoke was broadcast. A revoke is
-first added to the store and then broadcast. A worker first listens for broadcasts and then reads the store, whenever it
-connects. So it misses no revoke.
+**Revoked tasks** are stored for workers that start later or were disconnected when a revoke was broadcast. A revoke is
+stored first and then broadcast. On every connect, a worker starts listening first and then reads the store. With this
+order it cannot miss a revoke.
 
-**Starts of redelivered tasks** show what ran in a process that has died. A record is written before the task starts and
-deleted when it ends. If it is still there when its process is gone, the task was running when the process died. The
-records are kept where as many workers as possible can read them: in Redis if the broker or the results store is a
-Redis, else in a file.
+**Start records of redelivered tasks** show what was running in a process that died. A record is written before the task
+starts and deleted when it finishes, so a record that outlives its process means that the process died during the task.
+Records are stored where the most workers can read them: in Redis if it is the broker or the result store, otherwise in
+a file.
 """
 
 from __future__ import annotations
@@ -23,55 +23,53 @@ from greenworker.base import units
 from greenworker.base.clock import boot_id
 from greenworker.base.records import record
 
-REVOKED, ORDERS = (
-    "revoked",
-    "orders",
-)  # topics of RevokeStores: tasks, and what all nodes were told (protocol/control_state)
-LIMIT = 50_000  # ids, and as many stamps, that a store keeps; if there are more, it drops the oldest
+# RevokeStore topics: revoked tasks, and the control commands that were sent to all nodes (protocol/control_state.py).
+REVOKED, ORDERS = "revoked", "orders"
+LIMIT = 50_000  # ids per store, and as many stamps; beyond that the oldest are dropped
 
 
 @record
 class RevokedTasks:
-    """Tasks that must not run, by id and by stamp (``header=value``), the oldest first."""
+    """Tasks that must not run, by id and by stamp (``header=value``), oldest first."""
 
     ids: Sequence[str] = ()
     stamps: Sequence[str] = ()
 
 
 class RevokeStore(Protocol):
-    """The store on one broker. Each call opens a connection of its own, since there are few calls.
+    """The revokes stored on one broker. Calls are rare, so each opens its own connection.
 
-    Both methods raise BrokerError (for the embedded broker also StateFolderError) if they fail, or take longer than
+    Both methods raise BrokerError (or StateFolderError for the embedded broker) if they fail or take longer than
     ``timeout`` seconds.
     """
 
     def add(self, revokes: RevokedTasks, timeout: float) -> None:
-        """Add ``revokes`` to the store. Returns when the broker has them."""
+        """Add ``revokes`` and wait until the broker has stored them."""
 
     def read(self, timeout: float) -> RevokedTasks:
-        """All revokes in the store."""
+        """Return all stored revokes."""
 
 
 class NoStore:
-    """For brokers that cannot keep revokes: there, only workers that are connected at the time learn of one."""
+    """For brokers that cannot store revokes. Only workers that are connected at the time learn of a revoke."""
 
     def add(self, revokes: RevokedTasks, timeout: float) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def read(self, timeout: float) -> RevokedTasks:
         return RevokedTasks()
 
 
-KEPT = 7 * units.DAY  # a record that was neither deleted nor read for this long is dropped
+KEPT = 7 * units.DAY  # a record that is neither deleted nor read expires after this long
 
 
 @record
 class Start:
-    """One record: a task was started in ``process``.
+    """The record that a task was started in ``process``.
 
-    ``deaths``: how many processes had died before that while the task ran; one less if the death of ``process`` is not
-    to be counted, because another task was the cause. ``alone``: whether the task was the only
-    suspect that ran in the process (see middleware/poison.py).
+    * ``deaths``: how many earlier processes died while the task was running. It is one less if the death of ``process``
+      should not count because another task caused it.
+    * ``alone``: whether the task was the only suspected poison message in the process (see middleware/poison.py).
     """
 
     deaths: int
@@ -80,42 +78,42 @@ class Start:
 
 
 class StartLog(Protocol):
-    """Where the records are kept. A ``key`` is a task's id and retries.
+    """Storage for start records. A ``key`` consists of a task's id and retry count.
 
-    Any greenlet or thread may call it. All methods may raise BrokerError or StateFolderError.
+    Safe to call from any greenlet or thread. Every method may raise BrokerError or StateFolderError.
     """
 
     def find(self, key: str) -> Start | None:
-        """The record for ``key``, if there is one."""
+        """Return the record for ``key``, or None."""
 
     def write(self, key: str, start: Start) -> None:
-        """Write a record. When this returns, it is on the disk or in Redis."""
+        """Write a record. It is on disk or in Redis when this returns."""
 
     def strike(self, key: str) -> None:
-        """Delete the record, because the task has ended, in whatever way, and its process is alive."""
+        """Delete the record, because the task has finished (with any outcome) and its process survived."""
 
     def close(self) -> None:
-        """Close the connection or file; a later call of another method opens it again. Harmless twice."""
+        """Close the connection or file. Any other method reopens it. Idempotent."""
 
 
 @cache
 def this_process() -> str:
-    """A name for this process that no other process has or ever had: host, boot, pid, and when it was started."""
+    """Return a globally unique name for this process: host, boot id, pid and start time."""
     return f"{socket.gethostname()} {boot_id()} {os.getpid()} {_started_at(os.getpid())}"
 
 
 def is_alive(process: str) -> bool:
-    """Whether the process of that name still runs on this machine.
+    """Return whether the named process is still running on this machine.
 
-    A process of another machine counts as dead: if it still had its messages, the broker would not have delivered them
-    again, to us.
+    A process on another machine counts as dead: if it still held its messages, the broker would not have redelivered
+    them to us.
     """
     host, boot, pid, started_at = process.split(" ")
     return (host, boot) == (socket.gethostname(), boot_id()) and _started_at(int(pid)) == started_at != ""
 
 
 def _started_at(pid: int) -> str:
-    """When the process was started, in ticks since the boot (field 22 of /proc/PID/stat); empty if it is gone."""
+    """Return the process's start time in ticks since boot (field 22 of /proc/PID/stat), or "" if it has exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
     except (OSError, IndexError):
