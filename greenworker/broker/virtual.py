@@ -1,8 +1,8 @@
-"""The JSON form of messages that kombu uses with brokers that have no format of their own, such as Redis.
+"""kombu's JSON message format for brokers that have no message format of their own, such as Redis.
 
-kombu calls such transports, and their messages, virtual. The message is a mapping of ``body``, ``content-type``,
+kombu calls these transports and their messages "virtual". A message is a mapping of ``body``, ``content-type``,
 ``content-encoding``, ``headers`` and ``properties``; three of the properties belong to the transport. On Redis the body
-is inside that mapping, the embedded broker stores it separately.
+is part of that mapping, whereas the embedded broker stores it separately.
 """
 
 from __future__ import annotations
@@ -18,51 +18,52 @@ from greenworker.errors import EncodeError
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.serialization import faster
 
-# Properties that kombu's virtual transports add for themselves: where a message came from, how its body is encoded.
+# Properties that kombu's virtual transports add for their own use: a message's origin and its body encoding.
 TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "body_encoding")
 
 _dumps_typed = JSONEncoder(separators=(",", ":")).encode
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 _scan = json.JSONDecoder().raw_decode
-# decode() would also look for white space around the value, which neither kombu nor greenworker writes.
+# decode() would also scan for surrounding whitespace, which neither kombu nor greenworker writes.
 _decode = faster(lambda text: _scan(text)[0])
 _decode_typed = json.JSONDecoder(object_hook=object_hook).decode
-_TYPED = '"__type__"'  # how kombu's JSON marks datetimes and the like, which headers rarely have
+_TYPED = '"__type__"'  # kombu's JSON marker for datetimes and similar types, which are rare in headers
 
 
 def encode_message(message: Mapping[str, Any]) -> str:
-    """The JSON of a virtual message. Raises EncodeError for headers or properties that JSON cannot hold."""
+    """Serialize a virtual message. Raise EncodeError if its headers or properties are not JSON-serializable."""
     try:
         return _encode(message)
     except (TypeError, ValueError):
         try:
             return str(_dumps_typed(message))
-        except Exception as exc:  # values bring their own code (__json__), which may raise anything
+        except Exception as exc:  # a value's own __json__ method may raise anything
             raise EncodeError(f"headers or properties of a message cannot be encoded as JSON: {exc}") from exc
 
 
 def decode_message(text: str) -> dict[str, Any]:
-    """The virtual message in ``text``. Raises ValueError if that is not JSON, too deeply nested, or has a value that is
-    not of the type it is marked with.
+    """Parse a virtual message.
+
+    Raise ValueError if ``text`` is not JSON, is nested too deeply, or has a value that does not match its type marker.
     """
     try:
         decode = _decode_typed if _TYPED in text else _decode
         message: dict[str, Any] = decode(text)
-    except Exception as exc:  # kombu's decoders of typed values may raise anything
+    except Exception as exc:  # kombu's decoders for typed values may raise anything
         raise ValueError(f"{type(exc).__name__}: {exc}") from None
     return message
 
 
 def own_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """``properties`` without TRANSPORT_PROPERTIES."""
+    """Return ``properties`` without TRANSPORT_PROPERTIES."""
     return {key: value for key, value in properties.items() if key not in TRANSPORT_PROPERTIES}
 
 
 def envelope_of(message: dict[str, Any], body: str | bytes) -> Envelope:
-    """Make an envelope of a virtual message, and change ``message`` on the way: it must not be used any more.
+    """Build an envelope from a virtual message. This modifies ``message``, which must not be used afterwards.
 
-    Raises KeyError if it has no properties.
+    Raise KeyError if it has no properties.
     """
     properties = message["properties"]
     for name in TRANSPORT_PROPERTIES:
@@ -71,15 +72,15 @@ def envelope_of(message: dict[str, Any], body: str | bytes) -> Envelope:
         body,
         message.get("content-type"),
         message.get("content-encoding"),
-        _sharing(message.get("headers") or {}),
-        _sharing(properties),
+        _interned(message.get("headers") or {}),
+        _interned(properties),
     )
 
 
-def _sharing(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """``fields`` with their texts interned, so that messages that are kept at the same time share equal ones.
+def _interned(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``fields`` with their strings interned, so that messages in memory share equal strings.
 
-    That saves 2 KB for each message. (A hook of the JSON decoder would also intern texts that are thrown away at once,
-    and take as long as the decoding.)
+    This saves 2 KB per message. (A JSON decoder hook would also intern strings that are discarded immediately, and take
+    as long as the decoding itself.)
     """
     return {intern(name): intern(value) if type(value) is str else value for name, value in fields.items()}

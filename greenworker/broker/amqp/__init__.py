@@ -1,1 +1,1 @@
-"""RabbitMQ, over kombu's pyamqp transport, with our own faster code for task messages."""
+"""The RabbitMQ driver: kombu's pyamqp transport, with a fast path of our own for task messages."""

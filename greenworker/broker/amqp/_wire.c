@@ -1,27 +1,28 @@
-/* What costs most of a message's way in and out, compiled: its frames, its properties and its headers.
+/* Compiled versions of the hot spots in receiving and publishing a message: its frames, properties and headers.
  *
- * connection.py and codec.py do the same in Python, say why, and are the reference; tests compare them.
+ * The Python code in connection.py and codec.py is the reference implementation and explains the design. Tests compare
+ * the two.
  *
- * Rules this file keeps:
- * - Every read of `data` is checked against its end. A slice that reaches beyond it is cut, as Python does.
- * - What is rare is left to Python: `take_delivery` returns None for all but a whole delivery to one of our consumers,
- *   and `decode_properties` calls `rare(data, at)` for field kinds that Celery's messages do not have. `encode_header`
- *   returns None for a message that has one of these, or that cannot be sent.
+ * Invariants:
+ * - Every read of `data` is bounds-checked. A slice that extends past the end is truncated, as in Python.
+ * - Rare cases are left to Python. `take_delivery` returns None for anything but a complete delivery to one of our
+ *   consumers. `decode_properties` calls `rare(data, at)` for field types that Celery's messages do not use.
+ *   `encode_header` returns None for a message that has such a field or cannot be sent.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
 
 #if SIZEOF_SIZE_T < 8
-#error "sizes on the wire have 32 bits and places in the data are signed: on this machine Python does it alone"
+#error "32-bit wire sizes would overflow signed offsets on this platform; the Python implementation is used instead"
 #endif
 
-/* As in codec.py: how many header names and texts are remembered, and how long such a text may be. */
+/* As in codec.py: the cache sizes for header names and strings, and the maximum length of a cached string. */
 #define MAX_NAMES 1000
 #define MAX_TEXTS 1000
 #define MAX_TEXT_BYTES 64
-#define MAX_READ_LEVELS 400 /* of tables and arrays that are read; Python's own limit depends on its version */
-#define MAX_LEVELS 32 /* of tables and arrays in the headers that are written here */
+#define MAX_READ_LEVELS 400 /* nesting depth when reading; Python's own limit depends on its version */
+#define MAX_LEVELS 32 /* nesting depth of the headers that are written here */
 
 #define BASIC_CLASS 60
 #define HEADERS 0x2000
@@ -39,12 +40,12 @@ typedef struct {
 static PyObject *read_table(Reader *reader, Py_ssize_t *at);
 static PyObject *read_array(Reader *reader, Py_ssize_t *at);
 
-/* A big-endian number of `size` bytes; sets ValueError and returns 0 where the data end before it does. */
+/* Read a big-endian number of `size` bytes. Set ValueError and return 0 if the data is truncated. */
 static uint64_t read_number(Reader *reader, Py_ssize_t at, int size)
 {
     uint64_t number = 0;
     if (at > reader->length - size) {
-        PyErr_SetString(PyExc_ValueError, "the properties end within a number");
+        PyErr_SetString(PyExc_ValueError, "the properties end in the middle of a number");
         return 0;
     }
     for (int i = 0; i < size; i++)
@@ -59,7 +60,7 @@ static PyObject *slice(Reader *reader, Py_ssize_t start, Py_ssize_t stop)
     return PyBytes_FromStringAndSize((const char *)reader->bytes + start, stop - start);
 }
 
-/* `raw` as text, shared with earlier messages. Takes the reference to `raw`. */
+/* Return `raw` as a str, shared with earlier messages. Steals the reference to `raw`. */
 static PyObject *shared_text(Reader *reader, PyObject *raw)
 {
     PyObject *text;
@@ -81,7 +82,7 @@ static PyObject *shared_text(Reader *reader, PyObject *raw)
     return text;
 }
 
-/* A long string's value: bytes where it is no UTF-8. */
+/* Read a long string. Return bytes if it is not valid UTF-8. */
 static PyObject *read_long_string(Reader *reader, Py_ssize_t *at)
 {
     Py_ssize_t start = *at + 4, size = (Py_ssize_t)read_number(reader, *at, 4);
@@ -154,7 +155,7 @@ static PyObject *read_value(Reader *reader, Py_ssize_t *at)
 static int enter_level(Reader *reader)
 {
     if (reader->level >= MAX_READ_LEVELS) {
-        PyErr_SetString(PyExc_RecursionError, "a header has too many levels of tables");
+        PyErr_SetString(PyExc_RecursionError, "a header is nested too deeply");
         return -1;
     }
     if (Py_EnterRecursiveCall(" in a header"))
@@ -229,7 +230,7 @@ static PyObject *read_table(Reader *reader, Py_ssize_t *at)
     return table;
 }
 
-/* Whether `text` stands at `at`, after its length in `prefix` bytes. */
+/* Return whether `text` is at `at`, preceded by its length in `prefix` bytes. */
 static int has_text(Reader *reader, Py_ssize_t at, int prefix, PyObject *text)
 {
     Py_ssize_t size = 0;
@@ -242,7 +243,7 @@ static int has_text(Reader *reader, Py_ssize_t at, int prefix, PyObject *text)
            memcmp(reader->bytes + at + prefix, PyUnicode_1BYTE_DATA(text), size) == 0;
 }
 
-/* Whether the value at `at` is `value`, if that is one which messages can share; then `at` is moved behind it. */
+/* Return whether the value at `at` equals `value` and can be shared between messages. If so, advance `at` past it. */
 static int has_value(Reader *reader, Py_ssize_t *at, PyObject *value)
 {
     if (*at >= reader->length)
@@ -258,8 +259,7 @@ static int has_value(Reader *reader, Py_ssize_t *at, PyObject *value)
     return 0;
 }
 
-/* The table at `at` as a copy of `model` with other values. Returns NULL if it has other names, or with an exception.
- */
+/* Read the table at `at` as a copy of `model` with new values. Return NULL if its names differ, or on error. */
 static PyObject *read_similar_table(Reader *reader, Py_ssize_t *at, PyObject *model)
 {
     Py_ssize_t place = 0, next = *at + 4, end = next + (Py_ssize_t)read_number(reader, *at, 4);
@@ -289,7 +289,7 @@ static PyObject *read_similar_table(Reader *reader, Py_ssize_t *at, PyObject *mo
     return table;
 }
 
-/* Most messages have the headers of the message before, in the same order, and half of their values. */
+/* Most messages have the same headers as the previous one, in the same order, and half of the same values. */
 static PyObject *read_headers(Reader *reader, Py_ssize_t *at)
 {
     PyObject *headers = NULL, *model = PyList_GET_ITEM(reader->last, 0);
@@ -342,8 +342,8 @@ static struct {
 };
 #define PROPERTY_COUNT (sizeof PROPERTIES / sizeof PROPERTIES[0])
 
-/* decode_properties(names, texts, last, rare, stock, data): see PropertyDecoder.decode. `last` is a list whose one item
- * is the headers of the message before, if any. `stock(data)` reads data with a second word of flags, which nobody sends.
+/* decode_properties(names, texts, last, rare, stock, data): see PropertyDecoder.decode. `last` is a one-item list that
+ * holds the previous message's headers, if any. `stock(data)` handles a second flags word, which no client sends.
  */
 static PyObject *decode_properties(PyObject *module, PyObject *args)
 {
@@ -378,14 +378,14 @@ static PyObject *decode_properties(PyObject *module, PyObject *args)
     return found;
 }
 
-/* One frame; `size` is that of its payload, which begins at `start`. */
+/* One frame. Its payload starts at `start` and has `size` bytes. */
 typedef struct {
     int kind;
     unsigned int channel;
     Py_ssize_t start, size, end;
 } Frame;
 
-/* False where there is no whole frame at `at`, or its end mark is wrong. */
+/* Return false if there is no complete frame at `at`, or its frame-end byte is wrong. */
 static int find_frame(const unsigned char *bytes, Py_ssize_t length, Py_ssize_t at, Frame *frame)
 {
     if (length - at < 8)
@@ -399,8 +399,8 @@ static int find_frame(const unsigned char *bytes, Py_ssize_t length, Py_ssize_t 
     return frame->end <= length && bytes[7 + frame->size] == 0xCE;
 }
 
-/* take_delivery(data, at, sinks): the delivery whose frames begin at `at`, as (where it ends, sink, tag, redelivered,
- * route, properties, body). None if it is not all there, has a body in several frames, or is for nobody in `sinks`.
+/* take_delivery(data, at, sinks): return the delivery that starts at `at` as (end offset, sink, tag, redelivered, route,
+ * properties, body). Return None if it is incomplete, has a multi-frame body, or its consumer is not in `sinks`.
  */
 static PyObject *take_delivery(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
@@ -419,7 +419,7 @@ static PyObject *take_delivery(PyObject *module, PyObject *const *args, Py_ssize
     at = PyLong_AsSsize_t(args[1]);
     if (at < 0) {
         if (!PyErr_Occurred())
-            PyErr_SetString(PyExc_ValueError, "expected a place in data");
+            PyErr_SetString(PyExc_ValueError, "expected an offset within data");
         return NULL;
     }
     if (!find_frame(bytes, length, at, &method) || method.kind != 1 || method.size < 5 ||
@@ -457,16 +457,16 @@ static PyObject *take_delivery(PyObject *module, PyObject *const *args, Py_ssize
                          bytes + body.start, body.size);
 }
 
-/* Bytes that are being written. */
+/* An output buffer. */
 typedef struct {
     unsigned char *bytes;
     Py_ssize_t length, room;
 } Writer;
 
-/* What became of a value: written; left to Python; or failed, with an exception set. */
+/* The result of writing a value: written, left to Python, or failed with an exception set. */
 typedef enum { WRITTEN, RARE, FAILED } Written;
 
-/* Where the next `size` bytes go; NULL with an exception set if there is no memory. */
+/* Reserve `size` bytes and return their address, or NULL with an exception set if out of memory. */
 static unsigned char *take_room(Writer *writer, Py_ssize_t size)
 {
     if (writer->room - writer->length < size) {
@@ -489,7 +489,7 @@ static void put_number(unsigned char *at, uint32_t number)
         at[i] = number & 0xff;
 }
 
-/* `text` in UTF-8, with its length in front in `prefix` bytes: 1 for names and properties, 4 for values in tables. */
+/* Write `text` as UTF-8, preceded by its length in `prefix` bytes: 1 for names and properties, 4 for table values. */
 static Written write_text(Writer *writer, PyObject *text, int prefix)
 {
     PyObject *encoded = NULL;
@@ -524,8 +524,8 @@ static Written write_text(Writer *writer, PyObject *text, int prefix)
 
 static Written write_value(Writer *writer, PyObject *value, int levels);
 
-/* The items of a list or tuple. `levels`, here and below: how many levels of tables and arrays may be in it. Deeper
- * ones are left to Python, whose recursion has a limit.
+/* Write the items of a list or tuple. Here and below, `levels` is the remaining nesting depth. Deeper values are left
+ * to Python, which has a recursion limit.
  */
 static Written write_items(Writer *writer, PyObject *array, int levels)
 {
@@ -548,7 +548,7 @@ static Written write_fields(Writer *writer, PyObject *table, int levels)
     return written;
 }
 
-/* A dict as a table, or a list or tuple as an array: its size in bytes, then what is in it. */
+/* Write a dict as a table, or a list or tuple as an array: the size in bytes, then the content. */
 static Written write_container(Writer *writer, PyObject *container, int levels)
 {
     Py_ssize_t start = writer->length;
@@ -586,7 +586,7 @@ static Written write_byte(Writer *writer, int byte)
     return WRITTEN;
 }
 
-/* A value in a table or array: its kind, then itself. */
+/* Write a value in a table or array: the type tag, then the value. */
 static Written write_value(Writer *writer, PyObject *value, int levels)
 {
     int is_table = PyDict_CheckExact(value);
@@ -635,11 +635,11 @@ static Written write_property(Writer *writer, unsigned int flag, PyObject *value
     }
 }
 
-/* A content header. `values` are the content type, its encoding, the headers, and a dict with all other properties. */
+/* Write a content header. `values` are the content type, the encoding, the headers and a dict of other properties. */
 static Written write_content_header(Writer *writer, PyObject *const *values, uint32_t body_bytes)
 {
     unsigned int flags = 0;
-    unsigned char *at = take_room(writer, 14); /* class, weight, 8 bytes for the size of the body, property flags */
+    unsigned char *at = take_room(writer, 14); /* class, weight, 8-byte body size, property flags */
     if (at == NULL)
         return FAILED;
     memset(at, 0, 14);
@@ -664,8 +664,8 @@ static Written write_content_header(Writer *writer, PyObject *const *values, uin
     return WRITTEN;
 }
 
-/* encode_header(content_type, content_encoding, headers, properties, body_bytes): see FrameEncoder._header; None where
- * Python has to do it.
+/* encode_header(content_type, content_encoding, headers, properties, body_bytes): see FrameEncoder._header. Return
+ * None if Python has to encode it.
  */
 static PyObject *encode_header(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {

@@ -1,15 +1,15 @@
-"""Beat's lease and progress on RabbitMQ. Both are in one message, the token, in a queue with a single active consumer.
+"""Beat's lease and progress on RabbitMQ. Both live in one message, the token, in a single-active-consumer queue.
 
-The node to which the token is delivered has the lease. When its connection ends, RabbitMQ delivers the token to another
-node at once. The token contains the progress of each periodic task. To send tasks, the node publishes their messages
-and a new token in one transaction, over the same connection. So if it dies, both are there or neither is; and if it
-stood still for so long that RabbitMQ has closed the connection, it cannot send anything more. There is one exception:
-if the connection breaks during the commit, nobody knows whether the messages were published. Then they are sent again,
-with the same ids and a header that says so.
+The node that the token is delivered to holds the lease. When its connection closes, RabbitMQ immediately delivers the
+token to another node. The token contains the progress of each periodic task. To send tasks, the node publishes their
+messages and a new token in one transaction on that same connection. So if the node dies, either both are published or
+neither is, and if it stalls until RabbitMQ closes the connection, it can no longer send anything. The one exception: if
+the connection breaks during the commit, it is unknown whether the messages were published. They are then sent again
+with the same ids and a header that marks them as possible duplicates.
 
-Each node adds an empty token when it connects, so that there always is one. The active consumer receives all tokens and
-keeps the newest. There is a copy of the token in another queue, which holds only one message: from that, nodes without
-the lease can read the progress.
+Each node adds an empty token when it connects, so there is always at least one. The active consumer receives all tokens
+and keeps the newest. A second queue, limited to one message, holds a copy of the token, from which nodes without the
+lease read the progress.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ from greenworker.protocol.redelivery import sent_again
 
 QUEUE_PREFIX = "greenworker.beat."
 Route = tuple[str, str]  # exchange, routing key
-RENEW_INTERVAL = 60.0  # seconds until the token is replaced: RabbitMQ closes channels with a message unacked for 30 min
-FIRST_TOKEN_TIMEOUT = 0.5  # seconds that a node waits for the token when it connects; after that, another node has it
-TURN = 100  # messages that are written before other green threads may run
-COPY_LOOKS = 10  # before a queue without a copy counts as empty: one node at a time can read it
-COPY_NAP = 0.02  # seconds between two looks
+RENEW_INTERVAL = 60.0  # seconds until the token is replaced; RabbitMQ closes a channel after 30 min without an ack
+FIRST_TOKEN_TIMEOUT = 0.5  # seconds to wait for the token after connecting, before assuming another node has it
+YIELD_EVERY = 100  # messages written between yields to other greenlets
+COPY_READ_ATTEMPTS = 10  # before concluding that there is no copy; only one node can read it at a time
+COPY_RETRY_DELAY = 0.02  # seconds between attempts
 
 
 @record
 class Token:
-    """The content of a token. Of several, the one with the highest ``number`` is valid.
+    """The content of a token. If there are several, the one with the highest ``number`` is valid.
 
-    ``doubtful``: the periodic tasks whose next message may have been sent already. ``tag``: the token's delivery tag.
+    ``doubtful``: the periodic tasks whose next message may already have been sent. ``tag``: the token's delivery tag.
     """
 
     number: int = 0
@@ -60,24 +60,24 @@ class Token:
     tag: int = 0
 
     @classmethod
-    def of(cls, message: Any) -> Token:
-        """The token in a py-amqp message."""
+    def from_message(cls, message: Any) -> Token:
+        """Parse a token from a py-amqp message."""
         content = json.loads(message.body)
         progress = {name: Progress.parse(text) for name, text in content["progress"].items()}
         return cls(content["number"], progress, frozenset(content.get("doubtful", ())), message.delivery_tag)
 
     def outgoing(self, queue: QueueSpec) -> Outgoing:
-        """The message with this token, for ``queue``."""
+        """Return this token as a message for ``queue``."""
         progress = {name: str(each) for name, each in self.progress.items()}
         body = json.dumps({"number": self.number, "progress": progress, "doubtful": sorted(self.doubtful)})
         return Outgoing(Envelope(body, "application/json", "utf-8", {}, {}), queue.name, queue=queue)
 
 
 @record
-class Doubt:
-    """A commit during which the connection broke: that of the token ``number``.
+class InDoubtCommit:
+    """A commit of token ``number`` during which the connection broke.
 
-    ``before``: the progress of the periodic tasks whose messages were in it, as it was before.
+    ``before`` is the previous progress of the periodic tasks whose messages were in that commit.
     """
 
     number: int
@@ -85,34 +85,34 @@ class Doubt:
 
 
 class AmqpBeatStore:
-    """Implements broker/beat.BeatStore."""
+    """The BeatStore (broker/beat.py) for RabbitMQ."""
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: BeatOptions) -> None:
         self._urls = tuple(urls)
-        # RabbitMQ closes the connection of a node that is silent for two to three heartbeats, because it stands still.
+        # RabbitMQ disconnects a stalled node after two to three missed heartbeats.
         self._connecting = dataclasses.replace(connecting, heartbeat=math.ceil(options.lease_timeout / 3))
         self._reply_timeout = options.lease_timeout
         name = f"{QUEUE_PREFIX}{options.app}"
         self._queue = QueueSpec(name, arguments={"x-single-active-consumer": True}, own=True)
         self._copies = QueueSpec(f"{name}.progress", arguments={"x-max-length": 1}, own=True)
         self._connection: Connection | None = None
-        self._consuming: Any = None  # the channel that tokens come over
-        self._reading: Any = None  # the channel for the copy
+        self._token_channel: Any = None  # the channel that tokens arrive on
+        self._copy_channel: Any = None  # the channel for reading the copy
         self._transactions: _Transactions | None = None
-        self._tokens: list[Token] = []  # delivered to us and not acked; if there is one, we have the lease
-        self._token = Token()  # the newest that we have written or read
+        self._tokens: list[Token] = []  # delivered and unacked; we hold the lease if there is one
+        self._token = Token()  # the newest token we have written or read
         self._renew_at = 0.0  # monotonic
-        self._doubt: Doubt | None = None
+        self._in_doubt: InDoubtCommit | None = None
 
     def lead(self) -> bool:
         try:
-            if self._consuming is None:
+            if self._token_channel is None:
                 self._join()
-            # A round trip proves that the connection is alive, and handles deliveries that came before the reply.
-            self._consuming.queue_declare(self._queue.name, passive=True)
+            # A round trip proves that the connection is alive, and handles the deliveries that precede the reply.
+            self._token_channel.queue_declare(self._queue.name, passive=True)
             self._keep_newest()
-            if self._tokens and self._doubt is not None:
-                self._go_back(self._doubt)
+            if self._tokens and self._in_doubt is not None:
+                self._roll_back(self._in_doubt)
             if self._tokens and time.monotonic() >= self._renew_at:
                 self._write(self._token.progress, self._token.doubtful)
         except (OSError, AMQPError) as exc:
@@ -120,7 +120,7 @@ class AmqpBeatStore:
         return bool(self._tokens)
 
     def progress(self) -> dict[str, Progress]:
-        return dict(self._token.progress if self._tokens else self._copy().progress)
+        return dict(self._token.progress if self._tokens else self._read_copy().progress)
 
     def begin(self, progress: Mapping[str, Progress]) -> bool:
         if not self._tokens:
@@ -145,19 +145,19 @@ class AmqpBeatStore:
         except (ChannelError, MissingQueueError) as exc:
             raise not_published(str(exc), _messages(ticks)) from exc
         except (OSError, AMQPError) as exc:
-            self._doubt = Doubt(self._token.number + 1, {tick.name: before[tick.name] for tick in ticks})
+            self._in_doubt = InDoubtCommit(self._token.number + 1, {tick.name: before[tick.name] for tick in ticks})
             raise self._lost(exc) from exc
         if refused:
             exchange, routing_key = min(returned)
             raise not_published(
-                f"no queue takes exchange {exchange!r}, routing key {routing_key!r}: declare the queue, or bind it",
+                f"no queue is bound to exchange {exchange!r} with routing key {routing_key!r}: declare or bind one",
                 _messages(refused),
             )
         return True
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
-        self._consuming = self._reading = self._transactions = None
+        self._token_channel = self._copy_channel = self._transactions = None
         self._tokens, self._token, self._renew_at = [], Token(), 0.0
         if connection is not None:
             connection.leave()
@@ -172,8 +172,8 @@ class AmqpBeatStore:
         connection = self._connected()
         self._transactions = _Transactions(connection)
         self._transactions.commit([Token().outgoing(self._queue)])
-        self._consuming = connection.channel()
-        self._consuming.basic_consume(self._queue.name, callback=self._on_token)
+        self._token_channel = connection.channel()
+        self._token_channel.basic_consume(self._queue.name, callback=self._on_token)
         deadline = time.monotonic() + FIRST_TOKEN_TIMEOUT
         while not self._tokens and (left := deadline - time.monotonic()) > 0:
             try:
@@ -182,12 +182,12 @@ class AmqpBeatStore:
                 return
 
     def _lost(self, exc: Exception) -> BrokerError:
-        """Give up the connection after ``exc``, and return the error to raise."""
+        """Close the connection after ``exc``, and return the error to raise."""
         self.close()
-        return BrokerError(f"beat's connection to RabbitMQ is lost: {exc}")
+        return BrokerError(f"beat lost its connection to RabbitMQ: {exc}")
 
     def _on_token(self, message: Any) -> None:
-        self._tokens.append(Token.of(message))
+        self._tokens.append(Token.from_message(message))
 
     def _keep_newest(self) -> None:
         if not self._tokens:
@@ -195,19 +195,19 @@ class AmqpBeatStore:
         newest = max(self._tokens, key=lambda token: token.number)
         for token in self._tokens:
             if token is not newest:
-                self._consuming.basic_ack(token.tag)
+                self._token_channel.basic_ack(token.tag)
         self._tokens = [newest]
         if newest.number > self._token.number:
             self._token = newest
 
-    def _go_back(self, doubt: Doubt) -> None:
-        """Restore the progress from before the commit in ``doubt``, so that its messages are sent again.
+    def _roll_back(self, doubt: InDoubtCommit) -> None:
+        """Restore the progress from before the ``doubt`` commit, so that its messages are sent again.
 
-        Not if another node has written a token since: that one has continued from the progress that it found.
+        Skip this if another node has written a token since, because that node continued from the progress it found.
         """
         if self._token.number <= doubt.number:
             self._write({**self._token.progress, **doubt.before}, self._token.doubtful | doubt.before.keys())
-        self._doubt = None
+        self._in_doubt = None
 
     def _write(
         self,
@@ -215,7 +215,7 @@ class AmqpBeatStore:
         doubtful: frozenset[str] = frozenset(),
         messages: Sequence[Outgoing] = (),
     ) -> set[Route]:
-        """Publish ``messages`` and a new token; returns the routes of messages that no queue took."""
+        """Publish ``messages`` and a new token. Return the routes of unroutable messages."""
         assert self._transactions is not None
         token = Token(self._token.number + 1, progress, doubtful)
         returned = self._transactions.commit([*messages, token.outgoing(self._queue), token.outgoing(self._copies)])
@@ -223,30 +223,30 @@ class AmqpBeatStore:
         self._renew_at = time.monotonic() + RENEW_INTERVAL
         return returned
 
-    def _copy(self) -> Token:
-        """Read the copy of the token, which stays in its queue."""
+    def _read_copy(self) -> Token:
+        """Read the copy of the token, leaving it in its queue."""
         try:
-            for _ in range(COPY_LOOKS):
-                copies = self._copies_there()
+            for _ in range(COPY_READ_ATTEMPTS):
+                copies = self._peek_copies()
                 if copies:
                     return max(copies, key=lambda token: token.number)
-                time.sleep(COPY_NAP)
+                time.sleep(COPY_RETRY_DELAY)
         except NotFound:  # beat has never run
-            self._reading = None  # RabbitMQ has closed the channel
+            self._copy_channel = None  # RabbitMQ has closed the channel
         except (OSError, AMQPError) as exc:
             self.close()
-            raise BrokerError(f"how far the periodic tasks have come cannot be read from RabbitMQ: {exc}") from exc
+            raise BrokerError(f"cannot read the progress of the periodic tasks from RabbitMQ: {exc}") from exc
         return Token()
 
-    def _copies_there(self) -> list[Token]:
-        """Usually one. None if another node is reading it just now."""
-        if self._reading is None:
-            self._reading = self._connected().channel()
+    def _peek_copies(self) -> list[Token]:
+        """Return the copies in the queue: usually one, or none while another node is reading it."""
+        if self._copy_channel is None:
+            self._copy_channel = self._connected().channel()
         copies = []
-        while (message := self._reading.basic_get(self._copies.name)) is not None:
-            copies.append(Token.of(message))
+        while (message := self._copy_channel.basic_get(self._copies.name)) is not None:
+            copies.append(Token.from_message(message))
         if copies:
-            self._reading.basic_recover(requeue=True)  # puts them back
+            self._copy_channel.basic_recover(requeue=True)
         return copies
 
 
@@ -255,7 +255,7 @@ def _route(message: Outgoing) -> Route:
 
 
 def _messages(ticks: Sequence[Tick], doubtful: Collection[str] = ()) -> list[Outgoing]:
-    """The messages of ``ticks``; those of ``doubtful`` tasks get a header which says that they may be there already."""
+    """Return the messages of ``ticks``, marking those of ``doubtful`` tasks as possible duplicates."""
     return [_sent_again(message) if tick.name in doubtful else message for tick in ticks for message in tick.messages]
 
 
@@ -264,7 +264,7 @@ def _sent_again(message: Outgoing) -> Outgoing:
 
 
 class _Transactions:
-    """A channel on which several messages are published together or not at all."""
+    """A channel that publishes groups of messages atomically."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -274,21 +274,21 @@ class _Transactions:
         self._returned: set[Route] = set()
 
     def commit(self, messages: Sequence[Outgoing]) -> set[Route]:
-        """Publish all ``messages``; returns the routes of those that no queue took.
+        """Publish all ``messages`` and return the routes of the unroutable ones.
 
-        Raises ChannelError or MissingQueueError if RabbitMQ refuses one. Then none is published.
+        Raise ChannelError or MissingQueueError if RabbitMQ refuses one, in which case none is published.
         """
         for message in messages:
             if message.queue is not None and message.queue.name not in self._declared:
                 declare(self._connection, message.queue)
                 self._declared.add(message.queue.name)
         self._returned = set()
-        self._channel.tx_select()  # every time, since py-amqp opens the channel again after an error
+        self._channel.tx_select()  # every time, because py-amqp reopens the channel after an error
         for number, message in enumerate(messages, 1):
             self._channel.basic_publish(
                 stock_message(message.envelope), message.exchange, message.routing_key, mandatory=message.mandatory
             )
-            if number % TURN == 0:
+            if number % YIELD_EVERY == 0:
                 let_others_run()
         self._channel.tx_commit()
         if self._returned:
@@ -300,7 +300,7 @@ class _Transactions:
 
 
 def stock_message(envelope: Envelope) -> amqp.Message:
-    """``envelope`` as a message of py-amqp, durable unless its properties say otherwise."""
+    """Convert ``envelope`` to a py-amqp message, which is persistent unless its properties say otherwise."""
     body, content_encoding = envelope.body, envelope.content_encoding
     if isinstance(body, str):
         content_encoding = content_encoding or "utf-8"

@@ -1,10 +1,10 @@
-"""Reads all messages of a queue on RabbitMQ, where messages can only be read by having them delivered.
+"""Browses a RabbitMQ queue. The only way to read messages is to have them delivered.
 
-They are received but not acked, so nobody else sees them until ``Browser.put_back`` is called. In a classic queue they
-are then at their old places, in a quorum queue in any order. Quorum queues also count the deliveries of each message.
+Messages are received but not acked, so they are invisible to other clients until ``Browser.release`` is called. A
+classic queue then restores their order, but a quorum queue does not. Quorum queues also count each delivery.
 
-To get 110,000 messages one by one takes half a minute. So they are consumed, each block of them over a channel of its
-own, since RabbitMQ looks for an acked message among all unacked ones of the channel.
+Fetching 110,000 messages one at a time takes half a minute, so they are consumed instead. Each block of messages gets
+its own channel, because RabbitMQ scans all of a channel's unacked messages for every ack.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from greenworker.broker.amqp.codec import make_decoder
 from greenworker.broker.amqp.connection import Connection
 from greenworker.errors import BrokerError
 
-BLOCK = 2_000  # messages over one channel, unless that would take more than CHANNELS
-CHANNELS = 1_000
-LARGEST_BLOCK = 65_535  # basic.qos counts in 16 bits
-SILENCE = 0.1  # seconds without a message after which the broker is asked whether there are more
-CONSUMER = "browser"  # the consumer's tag
-CLOSE_PAUSE = 0.05  # seconds: quorum queues lose acks that come right before their channel is closed
+BLOCK_SIZE = 2_000  # messages per channel, unless that would take more than MAX_CHANNELS
+MAX_CHANNELS = 1_000
+MAX_BLOCK_SIZE = 65_535  # basic.qos has a 16-bit count
+IDLE_TIMEOUT = 0.1  # seconds without a message before we ask the broker whether there are more
+CONSUMER_TAG = "browser"  # the consumer tag
+CLOSE_PAUSE = 0.05  # seconds; quorum queues lose acks sent just before their channel closes
 
 
 class Block:
-    """The channel of some messages, whose tags are 1, 2, 3 and so on."""
+    """The channel that holds a block of messages, whose tags are 1, 2, 3 and so on."""
 
     def __init__(self, channel: Any) -> None:
         self.channel = channel
         self._acked_to = 0
 
     def ack(self, tags: Sequence[int]) -> None:
-        """Delete messages. ``tags`` rise. Those that follow what was acked before are acked together."""
+        """Delete messages by ascending ``tags``. A run that continues the acked prefix is acked in one method."""
         before = self._acked_to
         singles = [tag for number, tag in enumerate(tags, before + 1) if tag != number]
         if len(singles) < len(tags):
@@ -49,112 +49,112 @@ class Block:
 
 
 @record
-class Found:
-    """A message that was read, and is decoded when ``content`` is. Its ``block`` deletes it by its ``tag``."""
+class BrowsedMessage:
+    """A browsed message. ``content`` decodes it on demand, and ``block`` deletes it by ``tag``."""
 
     block: Block
     tag: int
-    route: bytes  # exchange and routing key, two short strings
+    route: bytes  # exchange and routing key, as short strings
     content: Received
 
     @property
     def routing_key(self) -> str:
-        """The routing key that it came with."""
+        """The routing key that the message was delivered with."""
         return self.route[2 + self.route[0] :].decode("utf-8", "replace")
 
 
 class Browser:
-    """Used by one caller, over a connection that nobody else uses. All methods may raise py-amqp's errors and OSError.
+    """Browses queues on a dedicated connection. Not thread-safe.
 
-    If one does, the connection must be closed.
+    Every method may raise py-amqp's errors or OSError, after which the connection must be closed.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._questions = connection.channel()
+        self._query_channel = connection.channel()
         self._decode = make_decoder().decode
         self._blocks: list[Block] = []
-        self._came: deque[Found] = deque()
+        self._received: deque[BrowsedMessage] = deque()
 
     def count(self, queue: str) -> int | None:
-        """How many messages of the queue nobody has taken; None if there is no such queue."""
+        """Return the number of ready messages in the queue, or None if it does not exist."""
         try:
-            return int(self._questions.queue_declare(queue, passive=True).message_count)
-        except NotFound:  # py-amqp has opened the channel again
+            return int(self._query_channel.queue_declare(queue, passive=True).message_count)
+        except NotFound:  # py-amqp has reopened the channel
             return None
 
     def purge(self, queue: str) -> int:
-        """Delete what nobody has taken from a queue; returns how many messages there were."""
+        """Delete the ready messages of a queue, and return how many there were."""
         try:
-            return int(self._questions.queue_purge(queue))
+            return int(self._query_channel.queue_purge(queue))
         except NotFound:
             return 0
 
-    def read(self, queue: str) -> Iterator[Found]:
-        """The messages that are in the queue now."""
+    def read(self, queue: str) -> Iterator[BrowsedMessage]:
+        """Yield the messages that are currently in the queue."""
         left = self.count(queue) or 0
-        size = min(LARGEST_BLOCK, max(BLOCK, left // CHANNELS + 1))
+        size = min(MAX_BLOCK_SIZE, max(BLOCK_SIZE, left // MAX_CHANNELS + 1))
         while left > 0:
             wanted = min(size, left)
-            came = 0
-            for found in self._consume(queue, wanted):
-                came += 1
-                yield found
-            if came < wanted:
+            received = 0
+            for message in self._consume(queue, wanted):
+                received += 1
+                yield message
+            if received < wanted:
                 return
-            left -= came
+            left -= received
 
     def put_back(self) -> None:
-        """Have the broker put back what was read and not deleted."""
+        """Requeue all messages that were read and not deleted."""
         blocks, self._blocks = self._blocks, []
         for block in blocks:
-            block.channel.basic_qos(0, 1, False)  # for its reply: then all acks have arrived
+            block.channel.basic_qos(0, 1, False)  # a round trip: its reply means that all acks have arrived
         if blocks:
             time.sleep(CLOSE_PAUSE)
         for block in blocks:
-            key = _sink_key(block.channel)  # a closed channel has no number
+            key = _sink_key(block.channel)  # a closed channel has no id
             block.channel.close()
             del self._connection.sinks[key]
-        self._came.clear()
+        self._received.clear()
 
-    def _consume(self, queue: str, wanted: int) -> Iterator[Found]:
-        """Up to ``wanted`` messages, over a new channel."""
+    def _consume(self, queue: str, wanted: int) -> Iterator[BrowsedMessage]:
+        """Yield up to ``wanted`` messages from a new channel."""
         block = Block(self._connection.channel())
         self._blocks.append(block)
-        channel, came = block.channel, self._came
-        reads = True
+        channel, received = block.channel, self._received
+        reading = True
 
-        def take(tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
-            if reads:  # else the caller has found what it looked for, and the rest is put back
-                came.append(Found(block, tag, route, Received(self._decode, properties, body)))
+        def on_message(tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
+            if reading:  # otherwise the caller has stopped iterating, and the rest is requeued later
+                received.append(BrowsedMessage(block, tag, route, Received(self._decode, properties, body)))
 
-        self._connection.sinks[_sink_key(channel)] = take
+        self._connection.sinks[_sink_key(channel)] = on_message
         channel.basic_qos(0, wanted, False)
-        channel.basic_consume(queue, CONSUMER)
-        heard_at = time.monotonic()
+        channel.basic_consume(queue, CONSUMER_TAG)
+        received_at = time.monotonic()
         try:
             while wanted > 0:
-                if came:
+                if received:
                     wanted -= 1
-                    yield came.popleft()
-                    heard_at = time.monotonic()
+                    yield received.popleft()
+                    received_at = time.monotonic()
                 elif not self._wait(channel, queue):
                     return
-                elif time.monotonic() - heard_at > self._connection.reply_timeout:
+                elif time.monotonic() - received_at > self._connection.reply_timeout:
                     raise BrokerError(f"queue {queue} has messages, but RabbitMQ does not deliver them")
         finally:
-            reads = False
+            reading = False
 
     def _wait(self, channel: Any, queue: str) -> bool:
-        """Wait a moment for messages. Returns False if there are no more."""
+        """Wait briefly for messages. Return False if there are no more."""
         try:
-            self._connection.drain_events(timeout=SILENCE)
+            self._connection.drain_events(timeout=IDLE_TIMEOUT)
         except TimeoutError:
             if not self.count(queue):
-                channel.basic_qos(0, 1, False)  # what was on its way comes before its reply
-                return bool(self._came)
+                channel.basic_qos(0, 1, False)  # a round trip: messages in transit arrive before its reply
+                return bool(self._received)
         return True
 
 
 def _sink_key(channel: Any) -> tuple[int, bytes]:
-    return channel.channel_id, CONSUMER.encode()
+    return channel.channel_id, CONSUMER_TAG.encode()

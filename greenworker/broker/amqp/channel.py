@@ -1,20 +1,20 @@
-"""The channels over which task messages come, and on which they are settled.
+"""The channels on which task messages are received and settled.
 
-RabbitMQ limits unsettled messages either for a whole channel, whose consumers share the limit, or for each consumer
-(its window). A window is fixed when the consumer starts. To change it, a new consumer is started with the new window,
-and then the old one is cancelled: that leaves neither a gap nor duplicates.
+RabbitMQ limits unsettled messages either per channel, where the consumers share the limit, or per consumer (its
+window). A window is fixed when the consumer starts. To change it, we start a new consumer with the new window and then
+cancel the old one, which causes neither a gap nor duplicates.
 
-Settlements wait in the channel, and go out together, in one write for all channels. Rules that they keep:
+Settlements are buffered per channel and flushed for all channels in a single write, according to these rules:
 
-* Tags below the lowest unsettled one are settled by one ``multiple`` method, the others by single ones. Single acks in
-  any order cost the broker little while there are up to about 1,000 unacked deliveries. Single requeues cost it much: a
-  classic queue looks for the place of each, and took two minutes for 100,000.
-* The multiple method names a tag that is settled in this very flush. To name one that was settled before is an error
-  (406), which closes the channel.
-* If there are acks and requeues, the fewer ones are written first, each by itself, so that the ``multiple`` method of
-  the others does not cover them. So are all discards, which are rare.
-* The unsettled tags are remembered, whose number the prefetch limits. To remember the settled tags above the lowest
-  unsettled one instead would take more and more memory while a single task runs.
+* Tags below the lowest unsettled tag are settled with one ``multiple`` method, the rest individually. Individual acks
+  in any order are cheap for the broker up to about 1,000 unacked deliveries. Individual requeues are expensive: a
+  classic queue searches for each message's position, and took two minutes for 100,000.
+* The ``multiple`` method must name a tag that is settled in the same flush. Naming an already settled tag is an error
+  (406) that closes the channel.
+* If a flush has both acks and requeues, the smaller group is written first, individually, so that the larger group's
+  ``multiple`` method does not cover it. Discards, which are rare, are also written first.
+* We track the unsettled tags, whose number is bounded by the prefetch. Tracking the settled tags above the lowest
+  unsettled one instead would use unbounded memory while one long task runs.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ UNREADABLE = (struct.error, IndexError, ValueError, FrameSyntaxError, RecursionE
 _METHOD_FRAME = struct.Struct(">BHIHHQBB")  # frame header, class and method, delivery tag, bits, frame end
 _METHOD_BYTES = 13
 _BASIC, _ACK_METHOD, _NACK_METHOD = 60, 80, 120
-# The bits: multiple is 1 in both methods, requeue is 2 in basic.nack. A nack without that one is a discard.
+# Flag bits: multiple is 1 in both methods, and requeue is 2 in basic.nack. A nack without requeue is a discard.
 _SINGLE, _MULTIPLE, _REQUEUE = 0, 1, 2
 _FRAME_END = 0xCE
-_NO_TAG = 1 << 64  # above every delivery tag
+_NO_TAG = 1 << 64  # greater than any delivery tag
 
 
 class Settlements:
-    """The settlements of one channel, which take effect when ``frames`` are written to its connection.
+    """One channel's settlements. They take effect when ``frames`` are written to its connection.
 
-    ``put`` is called from any greenlet or thread (a deque's append is atomic), everything else by the loop.
-    ``bytes``: how many the bodies of its unsettled messages have.
+    ``put`` may be called from any greenlet or thread (deque.append is atomic), everything else only from the consumer
+    loop. ``bytes`` is the total body size of the unsettled messages.
     """
 
     __slots__ = ("_channel_id", "_unsettled", "_waiting", "bytes")
@@ -60,25 +60,25 @@ class Settlements:
         self.bytes = 0
         self._channel_id = channel_id
         self._waiting: deque[tuple[int, Settlement]] = deque()
-        # tag -> size of the body, in the order of delivery: the first is the lowest
+        # tag -> body size, in delivery order, so the first tag is the lowest
         self._unsettled: OrderedDict[int, int] = OrderedDict()
 
     @property
     def unsettled(self) -> int:
-        """How many deliveries have no settlement on the wire yet."""
+        """The number of deliveries whose settlement has not been written yet."""
         return len(self._unsettled)
 
     def delivered(self, tag: int, size: int) -> None:
-        """The broker handed over ``tag``, with a body of ``size`` bytes; tags come in rising order."""
+        """Record the delivery of ``tag`` with a body of ``size`` bytes. Tags must arrive in ascending order."""
         self._unsettled[tag] = size
         self.bytes += size
 
     def put(self, tag: int, settlement: Settlement) -> None:
-        """Settle ``tag`` at the next flush. Only the first settlement of a tag counts."""
+        """Settle ``tag`` at the next flush. Only the first settlement of a tag takes effect."""
         self._waiting.append((tag, settlement))
 
     def frames(self) -> bytes:
-        """The frames for all that waits; nothing waits afterwards."""
+        """Drain the pending settlements and return their frames."""
         if not self._waiting:
             return b""
         acked, requeued, discarded = self._take()
@@ -86,14 +86,14 @@ class Settlements:
         frames = [self._frame(_NACK_METHOD, tag, _SINGLE) for tag in discarded]
         if len(requeued) > len(acked):
             frames += [self._frame(_ACK_METHOD, tag, _SINGLE) for tag in acked]
-            frames += self._together(_NACK_METHOD, requeued, lowest, _REQUEUE)
+            frames += self._batch_frames(_NACK_METHOD, requeued, lowest, _REQUEUE)
         else:
             frames += [self._frame(_NACK_METHOD, tag, _REQUEUE) for tag in requeued]
-            frames += self._together(_ACK_METHOD, acked, lowest, _SINGLE)
+            frames += self._batch_frames(_ACK_METHOD, acked, lowest, _SINGLE)
         return b"".join(frames)
 
-    def _together(self, method: int, tags: list[int], lowest: int, bits: int) -> list[bytes]:
-        """As few frames as possible for ``tags``; ``lowest`` is the lowest unsettled tag."""
+    def _batch_frames(self, method: int, tags: list[int], lowest: int, bits: int) -> list[bytes]:
+        """Return the fewest frames that settle ``tags``. ``lowest`` is the lowest unsettled tag."""
         prefix = [tag for tag in tags if tag < lowest]
         frames = [self._frame(method, tag, bits) for tag in tags if tag > lowest]
         if prefix:
@@ -101,7 +101,7 @@ class Settlements:
         return frames
 
     def _take(self) -> tuple[list[int], list[int], list[int]]:
-        """Tags to ack, to requeue and to discard, each of them unsettled until now."""
+        """Drain the pending settlements and return the tags to ack, to requeue and to discard."""
         acked: list[int] = []
         requeued: list[int] = []
         discarded: list[int] = []
@@ -111,7 +111,7 @@ class Settlements:
             try:
                 self.bytes -= unsettled.pop(tag)
             except KeyError:
-                continue  # settled twice by two native threads at the same moment: the first one counts
+                continue  # two native threads raced to settle it; the first one wins
             if settlement is ACK:
                 acked.append(tag)
             else:
@@ -123,7 +123,7 @@ class Settlements:
 
 
 class Received:
-    """A message as RabbitMQ has sent it; implements delivery.Unread."""
+    """A message as RabbitMQ sent it. Implements delivery.RawMessage."""
 
     __slots__ = ("_body", "_decode", "_properties")
 
@@ -142,74 +142,86 @@ class Received:
 
     def read(self) -> Envelope:
         try:
-            found = self._decode(self._properties)
+            properties = self._decode(self._properties)
         except UNREADABLE as exc:
-            # RabbitMQ does not check them. Without properties the message has no task: it is treated as malformed.
-            logger.error("A message has properties that cannot be read: %r", exc)
-            found, self._properties = {}, _NO_PROPERTIES  # so that this is logged only once
-        content_type = found.pop("content_type", None)
-        content_encoding = found.pop("content_encoding", None)
-        headers = found.pop("application_headers", None)
-        return Envelope(self._body, content_type, content_encoding, {} if headers is None else headers, found)
+            # RabbitMQ does not validate properties. Without them the message names no task and counts as malformed.
+            logger.error("Cannot decode the properties of a message: %r", exc)
+            properties, self._properties = {}, _NO_PROPERTIES  # so that this is logged only once
+        content_type = properties.pop("content_type", None)
+        content_encoding = properties.pop("content_encoding", None)
+        headers = properties.pop("application_headers", None)
+        return Envelope(self._body, content_type, content_encoding, {} if headers is None else headers, properties)
 
 
 class Reception:
-    """What the channels of one connection share.
+    """State shared by the channels of one connection. Written by the consumer loop and read by the channels.
 
-    Written by the loop, read by the channels: ``receive`` is called with each new delivery; ``count``, if there is one,
-    with the queue of each delivery that is settled, in any greenlet or thread. While ``returning``, messages that come
-    go back; that is so for good once we have ``stopped``. ``channels``: those that are open.
+    * ``receive`` is called with each new delivery.
+    * ``on_settled``, if set, is called with the queue of each settled delivery, from any greenlet or thread.
+    * ``requeuing``: incoming messages are requeued immediately. This is permanent once ``stopped`` is set.
+    * ``channels``: the open channels.
     """
 
-    __slots__ = ("channels", "connection", "count", "decode", "receive", "returning", "stopped", "vanished", "wake")
+    __slots__ = (
+        "channels",
+        "connection",
+        "decode",
+        "on_cancelled",
+        "on_settled",
+        "receive",
+        "returning",
+        "stopped",
+        "wake",
+    )
 
     def __init__(
         self,
         connection: Connection,
         receive: Callable[[Delivery], None],
         wake: Callable[[], None],
-        vanished: Callable[[str], None],
+        on_cancelled: Callable[[str], None],
     ) -> None:
-        """``wake`` ends the wait of the loop, which then writes settlements. ``vanished`` is told the name of a queue
-        whose consumer the broker has ended.
+        """``wake`` wakes the consumer loop, so that it writes settlements.
+
+        ``on_cancelled`` is called with the name of a queue whose consumer the broker has cancelled.
         """
         self.connection = connection
         self.receive = receive
         self.wake = wake
-        self.vanished = vanished
-        self.count: Callable[[str], None] | None = None
+        self.on_cancelled = on_cancelled
+        self.on_settled: Callable[[str], None] | None = None
         self.decode = make_decoder().decode
-        self.channels: list[_SettledChannel] = []
+        self.channels: list[_BaseChannel] = []
         self.returning = self.stopped = False
 
     def stop(self) -> None:
-        """Take no more messages."""
+        """Stop accepting messages."""
         self.returning = self.stopped = True
 
     def close(self) -> None:
-        """The connection is lost or closed, and with it all channels."""
+        """Mark all channels as closed, because the connection is lost or closed."""
         for channel in self.channels:
             channel.closed = True
 
 
 class _QueueSink:
-    """Receives the messages of one consumer, and makes Deliveries of them."""
+    """Turns the messages of one consumer into Deliveries."""
 
-    __slots__ = ("_channel", "_exchange", "_queue", "_reception", "_route", "_routing_key")
+    __slots__ = ("_channel", "_exchange", "_queue", "_receiver", "_route", "_routing_key")
 
-    def __init__(self, channel: TaskChannel, reception: Reception, queue: str) -> None:
+    def __init__(self, channel: TaskChannel, receiver: Reception, queue: str) -> None:
         self._channel = channel
-        self._reception = reception
+        self._receiver = receiver
         self._queue = queue
-        # The last message's route and what was decoded from it, because the next one nearly always has the same.
+        # Cache of the last message's route and its decoded parts: the next message almost always has the same.
         self._route = b""
         self._exchange = ""
         self._routing_key = ""
 
     def __call__(self, tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
-        channel, reception = self._channel, self._reception
+        channel, receiver = self._channel, self._receiver
         channel.settlements.delivered(tag, len(body))
-        if reception.returning:
+        if receiver.returning:
             channel.settlements.put(tag, Settlement.REQUEUE)
             return
         if route != self._route:
@@ -217,13 +229,13 @@ class _QueueSink:
         delivery = Delivery(
             tag,
             self._queue,
-            Received(reception.decode, properties, body),
+            Received(receiver.decode, properties, body),
             self._exchange,
             self._routing_key,
             redelivered,
             channel,
         )
-        reception.receive(delivery)
+        receiver.receive(delivery)
 
     def _read_route(self, route: bytes) -> None:
         end = 1 + route[0]
@@ -232,51 +244,50 @@ class _QueueSink:
         self._routing_key = route[end + 1 :].decode("utf-8", "replace")
 
 
-class _SettledChannel:
-    """What both kinds of channels have in common. Used by the loop only, except for ``settle`` and ``closed``.
+class _BaseChannel:
+    """Base class of both kinds of channel. Only ``settle`` and ``closed`` may be used outside the consumer loop.
 
-    ``closed``: the connection is lost, or the channel was abandoned. Settlements are ignored then.
+    ``closed`` means that the connection is lost or the channel was abandoned. Settlements are then ignored.
     """
 
-    def __init__(self, reception: Reception) -> None:
-        self._reception = reception
-        self._channel = reception.connection.channel()
+    def __init__(self, receiver: Reception) -> None:
+        self._receiver = receiver
+        self._channel = receiver.connection.channel()
         self._id: int = self._channel.channel_id
         self.settlements = Settlements(self._id)
         self.closed = False
-        reception.channels.append(self)
+        receiver.channels.append(self)
 
     def round_trip(self) -> None:
-        """Wait until the broker has handled everything that was written to this channel."""
-        self._channel.flow(True)  # the cheapest method with a reply; it changes nothing
+        """Wait until the broker has processed everything written to this channel."""
+        self._channel.flow(True)  # the cheapest method that has a reply; a no-op
 
     def abandon(self) -> None:
-        """Close the channel: the broker takes unsettled messages back."""
+        """Close the channel, which makes the broker requeue its unsettled messages."""
         self.closed = True
-        self._reception.channels.remove(self)
+        self._receiver.channels.remove(self)
         self._channel.close()
 
 
-class SideChannel(_SettledChannel):
-    """Gets single messages from queues that are not consumed (basic.get)."""
+class SideChannel(_BaseChannel):
+    """Fetches individual messages from queues that are not consumed (basic.get)."""
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
-            self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # ours are numbers
-            self._reception.wake()
+            self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # AMQP tags are ints
+            self._receiver.wake()
 
-    def fetch(self, queue: str, count: int, origin: str, hand_out: Callable[[Delivery], None]) -> int:
-        """Get up to ``count`` messages of ``queue``, which must exist, and pass them to ``hand_out`` as deliveries of
-        ``origin``.
+    def fetch(self, queue: str, count: int, origin: str, on_delivery: Callable[[Delivery], None]) -> int:
+        """Pass up to ``count`` messages from ``queue`` to ``on_delivery``, as deliveries of ``origin``.
 
-        Returns how many there were.
+        Return how many there were. The queue must exist.
         """
         for number in range(count):
             message = self._channel.basic_get(queue)
             if message is None:
                 return number
             self.settlements.delivered(message.delivery_info["delivery_tag"], len(message.body))
-            hand_out(self._delivery(message, origin))
+            on_delivery(self._delivery(message, origin))
         return count
 
     def _delivery(self, message: Any, origin: str) -> Delivery:
@@ -300,36 +311,36 @@ class SideChannel(_SettledChannel):
 
 
 class ConsumeRefusedError(BrokerError):
-    """The broker does not let us consume ``queue``, and has closed the channel on which we asked."""
+    """The broker refused to let us consume ``queue``, and closed the channel that we asked on."""
 
     def __init__(self, queue: str, reason: ChannelError) -> None:
         self.queue = queue
         super().__init__(str(reason))
 
 
-class TaskChannel(_SettledChannel):
-    """Consumes queues."""
+class TaskChannel(_BaseChannel):
+    """A channel that consumes task queues."""
 
-    def __init__(self, reception: Reception, number: int) -> None:
-        super().__init__(reception)
+    def __init__(self, receiver: Reception, number: int) -> None:
+        super().__init__(receiver)
         self._number = number
         self._generation = 0
-        self._shared_limit = 0  # 0: none
-        self._consumers: dict[str, tuple[str, int]] = {}  # queue name -> consumer tag, its own window (0: none)
+        self._shared_limit = 0  # 0 means none
+        self._consumers: dict[str, tuple[str, int]] = {}  # queue name -> (consumer tag, its window or 0)
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
-            reception = self._reception
-            self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # ours are numbers
-            if reception.count is not None:
-                reception.count(delivery.queue)
-            reception.wake()
+            receiver = self._receiver
+            self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # AMQP tags are ints
+            if receiver.on_settled is not None:
+                receiver.on_settled(delivery.queue)
+            receiver.wake()
 
     def consume_shared(self, queues: Sequence[QueueSpec], limit: int) -> None:
-        """Consume ``queues`` with one limit over all of them.
+        """Consume ``queues`` with one limit shared by all of them.
 
-        For a single queue, the limit is the window of its consumer, which costs RabbitMQ less. After the first change
-        of the limit, it is the channel's.
+        A single queue uses its consumer's window as the limit, which is cheaper for RabbitMQ. Once the limit has
+        changed, it uses the channel's limit too.
         """
         has_changed = self._shared_limit or any(window != limit for _, window in self._consumers.values())
         if len(queues) == 1 and not has_changed:
@@ -337,7 +348,7 @@ class TaskChannel(_SettledChannel):
             return
         if limit != self._shared_limit:
             if not self._shared_limit:
-                # New consumers get no window of their own. (After the next call, this would remove the shared limit.)
+                # Give new consumers no window. This must come first, or it would remove the shared limit again.
                 self._channel.basic_qos(0, 0, False)
             self._channel.basic_qos(0, limit, True)
             self._shared_limit = limit
@@ -345,10 +356,10 @@ class TaskChannel(_SettledChannel):
             self._consume(queue, 0)
 
     def consume_windows(self, queues: Sequence[QueueSpec], windows: Mapping[str, int]) -> None:
-        """Consume ``queues``, each with a window of its own."""
+        """Consume ``queues``, each with its own window."""
         if self._shared_limit:
-            # To set a window for new consumers removes the shared limit, and the old consumers would receive all that
-            # is in their queues. So they are cancelled first: only this change leaves a gap.
+            # Setting a window for new consumers removes the shared limit, and the old consumers would then receive
+            # their entire queues. So they are cancelled first. This is the only change that leaves a gap.
             self.cancel_all()
             self._channel.basic_qos(0, 0, True)
             self._shared_limit = 0
@@ -356,19 +367,19 @@ class TaskChannel(_SettledChannel):
             self._consume(queue, windows[queue.name])
 
     def cancel(self, queue: str) -> None:
-        """Stop consuming ``queue``, if it was consumed."""
+        """Stop consuming ``queue``, if it is being consumed."""
         consumer = self._consumers.pop(queue, None)
         if consumer is not None:
-            self._end(consumer[0])
+            self._cancel_consumer(consumer[0])
 
     def cancel_all(self) -> None:
-        """Stop consuming."""
+        """Stop consuming all queues."""
         for queue in list(self._consumers):
             self.cancel(queue)
 
     def abandon(self) -> None:
         for tag, _ in self._consumers.values():
-            self._forget(tag)
+            self._remove_sink(tag)
         super().abandon()
 
     def _consume(self, spec: QueueSpec, window: int) -> None:
@@ -377,10 +388,10 @@ class TaskChannel(_SettledChannel):
         if old is not None and old[1] == window:
             return
         if window:
-            self._channel.basic_qos(0, window, False)  # holds for consumers that start after it
+            self._channel.basic_qos(0, window, False)  # applies to consumers started after this
         self._generation += 1
         tag = f"{queue[:50]}.{self._number}.{self._generation}"
-        self._reception.connection.sinks[self._id, tag.encode()] = _QueueSink(self, self._reception, queue)
+        self._receiver.connection.sinks[self._id, tag.encode()] = _QueueSink(self, self._receiver, queue)
         self._consumers[queue] = (tag, window)
         try:
             self._channel.basic_consume(
@@ -391,25 +402,25 @@ class TaskChannel(_SettledChannel):
                 raise
             raise ConsumeRefusedError(queue, exc) from exc
         if old is not None:
-            self._end(old[0])
+            self._cancel_consumer(old[0])
 
-    def _end(self, tag: str) -> None:
+    def _cancel_consumer(self, tag: str) -> None:
         self._channel.basic_cancel(tag)
-        # Only now, because messages may be delivered until the broker has answered.
-        self._forget(tag)
+        # Not earlier, because deliveries may arrive until the broker has replied.
+        self._remove_sink(tag)
 
     def _on_cancelled_by_broker(self, tag: str) -> None:
-        """The queue is gone, or a task has run for longer than the ``consumer_timeout`` of RabbitMQ 4.3.
+        """Handle basic.cancel: the queue is gone, or a task exceeded the ``consumer_timeout`` of RabbitMQ 4.3.
 
-        In the second case, a quorum queue keeps the consumer until we answer. Without an answer, it would deliver to it
-        again when that task is settled, and nobody here would know whose messages these are.
+        In the second case, a quorum queue keeps the consumer until we reply. Without a reply it would resume delivering
+        once that task is settled, to a consumer tag that we no longer know.
         """
         self._channel.basic_cancel(tag, nowait=True)
-        self._forget(tag)
+        self._remove_sink(tag)
         for queue, (own_tag, _) in list(self._consumers.items()):
             if own_tag == tag:
                 del self._consumers[queue]
-                self._reception.vanished(queue)
+                self._receiver.on_cancelled(queue)
 
-    def _forget(self, tag: str) -> None:
-        self._reception.connection.sinks.pop((self._id, tag.encode()), None)
+    def _remove_sink(self, tag: str) -> None:
+        self._receiver.connection.sinks.pop((self._id, tag.encode()), None)

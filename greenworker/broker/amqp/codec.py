@@ -1,17 +1,18 @@
-"""Reads and writes what an AMQP message has beside its body: its properties and headers, and the frames around it.
+"""Encodes and decodes everything in an AMQP message except its body: properties, headers and framing.
 
-The results are the same as py-amqp's. Its reader takes 21 to 34 us for a Celery message's header table, this one about
-half of that: it reads each field in one place and interns the keys, which are the same twenty in every message.
-Messages also share short texts: half of them are the same as in the message before, and the task's id is there three
-times. That saves 0.5 KB for each message in memory. Writing takes a fifth of the time, since many messages can be
-written at once, while py-amqp writes each one by itself, and looks each time whether something has come.
+The results are the same as py-amqp's. py-amqp takes 21 to 34 us to read a Celery message's header table, and this
+decoder about half of that: it reads each field inline and interns the keys, which are the same twenty in every message.
+Short strings are shared between messages too, since half of them repeat from the previous message and the task id
+occurs three times. That saves 0.5 KB per message in memory. Publishing takes a fifth of the time, because many messages
+can be written at once, whereas py-amqp writes each one separately and polls for input every time.
 
-Fields of kinds that Celery's messages do not have (decimals, timestamps, floats) are left to py-amqp's own code, so
-that there is no second version of it.
+Field types that Celery's messages do not use (decimals, timestamps, floats) are left to py-amqp, to avoid a second
+implementation.
 
-``_wire.c`` reads in a quarter of the time, and writes headers in a tenth, if greenworker was installed with a C
-compiler.
-Formats: AMQP 0-9-1 specification, sections 4.2.3 to 4.2.6, with RabbitMQ's errata for the field kinds.
+If greenworker was installed with a C compiler, ``_wire.c`` decodes in a quarter of the time and encodes headers in a
+tenth.
+
+Formats: AMQP 0-9-1 specification, sections 4.2.3 to 4.2.6, with RabbitMQ's errata for the field types.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
 from greenworker.protocol.display import shown
 
-wire: ModuleType | None  # the compiled module; None if there was no C compiler
+wire: ModuleType | None  # the C extension, or None if it was not built
 try:
     from greenworker.broker.amqp import _wire as wire
 except ImportError:
@@ -46,10 +47,10 @@ _U64 = struct.Struct(">Q").unpack_from
 
 _BASIC_CLASS = 60
 _LONG_STRING, _VOID, _INT32, _INT64, _BOOLEAN, _TABLE, _ARRAY = b"SVIltFA"
-_MAX_INTERNED = 1000  # remembered header names: senders that always use new ones must not fill the memory
-_MAX_TEXTS, _MAX_TEXT_BYTES = 1000, 64  # longer texts are seldom the same
+_MAX_INTERNED = 1000  # cached header names; bounded in case a sender keeps using new ones
+_MAX_TEXTS, _MAX_TEXT_BYTES = 1000, 64  # longer strings rarely repeat
 
-# The properties that are short strings, by their flags, in the order of the wire: before, between and after the others.
+# The short-string properties and their flags, in wire order: before, between and after the other properties.
 SHORT_STRINGS_FIRST = ((0x8000, "content_type"), (0x4000, "content_encoding"))
 SHORT_STRINGS_MIDDLE = (
     (0x0400, "correlation_id"),
@@ -59,57 +60,57 @@ SHORT_STRINGS_MIDDLE = (
 )
 SHORT_STRINGS_LAST = ((0x0020, "type"), (0x0010, "user_id"), (0x0008, "app_id"), (0x0004, "cluster_id"))
 
-_FRAME = struct.Struct(">BHI").pack  # kind, channel, size of the payload
-_CONTENT = struct.Struct(">HHQH").pack  # class, weight, size of the body, property flags
+_FRAME = struct.Struct(">BHI").pack  # frame type, channel, payload size
+_CONTENT = struct.Struct(">HHQH").pack  # class, weight, body size, property flags
 _PACK_U32 = struct.Struct(">I").pack
 _PACK_U64 = struct.Struct(">Q").pack
 _PACK_LONG_STRING = struct.Struct(">cI").pack
 _PACK_INT32 = struct.Struct(">ci").pack
 _METHOD, _HEADER, _BODY = 1, 2, 3
-_BASIC_PUBLISH = b"\0\x3c\0\x28\0\0"  # class, method, and a field that is reserved
+_BASIC_PUBLISH = b"\0\x3c\0\x28\0\0"  # class, method, reserved field
 _MANDATORY = 1
 _FRAME_END = b"\xce"
 _FRAME_OVERHEAD = 8
-_LARGEST_INT32 = 2**31 - 1
+_MAX_INT32 = 2**31 - 1
 LONGEST_NAME = 255
-_MAX_REMEMBERED = 1000  # header names, and method frames: senders that always use new ones must not fill the memory
+_MAX_CACHED = 1000  # cached header names and method frames; bounded in case a sender keeps using new ones
 
 
 class PropertyDecoder:
-    """Decodes the properties of messages. Each connection has its own, which remembers names and texts for reuse."""
+    """Decodes message properties. Each connection has its own decoder, which caches names and short strings."""
 
     __slots__ = ("_names", "_texts")
 
     def __init__(self) -> None:
         self._names: dict[bytes, str] = {}
-        self._texts: dict[bytes, str] = {}  # emptied when full: it has many ids, and what repeats is soon back
+        self._texts: dict[bytes, str] = {}  # cleared when full: it is mostly ids, and repeated strings soon return
 
     def decode(self, data: bytes, /) -> dict[str, Any]:
-        """The properties in ``data``, which begins at the property flags of a content header.
+        """Decode the properties in ``data``, which starts at the property flags of a content header.
 
-        The headers are under ``application_headers``, as in ``amqp.basic_message.Message``, which gives the same
-        result. Raises struct.error, IndexError, ValueError or amqp.exceptions.FrameSyntaxError for malformed data, and
-        RecursionError for hundreds of nested tables.
+        The result matches ``amqp.basic_message.Message``, with the headers under ``application_headers``. Raise
+        struct.error, IndexError, ValueError or amqp.exceptions.FrameSyntaxError for malformed data, and RecursionError
+        for hundreds of nested tables.
         """
         flags = _U16(data, 0)[0]
-        if flags & 1:  # more flags follow; nobody sends that, but py-amqp can read it
+        if flags & 1:  # a second flags word; no client sends one, but py-amqp can read it
             return _read_stock(data)
-        found: dict[str, Any] = {}
-        at = self._short_strings(data, 2, flags, SHORT_STRINGS_FIRST, found)
+        properties: dict[str, Any] = {}
+        at = self._short_strings(data, 2, flags, SHORT_STRINGS_FIRST, properties)
         if flags & 0x2000:
-            found["application_headers"], at = self._table(data, at)
+            properties["application_headers"], at = self._table(data, at)
         if flags & 0x1000:
-            found["delivery_mode"] = data[at]
+            properties["delivery_mode"] = data[at]
             at += 1
         if flags & 0x0800:
-            found["priority"] = data[at]
+            properties["priority"] = data[at]
             at += 1
-        at = self._short_strings(data, at, flags, SHORT_STRINGS_MIDDLE, found)
+        at = self._short_strings(data, at, flags, SHORT_STRINGS_MIDDLE, properties)
         if flags & 0x0040:
-            found["timestamp"] = _U64(data, at)[0]
+            properties["timestamp"] = _U64(data, at)[0]
             at += 8
-        self._short_strings(data, at, flags, SHORT_STRINGS_LAST, found)
-        return found
+        self._short_strings(data, at, flags, SHORT_STRINGS_LAST, properties)
+        return properties
 
     def _table(self, data: bytes, at: int) -> tuple[dict[str, Any], int]:
         at += 4
@@ -120,7 +121,7 @@ class PropertyDecoder:
             value_at = at + 1 + data[at]
             raw_name = data[at + 1 : value_at]
             name = names.get(raw_name) or self._new_name(raw_name)
-            # The kinds that make up a Celery message are read here and not in _value: a call each took a third more.
+            # The types that make up a Celery message are inlined: calling _value for each took a third longer.
             kind = data[value_at]
             if kind == _LONG_STRING:
                 start = value_at + 5
@@ -146,7 +147,7 @@ class PropertyDecoder:
             array.append(value)
         return array, at
 
-    def _value(self, data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - a return a field kind
+    def _value(self, data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - one return per field type
         kind = data[at]
         if kind == _VOID:
             return None, at + 1
@@ -173,7 +174,7 @@ class PropertyDecoder:
         return name
 
     def _new_value(self, raw: bytes) -> str | bytes:
-        """The value of a long string: text, or bytes if it is not valid UTF-8, as with py-amqp."""
+        """Decode a long string. Like py-amqp, return bytes if it is not valid UTF-8."""
         try:
             return self._new_text(raw)
         except UnicodeDecodeError:
@@ -188,95 +189,95 @@ class PropertyDecoder:
         return text
 
     def _short_strings(
-        self, data: bytes, at: int, flags: int, rows: tuple[tuple[int, str], ...], found: dict[str, Any]
+        self, data: bytes, at: int, flags: int, rows: tuple[tuple[int, str], ...], properties: dict[str, Any]
     ) -> int:
         texts = self._texts
         for bit, name in rows:
             if flags & bit:
                 end = at + 1 + data[at]
                 raw = data[at + 1 : end]
-                found[name] = texts.get(raw) or self._new_text(raw)
+                properties[name] = texts.get(raw) or self._new_text(raw)
                 at = end
         return at
 
 
 class CompiledDecoder(PropertyDecoder):
-    """The same in C. Can only be used if ``wire`` is not None."""
+    """A PropertyDecoder implemented in C. Requires ``wire``."""
 
     __slots__ = ("decode",)
 
     def __init__(self) -> None:
         super().__init__()
         assert wire is not None
-        # The list has the headers of the message before, since the next ones are much alike. No Python code runs for a
-        # message here.
+        # The list holds the previous message's headers, because the next ones are usually similar. With partial, no
+        # Python code runs per message.
         self.decode: Callable[[bytes], dict[str, Any]] = functools.partial(
             wire.decode_properties, self._names, self._texts, [None], _read_rare, _read_stock
         )
 
 
 def make_decoder() -> PropertyDecoder:
-    """The fastest decoder that is installed."""
+    """Return the fastest available decoder."""
     return PropertyDecoder() if wire is None else CompiledDecoder()
 
 
 def _read_stock(data: bytes) -> dict[str, Any]:
-    """All properties, as py-amqp reads them."""
+    """Decode all properties with py-amqp."""
     stock = _StockMessage()
-    with _saying_no_date():
+    with _check_timestamps():
         stock._load_properties(_BASIC_CLASS, data, 0)
     return dict(stock.properties)
 
 
 def _read_rare(data: bytes, at: int) -> tuple[Any, int]:
-    """A value of any kind, and where it ends, as py-amqp reads it."""
-    with _saying_no_date():
+    """Decode a value of any type with py-amqp, and return it with its end offset."""
+    with _check_timestamps():
         value, after = _stock_read_item(data, at)
     return value, after
 
 
 @contextmanager
-def _saying_no_date() -> Iterator[None]:
+def _check_timestamps() -> Iterator[None]:
     try:
         yield
-    except (OverflowError, OSError) as exc:  # of datetime; an OSError would count as a lost connection
-        raise ValueError(f"a timestamp that is no date: {exc}") from exc
+    except (OverflowError, OSError) as exc:  # from datetime; an OSError would look like a lost connection
+        raise ValueError(f"timestamp out of range: {exc}") from exc
 
 
 class FrameEncoder:
-    """Encodes the messages for one channel."""
+    """Encodes messages for one channel."""
 
     def __init__(self, channel_id: int, frame_max: int) -> None:
-        """``frame_max``: the largest frame that the broker takes, in bytes."""
+        """``frame_max`` is the largest frame that the broker accepts, in bytes."""
         self._channel_id = channel_id
-        self._largest = frame_max - _FRAME_OVERHEAD
-        self._names: dict[str, bytes] = {}  # header names as encoded, with their length in front
-        # (exchange, routing key, mandatory) -> method frame, because most messages have one of a few.
+        self._max_payload = frame_max - _FRAME_OVERHEAD
+        self._names: dict[str, bytes] = {}  # header name -> its length-prefixed encoding
+        # (exchange, routing key, mandatory) -> method frame. Cached because most messages use one of a few.
         self._method_frames: dict[tuple[str, str, bool], bytes] = {}
 
     def publish(self, envelope: Envelope, exchange: str, routing_key: str, *, mandatory: bool) -> bytes:
-        """The frames of a basic.publish of ``envelope``, which is durable unless its properties say otherwise.
+        """Return the basic.publish frames for ``envelope``, which is persistent unless its properties say otherwise.
 
-        Raises EncodeError for a name of more than 255 bytes, for a header that AMQP cannot carry, and for headers that
-        are together larger than a frame: the broker would close the connection.
+        Raise EncodeError for a name longer than 255 bytes, a header that AMQP cannot represent, or headers that exceed
+        one frame, which would make the broker close the connection.
         """
         body, encoding = envelope.body, envelope.content_encoding
         if isinstance(body, str):
             encoding = encoding or "utf-8"
             body = body.encode(encoding)
-        largest = self._largest
+        max_payload = self._max_payload
         header = self._header(envelope, encoding, len(body))
         frames = [
             self._method_frames.get((exchange, routing_key, mandatory))
             or self._new_method_frame(exchange, routing_key, mandatory),
             *self._frame(_HEADER, header),
         ]
-        if body and len(header) + len(body) <= largest:  # as nearly always: it takes 0.1 us less than what follows
+        if body and len(header) + len(body) <= max_payload:  # the common case; 0.1 us faster than the code below
             frames += self._frame(_BODY, body)
             return b"".join(frames)
-        if len(header) > largest:
-            raise EncodeError(f"expected headers of at most {largest} bytes together, got {len(header)}")
-        rest = (self._frame(_BODY, body[at : at + largest]) for at in range(0, len(body), largest))
+        if len(header) > max_payload:
+            raise EncodeError(f"expected headers of at most {max_payload} bytes in total, got {len(header)}")
+        rest = (self._frame(_BODY, body[at : at + max_payload]) for at in range(0, len(body), max_payload))
         return b"".join(chain(frames, chain.from_iterable(rest)))
 
     def _frame(self, kind: int, payload: bytes) -> tuple[bytes, bytes, bytes]:
@@ -286,13 +287,13 @@ class FrameEncoder:
         bits = bytes([_MANDATORY if mandatory else 0])
         method = _BASIC_PUBLISH + _short_string(exchange) + _short_string(routing_key) + bits
         frame = b"".join(self._frame(_METHOD, method))
-        if len(self._method_frames) < _MAX_REMEMBERED:
+        if len(self._method_frames) < _MAX_CACHED:
             self._method_frames[exchange, routing_key, mandatory] = frame
         return frame
 
     def _header(self, envelope: Envelope, encoding: str | None, body_bytes: int) -> bytes:
         get = envelope.properties.get
-        flags, parts = 0x2000, [b""]  # the first part contains the flags, so it is filled in at the end
+        flags, parts = 0x2000, [b""]  # the first part contains the flags, so it is filled in last
         if envelope.content_type is not None:
             flags |= 0x8000
             parts.append(_short_string(envelope.content_type))
@@ -328,7 +329,9 @@ class FrameEncoder:
             try:
                 self._add_value(value, parts)
             except (ValueError, struct.error):
-                raise EncodeError(f"header {name!r}: expected what AMQP can carry, got {shown(value)}") from None
+                raise EncodeError(
+                    f"header {name!r}: expected a value that AMQP can represent, got {shown(value)}"
+                ) from None
         parts[0] = _PACK_U32(sum(map(len, parts)))
         return b"".join(parts)
 
@@ -340,7 +343,7 @@ class FrameEncoder:
             raw = value.encode("utf-8", "surrogatepass")
             parts.append(_PACK_LONG_STRING(b"S", len(raw)))
             parts.append(raw)
-        elif kind is int and -_LARGEST_INT32 <= value <= _LARGEST_INT32:
+        elif kind is int and -_MAX_INT32 <= value <= _MAX_INT32:
             parts.append(_PACK_INT32(b"I", value))
         elif kind is dict:
             parts += b"F", self._table(value)
@@ -354,13 +357,13 @@ class FrameEncoder:
 
     def _new_name(self, name: str) -> bytes:
         raw = _short_string(name)
-        if len(self._names) < _MAX_REMEMBERED:
+        if len(self._names) < _MAX_CACHED:
             self._names[name] = raw
         return raw
 
 
 class CompiledEncoder(FrameEncoder):
-    """The same, with headers written in C. Can only be used if ``wire`` is not None."""
+    """A FrameEncoder that writes headers in C. Requires ``wire``."""
 
     def _header(self, envelope: Envelope, encoding: str | None, body_bytes: int) -> bytes:
         assert wire is not None
@@ -369,12 +372,12 @@ class CompiledEncoder(FrameEncoder):
 
 
 def make_encoder(channel_id: int, frame_max: int) -> FrameEncoder:
-    """The fastest encoder that is installed. Takes what ``FrameEncoder`` takes."""
+    """Return the fastest available encoder. See FrameEncoder for the arguments."""
     return FrameEncoder(channel_id, frame_max) if wire is None else CompiledEncoder(channel_id, frame_max)
 
 
 def _short_string(text: str) -> bytes:
     raw = text.encode("utf-8", "surrogatepass")
     if len(raw) > LONGEST_NAME:
-        raise EncodeError(f"expected a name of at most {LONGEST_NAME} bytes, as AMQP has them, got {shown(text)}")
+        raise EncodeError(f"expected a name of at most {LONGEST_NAME} bytes (the AMQP limit), got {shown(text)}")
     return bytes([len(raw)]) + raw

@@ -1,22 +1,24 @@
-"""kombu's pyamqp connection with a faster reader, which takes large chunks off the socket and passes deliveries to our
-own consumers by a short path, without py-amqp.
+"""kombu's pyamqp connection with a faster reader.
 
-Rules this file keeps (each was paid for with a dead connection):
+The reader takes large chunks off the socket and passes deliveries to our own consumers on a fast path that bypasses
+py-amqp.
 
-* Everything that is not a delivery to one of our own consumers goes to py-amqp's ``on_inbound_frame``, unchanged.
-* One call of the reader handles at most one such ordinary method, because py-amqp's ``wait`` looks after each call
-  whether its reply has come. A reader that went on after a reply would lose it, and the connection would die when a
-  heartbeat is missing. Only after deliveries on the short path the reader goes on.
-* If ``_wire.c`` was compiled, it reads deliveries that are complete in the buffer. It leaves all others, and everything
-  that is malformed, to the Python code here.
-* Every write takes the lock that the frame writer takes, or frames of two greenlets mix (FrameError 501).
-* While a task keeps the loop from running, a native thread sends the heartbeats. It does so through ``lifeline``, which
-  therefore every write takes, too.
-* With a waiter, there is no timeout on the socket, since that could also end another greenlet's write in the middle of
-  a frame. Instead, wait until the socket is readable, then read. Without a waiter (the connection of a publisher, used
-  by one greenlet at a time) the socket's timeout is used.
-* No wait is endless: if a reply does not come within ``reply_timeout``, the connection counts as lost. Writes are
-  limited by TCP_USER_TIMEOUT, which the kernel enforces, except during an alarm.
+Invariants (breaking any of them has killed a connection):
+
+* Every frame that is not a delivery to one of our consumers goes unchanged to py-amqp's ``on_inbound_frame``.
+* One call of the reader handles at most one such ordinary method, because py-amqp's ``wait`` checks for its reply after
+  each call. A reader that continued past a reply would lose it, and the connection would die of a missed heartbeat. The
+  reader continues only after fast-path deliveries.
+* If ``_wire.c`` is compiled, it parses deliveries that are complete in the buffer. Everything else, including malformed
+  data, is left to the Python code here.
+* Every write takes the frame writer's lock. Otherwise two greenlets' frames interleave (FrameError 501).
+* While a task blocks the event loop, a native thread sends heartbeats through ``heartbeat_writer``, so every write
+  takes that lock too.
+* With a waiter, the socket has no timeout, because a timeout could also abort another greenlet's write in the middle of
+  a frame. We wait until the socket is readable and then read. Without a waiter (a publisher's connection, used by one
+  greenlet at a time) the socket's timeout is used.
+* Every wait is bounded. If a reply does not arrive within ``reply_timeout``, the connection is considered lost. The
+  kernel bounds writes with TCP_USER_TIMEOUT, except during a RabbitMQ resource alarm.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ from greenworker.broker.amqp.codec import wire
 from greenworker.broker.heartbeat_writer import Lifeline
 from greenworker.green.base import LoopWaiter
 
-CHUNK_BYTES = 32_768  # some forty ordinary messages; with four times as many, each takes a quarter more CPU time
-USER_TIMEOUT_MS = 30_000  # py-amqp's own 1,000 kills a peer that stops reading for 1.3 s
+CHUNK_BYTES = 32_768  # about 40 typical messages; at four times this size, each costs 25 % more CPU time
+USER_TIMEOUT_MS = 30_000  # py-amqp's default of 1,000 drops a peer that stops reading for 1.3 s
 
 _FRAME_HEADER = struct.Struct(">BHI")
 _DELIVERY_TAG = struct.Struct(">QB")
@@ -54,14 +56,14 @@ _HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"
 
 
 class DeliverySink(Protocol):
-    """One of our consumers: it is called with each complete message, undecoded."""
+    """One of our consumers. It is called with each complete, undecoded message."""
 
     def __call__(self, tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
-        """``route`` is exchange and routing key, two short strings; ``properties`` begins at the property flags."""
+        """``route`` holds the exchange and routing key as short strings. ``properties`` starts at the flags."""
 
 
 class _PartialDelivery:
-    """A delivery of which some header or body frames have not come yet."""
+    """A delivery whose header or body frames have not all arrived."""
 
     __slots__ = ("body", "chunks", "missing", "properties", "redelivered", "route", "sink", "tag")
 
@@ -72,11 +74,11 @@ class _PartialDelivery:
         self.route = route
         self.properties = b""
         self.body = b""
-        self.chunks: io.BytesIO | None = None  # of a body in several frames; to join them at the end would take long
+        self.chunks: io.BytesIO | None = None  # for multi-frame bodies; joining them at the end would be slow
         self.missing = 0
 
     def add(self, kind: int, payload: bytes) -> bool:
-        """Add the next frame; returns whether the message is complete."""
+        """Add the next frame and return whether the message is complete."""
         if kind == _CONTENT_HEADER:
             self.missing = _BODY_SIZE.unpack_from(payload, 4)[0]
             self.properties = payload[12:]
@@ -97,31 +99,31 @@ class _PartialDelivery:
 
 
 def _locked_frame_writer(connection: Connection, transport: Any) -> Callable[..., None]:
-    write_frame, lock, lifeline = frame_writer(connection, transport), connection.write_lock, connection.lifeline
+    write_frame, lock, heartbeats = frame_writer(connection, transport), connection.write_lock, connection.lifeline
 
     def write(*args: Any) -> None:
-        with lock, lifeline:
+        with lock, heartbeats:
             write_frame(*args)
 
     return write
 
 
 class ChannelLostError(RecoverableConnectionError):  # type: ignore[misc]
-    """The broker has closed a channel of its own accord, as RabbitMQ does after its consumer_timeout.
+    """The broker closed a channel on its own initiative, as RabbitMQ does after its consumer_timeout.
 
-    This is no ChannelError, because py-amqp raises it in whoever is waiting for a reply just then, perhaps on another
-    channel, and would take a ChannelError for that reply.
+    This is deliberately not a ChannelError. py-amqp raises it in whichever caller is waiting for a reply, possibly on
+    another channel, and that caller would mistake a ChannelError for its reply.
     """
 
 
-class Channel(pyamqp.Channel):
-    """kombu's channel, which raises ChannelLostError, too."""
+class AmqpChannel(pyamqp.Channel):
+    """kombu's channel, extended to raise ChannelLostError."""
 
     def _on_close(self, reply_code: int, reply_text: str, class_id: int, method_id: int) -> None:
         try:
             super()._on_close(reply_code, reply_text, class_id, method_id)
         except ChannelError as exc:
-            if class_id:  # the method that was refused
+            if class_id:  # the broker refused one of our methods
                 raise
             raise ChannelLostError(reply_text) from exc
 
@@ -129,14 +131,15 @@ class Channel(pyamqp.Channel):
 class Connection(pyamqp.Connection):
     """A py-amqp connection that reads in chunks.
 
-    ``waiter``: what the loop that owns the connection waits with until the socket is readable (None: the socket's own
-    timeout is used). ``sinks``: (channel id, consumer tag) -> where its deliveries go; written by the consumer's
-    channels and read here. ``reply_timeout``: how many seconds a reply of the broker may take. ``blocked``: whether
-    RabbitMQ has an alarm. Then it reads nothing from connections that have published; what they send meanwhile, it
-    publishes after the alarm.
+    * ``waiter``: what the owning loop uses to wait until the socket is readable. None means the socket's own timeout.
+    * ``sinks``: maps (channel id, consumer tag) to the receiver of its deliveries. Written by the consumer's channels
+      and read here.
+    * ``reply_timeout``: seconds to wait for a reply from the broker.
+    * ``blocked``: whether RabbitMQ has a resource alarm. It then stops reading from connections that have published,
+      and processes what they sent once the alarm clears.
     """
 
-    Channel = Channel
+    Channel = AmqpChannel
 
     def __init__(
         self, *args: Any, waiter: LoopWaiter | None = None, reply_timeout: float = 30.0, **kwargs: Any
@@ -148,19 +151,20 @@ class Connection(pyamqp.Connection):
         self.blocked = False
         self.take_delivery = None if wire is None else wire.take_delivery
         self._waiter = waiter
-        self._made_with = args, kwargs.copy()
+        self._init_args = args, kwargs.copy()
         self._partial: dict[int, _PartialDelivery] = {}
         self._data = b""
-        self._at = 0  # how many bytes of _data have been handled
-        self._beat_at = 0.0  # when keep_alive sends the next heartbeat (monotonic)
-        self._decrypted: Callable[[], int] | None = None  # for TLS: how many bytes are decrypted, but not read yet
+        self._at = 0  # offset of the first unhandled byte in _data
+        self._heartbeat_at = 0.0  # when keep_alive sends the next heartbeat (monotonic)
+        self._decrypted: Callable[[], int] | None = None  # TLS only: returns the number of decrypted, unread bytes
         kwargs["socket_settings"] = {socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS, **(kwargs.get("socket_settings") or {})}
         super().__init__(*args, frame_writer=_locked_frame_writer, **kwargs)
 
     @property
     def transport(self) -> Any:
-        """py-amqp's socket transport. Raises RecoverableConnectionError if the connection is closed; in py-amqp this
-        property would connect again.
+        """py-amqp's socket transport.
+
+        Raises RecoverableConnectionError if the connection is closed, whereas py-amqp's property would reconnect.
         """
         if self._transport is None:
             raise RecoverableConnectionError("the connection is closed")
@@ -179,34 +183,34 @@ class Connection(pyamqp.Connection):
         return result
 
     def twin(self) -> Connection:
-        """A new connection to the same broker, without a waiter: for what might end this one."""
-        args, kwargs = self._made_with
-        twin = type(self)(*args, reply_timeout=self.reply_timeout, **kwargs)
-        twin.connect()
-        return twin
+        """Open another connection to the same broker, without a waiter, for requests that might kill this one."""
+        args, kwargs = self._init_args
+        connection = type(self)(*args, reply_timeout=self.reply_timeout, **kwargs)
+        connection.connect()
+        return connection
 
     def keep_alive(self) -> None:
-        """Send a heartbeat if it is time. Called by a native thread, while a task blocks the connection's thread."""
+        """Send a heartbeat if one is due. Called from a native thread while a task blocks the owning thread."""
         now = time.monotonic()
-        if self.heartbeat and now >= self._beat_at:
-            self._beat_at = now + self.heartbeat / 4
+        if self.heartbeat and now >= self._heartbeat_at:
+            self._heartbeat_at = now + self.heartbeat / 4
             self.lifeline.send(_HEARTBEAT)
-            self.bytes_recv += 1  # counts as a sign of life from the broker, whose real ones nobody can read now
+            self.bytes_recv += 1  # stands in for the broker's heartbeats, which cannot be read right now
 
     def collect(self) -> None:
-        """Close the socket, without waiting for anybody."""
+        """Close the socket without waiting for the broker."""
         self.lifeline.detach()
         if self._transport is not None and self._transport.sock is not None:
-            # py-amqp would end TLS first: that waits for the broker, and fails if the connection was broken by us.
+            # py-amqp would shut down TLS first, which waits for the broker and fails if we broke the connection.
             sock, self._transport.sock = self._transport.sock, None
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
-            with contextlib.suppress(OSError):  # the process has closed it behind our back: see Lifeline
+            with contextlib.suppress(OSError):  # already closed by other code: see HeartbeatWriter.is_lost
                 sock.close()
         super().collect()
 
     def leave(self) -> None:
-        """Tell the broker that we close the connection, and close it without waiting for the reply.
+        """Send connection.close, then close the socket without waiting for the reply.
 
         Does not raise if the connection is broken.
         """
@@ -215,38 +219,38 @@ class Connection(pyamqp.Connection):
                 self.sock.settimeout(0)
                 self.send_method(spec.Connection.Close, "BsBB", (0, "", 0, 0))
         except (OSError, AMQPError):
-            pass  # the connection is broken, so there is nobody to tell
+            pass  # the connection is already broken
         finally:
             self.collect()
 
     def write(self, data: bytes) -> None:
-        """Write whole frames, in one go."""
-        lifeline = self.lifeline
-        with self.write_lock, lifeline.lock:  # as ``with lifeline``, but this is done for nearly every task
-            if lifeline.tail:
-                lifeline.finish()
+        """Write complete frames in a single call."""
+        heartbeats = self.lifeline
+        with self.write_lock, heartbeats.lock:  # ``with heartbeat_writer``, inlined: this runs for almost every task
+            if heartbeats.tail:
+                heartbeats.finish()
             self.transport.write(data)
         self.bytes_sent += 1
 
     def _on_blocked(self) -> None:
         self.blocked = True
-        self._limit_silence(0)  # no limit: else the kernel would close the connection if the alarm lasts longer
+        self._set_user_timeout(0)  # no limit, or the kernel would close the connection during a long alarm
         super()._on_blocked()
 
     def _on_unblocked(self) -> None:
         self.blocked = False
-        self._limit_silence(USER_TIMEOUT_MS)
+        self._set_user_timeout(USER_TIMEOUT_MS)
         super()._on_unblocked()
 
-    def _limit_silence(self, milliseconds: int) -> None:
-        """Set how long the broker may leave unread what was written."""
+    def _set_user_timeout(self, milliseconds: int) -> None:
+        """Set how long written data may stay unread by the broker before the kernel drops the connection."""
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
     # --- reading ------------------------------------------------------------------------------------------------
 
     @property
     def buffered(self) -> bool:
-        """Whether there is something to handle without waiting for the socket: a complete frame, or decrypted bytes."""
+        """Whether there is input to handle without waiting for the socket: a complete frame or decrypted bytes."""
         data, at = self._data, self._at
         left = len(data) - at
         if left > 7 and left >= 8 + _FRAME_HEADER.unpack_from(data, at)[2]:
@@ -254,10 +258,10 @@ class Connection(pyamqp.Connection):
         return self._decrypted is not None and self._decrypted() > 0
 
     def drain_events(self, timeout: float | None = None) -> None:
-        """Wait for something to handle: one ordinary method, or all short-path deliveries that have come.
+        """Wait for and handle one ordinary method, or all fast-path deliveries that have arrived.
 
-        Raises TimeoutError after ``timeout`` seconds. If ``timeout`` is None, it closes the connection and raises
-        RecoverableConnectionError after ``reply_timeout``. Heartbeats do not prolong the wait, as they do in py-amqp.
+        Raise TimeoutError after ``timeout`` seconds. If ``timeout`` is None, close the connection and raise
+        RecoverableConnectionError after ``reply_timeout``. Unlike in py-amqp, heartbeats do not extend the wait.
         """
         deadline = time.monotonic() + (self.reply_timeout if timeout is None else timeout)
         try:
@@ -270,9 +274,9 @@ class Connection(pyamqp.Connection):
             raise RecoverableConnectionError(f"no answer from the broker within {self.reply_timeout:g} s") from None
 
     def blocking_read(self, timeout: float | None = None) -> bool:
-        """Handle what is buffered, or else read once and handle that; False if it was no complete method.
+        """Handle buffered input, or else read once and handle that. Return False if no method was complete.
 
-        Raises TimeoutError if nothing comes within ``timeout`` seconds (None: ``reply_timeout``).
+        Raise TimeoutError if nothing arrives within ``timeout`` seconds (default: ``reply_timeout``).
         """
         if self._handle_buffered():
             return True
@@ -280,7 +284,7 @@ class Connection(pyamqp.Connection):
         return self._handle_buffered()
 
     def read_ready(self) -> None:
-        """Read what the socket has, without waiting, and handle it. For a loop that knows the socket to be readable."""
+        """Read and handle available data without blocking. For a loop that knows that the socket is readable."""
         if self._handle_buffered():
             return
         try:
@@ -302,9 +306,9 @@ class Connection(pyamqp.Connection):
         if self._decrypted is None or not self._decrypted():
             fd = self.transport.sock.fileno()
             while not self._waiter.wait(fd, max(0.0, deadline - time.monotonic())):
-                if time.monotonic() >= deadline:  # else a new settlement ended the wait; it is written after this reply
+                if time.monotonic() >= deadline:  # otherwise a settlement woke us; it is written after this reply
                     raise TimeoutError("timed out")
-            self._waiter.ring()  # this wait may have taken a ring that was meant for the loop's own next wait
+            self._waiter.ring()  # this wait may have consumed a wakeup meant for the consumer loop
         if self._decrypted is None:
             self._receive()
             return
@@ -322,11 +326,11 @@ class Connection(pyamqp.Connection):
         except TimeoutError as exc:
             if exc.errno is None:
                 raise
-            transport.connected = False  # it is the kernel's ETIMEDOUT, which ends the connection
-            raise ConnectionError("neither the broker nor the network answers") from exc
+            transport.connected = False  # the kernel's ETIMEDOUT, which is fatal to the connection
+            raise ConnectionError("the broker or the network is not responding") from exc
         except (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise TimeoutError("timed out") from None
-        except ValueError as exc:  # TLS sockets raise it if another thread has shut them down
+        except ValueError as exc:  # raised by a TLS socket that another thread has shut down
             transport.connected = False
             raise ConnectionResetError("the connection was shut down") from exc
         except OSError as exc:
@@ -339,16 +343,17 @@ class Connection(pyamqp.Connection):
             raise ConnectionResetError("the broker closed the connection")
         self._data = self._data[self._at :] + chunk if self._at < len(self._data) else chunk
         self._at = 0
-        self.bytes_recv += 1  # by which py-amqp knows that the broker is alive, also during a large body
+        self.bytes_recv += 1  # shows py-amqp that the broker is alive, even during a large body
 
     def _handle_buffered(self) -> bool:
-        """Handle buffered frames up to and including one ordinary method; True if a method was handled."""
+        """Handle buffered frames up to and including one ordinary method. Return whether a method was handled."""
         try:
             return self._handle_frames()
-        except (struct.error, LookupError, TypeError, ValueError) as exc:  # py-amqp raises them for malformed data, too
-            if _is_handlers(exc):
+        # Py-amqp also raises these for malformed data
+        except (struct.error, LookupError, TypeError, ValueError) as exc:
+            if _raised_by_handler(exc):
                 raise
-            raise UnexpectedFrame(f"the broker sent a frame that cannot be read: {exc!r}") from exc
+            raise UnexpectedFrame(f"the broker sent a malformed frame: {exc!r}") from exc
 
     def _handle_frames(self) -> bool:
         handled = False
@@ -361,7 +366,7 @@ class Connection(pyamqp.Connection):
                 self._at = at
                 handled = True
                 sink(tag, redelivered, route, properties, body)
-                if self._data is not data or self._at != at:  # the callee has waited for a reply, and read on meanwhile
+                if self._data is not data or self._at != at:  # the sink waited for a reply, which consumed more input
                     data, at = self._data, self._at
                     length = len(data)
                 continue
@@ -396,7 +401,7 @@ class Connection(pyamqp.Connection):
         return handled
 
     def _begin_delivery(self, channel_id: int, data: bytes, start: int, end: int) -> bool:
-        """Start a delivery if a basic.deliver is for one of ``sinks``; returns whether it is."""
+        """Start a delivery if this basic.deliver is for one of ``sinks``, and return whether it is."""
         tag_at = start + 5 + data[start + 4]
         sink = self.sinks.get((channel_id, data[start + 5 : tag_at]))
         if sink is None:
@@ -407,19 +412,19 @@ class Connection(pyamqp.Connection):
 
 
 class Transport(pyamqp.Transport):
-    """kombu's pyamqp transport over our Connection."""
+    """kombu's pyamqp transport with our AmqpConnection."""
 
     Connection = Connection
 
 
 class SSLTransport(pyamqp.SSLTransport):
-    """The same over TLS."""
+    """The TLS variant of AmqpTransport."""
 
     Connection = Connection
 
 
-def _is_handlers(exc: BaseException) -> bool:
-    """Whether it comes out of the handler of a message, which kombu has called."""
+def _raised_by_handler(exc: BaseException) -> bool:
+    """Return whether ``exc`` was raised by a message handler that kombu called."""
     trace = exc.__traceback__
     while trace is not None and trace.tb_frame.f_code is not Consumer._receive_callback.__code__:
         trace = trace.tb_next

@@ -1,19 +1,21 @@
-"""Decides what is consumed: which queues, over which channels, and how many messages may be unsettled at a time.
+"""Decides which queues are consumed, on which channels, and with what prefetch.
 
-The prefetch is kept in one of two ways. With a shared limit, each channel has one limit for all its queues (classic
-queues, RabbitMQ before 4). With windows, each queue has a limit of its own, and an Arranger limits what is handed out
-(quorum queues, RabbitMQ 4, queues whose type is not known, and queues with weights or in strict order).
+The prefetch is enforced in one of two ways:
 
-A larger prefetch takes more channels. When a delivery is acked, RabbitMQ searches for it among all unacked ones of the
-channel, from the oldest on. If tasks end in another order than they were delivered, an ack costs the broker 15 us with
-1,000 unacked deliveries, and 238 us with 10,000. Besides, a limit has only 16 bits.
+* Shared limit: each channel has one limit for all its queues. Used for classic queues before RabbitMQ 4.
+* Windows: each queue has its own limit, and a QueueScheduler limits the total that is dispatched. Used for quorum
+  queues, RabbitMQ 4, queues of unknown type, weighted queues and strict order.
 
-The prefetch is smaller while messages are so large that it would not fit into ``prefetch_bytes``. RabbitMQ counts
-messages, not bytes. (To read no more would not do: it closes the connection of a client that reads nothing for 30 s.)
-So where memory is short, the prefetch begins small, and grows while messages are small. If they suddenly become large,
-it shrinks, and what is on its way by then goes back to the broker.
+A large prefetch is spread over several channels. To process an ack, RabbitMQ scans the channel's unacked deliveries,
+oldest first. If tasks finish out of order, an ack costs the broker 15 us with 1,000 unacked deliveries and 238 us with
+10,000. A limit also has only 16 bits.
 
-Nothing here is called for each message, nor in each turn of the loop: the source looks at ``due_at``, ``is_small`` and
+The prefetch is throttled while messages are too large for it to fit into ``prefetch_bytes``, because RabbitMQ counts
+messages, not bytes. (We cannot simply stop reading: RabbitMQ disconnects a client that reads nothing for 30 s.) When
+memory is tight, the prefetch therefore starts small and grows while messages stay small. If they suddenly get large, it
+shrinks, and the messages in transit are requeued.
+
+Nothing here runs per message or per loop iteration: the source only checks ``due_at``, ``is_throttled`` and
 ``prefetch_bytes``.
 """
 
@@ -40,18 +42,18 @@ from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
 
-SHORTEST_DELAY, LONGEST_DELAY = 1.0, 30.0  # seconds between two tries to consume a queue
-MAX_WINDOW = 65_535  # basic.qos counts in 16 bits, and 0 would mean unlimited
-CHEAP_SHARE = 2_000  # most unacked deliveries on one channel, unless that would take more than MANY_CHANNELS
-GROWTH = 4  # how many times as many messages are taken at a time, when those that came were small
-EXPECTED_BYTES = 1024 * 1024  # the size of the first messages, for all we know
-MANY_CHANNELS = 32  # more would cost more at every start than they save: a consumer for each queue on each of them
+SHORTEST_DELAY, MAX_RETRY_DELAY = 1.0, 30.0  # seconds between attempts to consume a queue
+MAX_WINDOW = 65_535  # basic.qos has a 16-bit count, and 0 would mean unlimited
+PREFERRED_MAX_SHARE = 2_000  # max unacked deliveries per channel, unless that needs too many channels
+GROWTH_FACTOR = 4  # factor by which a throttled prefetch grows while messages are small
+EXPECTED_BYTES = 1024 * 1024  # assumed message size until messages have arrived
+MANY_CHANNELS = 32  # each needs a consumer per queue, so more would cost more at startup than they save
 
 
 class Consumption:
-    """Used by the loop only.
+    """The consumers of one connection. Used only from the consumer loop.
 
-    If a method raises an error of py-amqp, the connection is lost.
+    If a method raises a py-amqp error, the connection is lost.
     """
 
     def __init__(
@@ -65,45 +67,46 @@ class Consumption:
         on_taken_back: Callable[[], None],
         prefetch_bytes: int,
     ) -> None:
-        """``wake`` ends the loop's wait. ``on_taken_back`` is called when all unsettled messages go back to the broker,
-        before they come again.
+        """``wake`` wakes the consumer loop.
+
+        ``on_deliveries_requeued`` is called when the broker requeues all unsettled messages, before it redelivers them.
         """
-        self.reception = Reception(connection, on_delivery, wake, self._vanished)
-        self.due_at = 0.0  # monotonic time from which ``maintain`` has something to do; 0 after each change
-        self.prefetch_bytes = prefetch_bytes  # anyone may change it
-        self.is_small = False  # whether the prefetch is smaller than it was set, because of the size of messages
-        self.arranger: Arranger | None = None  # None: one limit is shared by all queues
+        self.reception = Reception(connection, on_delivery, wake, self._on_consumer_cancelled)
+        self.due_at = 0.0  # when ``maintain`` next has work (monotonic); reset to 0 by every change
+        self.prefetch_bytes = prefetch_bytes  # may be set from outside
+        self.is_small = False  # whether large messages hold the prefetch below the requested value
+        self.arranger: Arranger | None = None  # None while all queues share one limit
         self._connection = connection
         self._on_delivery = on_delivery
         self._strict = strict_order
         self._waits_for_queues = waits_for_queues
-        self._on_taken_back = on_taken_back
+        self._on_deliveries_requeued = on_taken_back
         self._queues: dict[str, QueueSpec] = {}
-        self._absent = AbsentQueues()
+        self._unavailable = UnavailableQueues()
         self._channels: list[TaskChannel] = []
-        self._side_channel: SideChannel | None = None  # made when it is first needed
-        # The channel for questions about queues, made when it is first needed. It is apart, because an error closes it.
-        self._inquiries: Any = None
-        self._wanted_prefetch = 0  # written by set_prefetch, applied at the next turn
+        self._side_channel: SideChannel | None = None  # opened on first use
+        # For querying queues; opened on first use. It is a separate channel because an error closes it.
+        self._query_channel: Any = None
+        self._wanted_prefetch = 0  # written by set_prefetch, applied in the next loop iteration
         self._prefetch = 0
-        # How many messages fit into prefetch_bytes, by the sizes that have come
+        # How many messages fit into prefetch_bytes, judging by the sizes seen so far.
         self._fitting = math.inf if prefetch_bytes >= AMPLE_BYTES else max(1, prefetch_bytes // EXPECTED_BYTES)
         self._binds_delays = False
 
-    # --- which queues -------------------------------------------------------------------------------------------
+    # --- queues -----------------------------------------------------------------------------------------------------
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
-        """Declare and consume ``queues``. Raises MissingQueueError if we must not declare one and it is missing."""
+        """Declare and consume ``queues``. Raise MissingQueueError if one is missing and may not be declared."""
         classic = [self._declare(queue) for queue in queues]
-        self._bind_delays_again([queue for queue in queues if queue.name not in self._absent])
+        self._rebind_delays([queue for queue in queues if queue.name not in self._unavailable])
         self._queues = {queue.name: queue for queue in queues}
         self._choose_limit(all(classic))
         self._wanted_prefetch = max(1, prefetch)
-        self._prefetch = self._find_prefetch()
+        self._prefetch = self._effective_prefetch()
         self._apply()
 
     def add(self, queue: QueueSpec, *, retry: bool) -> None:
-        """Consume one more queue. If the broker refuses it, raise BrokerError, or with ``retry`` try it again later."""
+        """Start consuming another queue. If the broker refuses, raise BrokerError, or with ``retry`` retry later."""
         self.due_at = 0.0
         if retry:
             self._queues[queue.name] = queue
@@ -111,32 +114,32 @@ class Consumption:
             return
         try:
             classic = self._prepare(queue)
-        except ChannelError as exc:  # such as for a reserved name
-            raise BrokerError(f"queue {queue.name}: RabbitMQ refuses it: {exc}") from exc
+        except ChannelError as exc:  # for example a reserved name
+            raise BrokerError(f"queue {queue.name}: RabbitMQ refused it: {exc}") from exc
         self._queues[queue.name] = queue
         self._choose_limit(classic)
         self._apply()
 
     def cancel(self, name: str) -> None:
-        """Stop consuming a queue. Its messages that were handed out are still ours to run and settle."""
+        """Stop consuming a queue. Messages already dispatched from it must still be run and settled."""
         self._queues.pop(name, None)
-        self._absent.discard(name)
+        self._unavailable.discard(name)
         for channel in self._channels:
             channel.cancel(name)
-        self._give_back_waiting(name)
+        self._requeue_buffered(name)
         if self.arranger is not None:
-            self._apply()  # its share goes to the others
+            self._apply()  # redistribute its share
 
     def cancel_all(self) -> None:
-        """Stop consuming. Messages that have not been handed out go back to the broker."""
+        """Stop consuming, and requeue the messages that have not been dispatched."""
         for channel in self._channels:
             channel.cancel_all()
-        self._give_back_waiting()
+        self._requeue_buffered()
 
     def fetch(self, queue: str, count: int, origin: str) -> int | None:
-        """Hand out up to ``count`` messages of a queue that is not consumed, as deliveries of ``origin``.
+        """Dispatch up to ``count`` messages from a queue that is not consumed, as deliveries of ``origin``.
 
-        Returns how many there were; None if we have stopped.
+        Return how many there were, or None if consumption has stopped.
         """
         if self.reception.stopped:
             return None
@@ -147,68 +150,69 @@ class Consumption:
         return self._side_channel.fetch(queue, count, origin, self._on_delivery)
 
     def bind_delays(self) -> None:
-        """Bind each queue to Celery's delay exchanges; queues that are absent now, when they are back.
+        """Bind every queue to Celery's delay exchanges. Unavailable queues are bound when they return.
 
-        Raises BrokerError if the broker refuses.
+        Raise BrokerError if the broker refuses.
         """
         try:
             topology = DelayTopology(self._connection)
             for name, queue in self._queues.items():
-                if name not in self._absent:
+                if name not in self._unavailable:
                     topology.bind(queue)
             self._binds_delays = True
         except ChannelError as exc:
             raise BrokerError(f"the delay exchanges: {exc}") from exc
 
-    def _vanished(self, name: str) -> None:
-        """The broker has ended the consumer of a queue."""
+    def _on_consumer_cancelled(self, name: str) -> None:
+        """Schedule a retry of a queue whose consumer the broker has cancelled."""
         if name in self._queues:
-            self._absent.gone(name)
+            self._unavailable.cancelled(name)
             self.due_at = 0.0
             self.reception.wake()
 
     def _declare(self, queue: QueueSpec) -> bool:
-        """Declare ``queue``; returns whether it is certainly a classic one.
+        """Declare ``queue`` and return whether it is known to be a classic queue.
 
-        If the broker refuses it, it counts as absent and is tried again later.
+        If the broker refuses, mark the queue as unavailable, to be retried later.
         """
         try:
             return declare(self._connection, queue) and is_classic(self._connection, queue)
         except (ChannelError, MissingQueueError) as exc:
             if isinstance(exc, MissingQueueError) and not self._waits_for_queues:
                 raise
-            self._absent.refused(queue.name, exc)
+            self._unavailable.refused(queue.name, exc)
             return False
 
     def _try_queues(self, names: Sequence[str]) -> None:
-        """Consume these queues, too. Those that the broker refuses count as absent and are tried again later."""
+        """Start consuming these queues. Those that the broker refuses are marked as unavailable and retried later."""
         for name in names:
             try:
                 classic = self._prepare(self._queues[name])
             except (ChannelError, MissingQueueError) as exc:
-                self._absent.refused(name, exc)
+                self._unavailable.refused(name, exc)
                 continue
-            if name in self._absent:
-                self._absent.discard(name)
-                logger.info("Queue %s is back, consuming.", name)
+            if name in self._unavailable:
+                self._unavailable.discard(name)
+                logger.info("Queue %s is available again, consuming it", name)
             self._choose_limit(classic)
             self._apply()
 
     def _prepare(self, queue: QueueSpec) -> bool:
-        """Declare a queue that is about to be consumed beside others; returns whether it is certainly a classic one.
+        """Declare a queue that is about to join the consumed ones, and return whether it is known to be classic.
 
-        Raises ChannelError if the broker refuses it. That closes only the channel on which we asked, while a refusal on
-        a channel that consumes would send the messages of all running tasks back.
+        Raise ChannelError if the broker refuses. That closes only a temporary channel, whereas a refusal on a consuming
+        channel would requeue the messages of all running tasks.
         """
         classic = declare(self._connection, queue) and is_classic(self._connection, queue)
-        self._bind_delays_again([queue])
-        if not queue.auto_delete:  # it would be gone after the try
+        self._rebind_delays([queue])
+        if not queue.auto_delete:  # the check would delete it
             try_to_consume(self._connection, queue.name)
         return classic
 
-    def _bind_delays_again(self, queues: Sequence[QueueSpec]) -> None:
-        """Bind queues to the delay exchanges again, as they may have been deleted while we did not consume them.
-        Without that, messages for them that are being held back there would be lost.
+    def _rebind_delays(self, queues: Sequence[QueueSpec]) -> None:
+        """Rebind queues to the delay exchanges, since they may have been deleted while we were not consuming them.
+
+        Delayed messages for these queues would otherwise be lost.
         """
         topology = DelayTopology(self._connection)
         if self._binds_delays:
@@ -216,31 +220,31 @@ class Consumption:
                 topology.bind(queue)
         elif topology.exists():
             for queue in queues:
-                with contextlib.suppress(ChannelError):  # if we lack the right, no messages there are for us
+                with contextlib.suppress(ChannelError):  # without permission, no delayed messages are meant for us
                     topology.bind(QueueSpec(queue.name))
 
-    # --- how many messages --------------------------------------------------------------------------------------
+    # --- prefetch ---------------------------------------------------------------------------------------------------
 
     @property
     def unsettled(self) -> int:
-        """How many deliveries were handed out and are not settled yet."""
+        """The number of dispatched deliveries that are not settled yet."""
         waiting = 0 if self.arranger is None else self.arranger.waiting
         return sum(channel.settlements.unsettled for channel in self.reception.channels) - waiting
 
     def set_prefetch(self, count: int) -> None:
-        """Change the limit, at the next turn."""
+        """Change the prefetch in the next loop iteration."""
         self._wanted_prefetch = max(1, count)
         self.due_at = 0.0
 
-    def _find_prefetch(self) -> int:
-        """What the prefetch is to be now, by what was wanted and by what fits."""
+    def _effective_prefetch(self) -> int:
+        """Return the requested prefetch, capped at the number of messages that fit into memory."""
         self.is_small = self._fitting < self._wanted_prefetch
         return int(min(self._wanted_prefetch, self._fitting))
 
     def adapt_to_sizes(self, size: int) -> None:
-        """Take fewer messages at a time if those that came are too large, and more again if they are not.
+        """Shrink the prefetch if recent messages are too large, and grow it again if they are small.
 
-        ``size``: how many bytes the bodies of all unsettled ones have.
+        ``size`` is the total body size of all unsettled messages.
         """
         limit, prefetch = self.prefetch_bytes, self._prefetch
         count = sum(channel.settlements.unsettled for channel in self.reception.channels)
@@ -248,113 +252,113 @@ class Consumption:
             fitting = max(1, min(count, prefetch) * limit // size)
             if fitting * 2 <= prefetch:
                 self._shrink(fitting)
-        elif count * 2 >= prefetch:  # else it is not the prefetch that keeps others from coming
-            fitting = min(prefetch * GROWTH, count * limit // max(1, size))
+        elif count * 2 >= prefetch:  # otherwise the prefetch is not the bottleneck
+            fitting = min(prefetch * GROWTH_FACTOR, count * limit // max(1, size))
             if fitting >= min(prefetch * 2, self._wanted_prefetch):
                 self._fitting = fitting
                 self.due_at = 0.0
 
     def _shrink(self, fitting: int) -> None:
-        reception = self.reception
+        receiver = self.reception
         self._fitting = fitting
-        self._prefetch = self._find_prefetch()
-        reception.returning = True  # what comes before RabbitMQ knows the new limit
+        self._prefetch = self._effective_prefetch()
+        receiver.returning = True  # requeue what arrives before RabbitMQ applies the new limit
         try:
             self._apply()
         finally:
-            reception.returning = reception.stopped
+            receiver.returning = receiver.stopped
 
-    def hand_out(self, looked_at: float) -> float:
-        """Pass on deliveries that wait in the Arranger, as many as the prefetch allows.
+    def hand_out(self, polled_at: float) -> float:
+        """Dispatch as many of the deliveries buffered in the QueueScheduler as the prefetch allows.
 
-        ``looked_at`` as in Arranger.release. Returns in how many seconds to call this again, even if no message comes
-        before.
+        Return the seconds after which to call this again even if no message arrives. See QueueScheduler.release for
+        ``polled_at``.
         """
-        arranger = self.arranger
-        if arranger is None:
+        scheduler = self.arranger
+        if scheduler is None:
             return math.inf
-        if arranger.waiting and not self.reception.stopped:
-            arranger.release(self._prefetch - self.unsettled, self._prefetch, looked_at)
-        return PATIENCE if arranger.awaiting else math.inf
+        if scheduler.waiting and not self.reception.stopped:
+            scheduler.release(self._prefetch - self.unsettled, self._prefetch, polled_at)
+        return PATIENCE if scheduler.awaiting else math.inf
 
-    def _give_back_waiting(self, queue: str | None = None) -> None:
+    def _requeue_buffered(self, queue: str | None = None) -> None:
         if self.arranger is not None:
             for delivery in self.arranger.take_all(queue):
                 delivery.requeue()
 
     def _choose_limit(self, classic: bool) -> None:
-        """Change from the shared limit to windows if the queues need that. There is no change back.
+        """Switch from the shared limit to windows if the queues require it. The switch is never reversed.
 
-        ``classic``: whether the queues that were just declared certainly are classic ones.
+        ``classic`` says whether the newly declared queues are all known to be classic.
         """
         if self.arranger is None and not (classic and self._shared_limit_works()):
-            self._arrange()
+            self._new_scheduler()
 
     def _shared_limit_works(self) -> bool:
         queues = self._queues.values()
         major = str(self._connection.server_properties.get("version", "")).partition(".")[0]
         return (
             not self._strict
-            # A later change to windows cancels all consumers for a moment, which an auto-delete queue does not survive.
+            # Switching to windows later briefly cancels all consumers, which would delete an auto-delete queue.
             and all(queue.type == "classic" and not queue.auto_delete for queue in queues)
             and len({queue.weight for queue in queues}) <= 1
             and major.isdigit()
             and int(major) < 4
         )
 
-    def _arrange(self) -> None:
-        arranger = self.arranger = Arranger(self._on_delivery, self._has_backlog, strict=self._strict)
-        self.reception.receive, self.reception.count = arranger.add, arranger.settled
+    def _new_scheduler(self) -> None:
+        scheduler = self.arranger = Arranger(self._on_delivery, self._has_backlog, strict=self._strict)
+        self.reception.receive, self.reception.on_settled = scheduler.add, scheduler.settled
 
     def _has_backlog(self, queue: str) -> bool:
-        """Ask the broker whether messages wait in ``queue``. False if it does not exist, or we must not ask."""
+        """Ask the broker whether ``queue`` has ready messages. Return False if it is missing or access is denied."""
         try:
-            if self._inquiries is None:
-                self._inquiries = self._connection.channel()
-            return bool(self._inquiries.queue_declare(queue, passive=True).message_count)
-        except ChannelError:  # py-amqp has opened the channel again
+            if self._query_channel is None:
+                self._query_channel = self._connection.channel()
+            return bool(self._query_channel.queue_declare(queue, passive=True).message_count)
+        except ChannelError:  # py-amqp has reopened the channel
             return False
 
-    # --- over which channels ------------------------------------------------------------------------------------
+    # --- channels ---------------------------------------------------------------------------------------------------
 
     def maintain(self) -> None:
-        """Apply a new prefetch, and try absent queues again."""
-        prefetch = self._find_prefetch()
+        """Apply a changed prefetch and retry unavailable queues."""
+        prefetch = self._effective_prefetch()
         if prefetch != self._prefetch:
             self._prefetch = prefetch
             self._apply()
         if not self.reception.stopped:
-            self._try_queues(self._absent.due())
-        self.due_at = math.inf if self.reception.stopped else self._absent.next_at
+            self._try_queues(self._unavailable.due())
+        self.due_at = math.inf if self.reception.stopped else self._unavailable.next_at
 
     def replace_channels(self) -> None:
-        """Consume over new channels. The broker takes back what is unsettled on the old ones, and delivers it again."""
+        """Resume consuming on new channels. The broker redelivers the unsettled messages of the old ones."""
         for channel in list(self.reception.channels):
             channel.abandon()
         self._channels, self._side_channel = [], None
         if self.arranger is not None:
-            self._arrange()  # a new, empty one, since the deliveries in the old one come again, too
-        self._on_taken_back()
+            self._new_scheduler()  # an empty one, because the buffered deliveries are redelivered too
+        self._on_deliveries_requeued()
         self.due_at = 0.0
         self._apply()
 
     def _apply(self) -> None:
-        """Bring channels, limits and consumers in line with queues and prefetch."""
+        """Update channels, limits and consumers to match the current queues and prefetch."""
         if self.reception.stopped:
             return
         try:
             self._consume()
         except ConsumeRefusedError as exc:
-            self._absent.refused(exc.queue, exc)
-            self.replace_channels()  # the refusal has closed one of them, with all its consumers
+            self._unavailable.refused(exc.queue, exc)
+            self.replace_channels()  # the refusal closed one of them, with all its consumers
 
     def _consume(self) -> None:
         shares = split_prefetch(self._prefetch)
         while len(self._channels) < len(shares):
             self._channels.append(TaskChannel(self.reception, len(self._channels) + 1))
-        for channel in self._channels[len(shares) :]:  # these have no share now, and a limit of 0 would mean unlimited
+        for channel in self._channels[len(shares) :]:  # they have no share, and a limit of 0 would mean unlimited
             channel.cancel_all()
-        consumed = [queue for name, queue in self._queues.items() if name not in self._absent]
+        consumed = [queue for name, queue in self._queues.items() if name not in self._unavailable]
         if self.arranger is not None:
             windows = [split_windows(share, consumed, strict=self._strict) for share in shares]
             self.arranger.set_queues(
@@ -368,69 +372,70 @@ class Consumption:
             channel.consume_shared(consumed, share)
 
 
-class AbsentQueues:
-    """The queues that cannot be consumed at the moment, and when to try each again, at longer and longer intervals.
+class UnavailableQueues:
+    """The queues that currently cannot be consumed, and when to retry each (with backoff).
 
-    The other queues are consumed meanwhile.
+    The other queues are consumed in the meantime.
     """
 
     def __init__(self) -> None:
-        self._due: dict[str, float] = {}  # name -> monotonic time of the next try
-        self._delays: dict[str, Iterator[float]] = {}  # for queues that the broker has refused, which is logged once
+        self._due: dict[str, float] = {}  # name -> time of the next attempt (monotonic)
+        self._delays: dict[str, Iterator[float]] = {}  # for queues that the broker refused, which is logged once
 
     def __contains__(self, name: str) -> bool:
         return name in self._due
 
-    def gone(self, name: str) -> None:
-        """The broker has ended our consumer. The queue is tried again at once."""
+    def cancelled(self, name: str) -> None:
+        """Record that the broker cancelled our consumer. The queue is retried immediately."""
         if name not in self._due:
             logger.warning(
-                "RabbitMQ has ended the consumer of queue %s, which is consumed again: the queue was deleted or moved "
-                "to another node, or a task runs for longer than the consumer_timeout",
+                "RabbitMQ cancelled the consumer of queue %s, resubscribing: the queue was deleted or moved to another "
+                "node, or a task ran longer than consumer_timeout",
                 name,
             )
             self._due[name] = 0.0
 
     def refused(self, name: str, reason: Exception) -> None:
-        """The broker does not let us consume the queue: another consumer has it exclusively, or it is missing and we
-        must not declare it, or we lack the right.
+        """Record that the broker refused to let us consume the queue.
+
+        Either another consumer has it exclusively, or it is missing and may not be declared, or we lack permission.
         """
         if name not in self._delays:
-            logger.error("Queue %s cannot be consumed, it is tried again until it can: %s", name, reason)
-            self._delays[name] = backoff(SHORTEST_DELAY, LONGEST_DELAY)
+            logger.error("Cannot consume queue %s, will keep retrying: %s", name, reason)
+            self._delays[name] = backoff(SHORTEST_DELAY, MAX_RETRY_DELAY)
         self._due[name] = time.monotonic() + next(self._delays[name])
 
     def discard(self, name: str) -> None:
-        """The queue is consumed again, or is not wanted any more. Harmless if it is not here."""
+        """Forget a queue that is being consumed again or is no longer wanted. Unknown names are ignored."""
         self._due.pop(name, None)
         self._delays.pop(name, None)
 
     def due(self) -> list[str]:
-        """The queues to try now."""
+        """Return the queues that are due for a retry."""
         now = time.monotonic()
         return [name for name, at in self._due.items() if at <= now]
 
     @property
     def next_at(self) -> float:
-        """The monotonic time of the next try."""
+        """The time of the next retry (monotonic)."""
         return min(self._due.values(), default=math.inf)
 
 
 def split_prefetch(prefetch: int) -> list[int]:
-    """The share of each channel, as equal as possible.
+    """Split the prefetch as evenly as possible, and return each channel's share.
 
-    Shares are at most 2,000 until there are 32 channels. After that they grow to 65,535 before there are more channels.
+    Shares stay at or below 2,000 until there are 32 channels. They then grow to 65,535 before more channels are added.
     """
-    channels = max(1, min(MANY_CHANNELS, math.ceil(prefetch / CHEAP_SHARE)), math.ceil(prefetch / MAX_WINDOW))
+    channels = max(1, min(MANY_CHANNELS, math.ceil(prefetch / PREFERRED_MAX_SHARE)), math.ceil(prefetch / MAX_WINDOW))
     share, rest = divmod(prefetch, channels)
     return [share + (number < rest) for number in range(channels)]
 
 
 def split_windows(prefetch: int, queues: Sequence[QueueSpec], *, strict: bool) -> dict[str, int]:
-    """The window of each queue: how many of its messages may be unsettled.
+    """Return each queue's window, the number of its messages that may be unsettled.
 
-    That is the whole ``prefetch``, since all messages that are handed out may be of one queue, and in addition the
-    queue's share of it, which waits in the Arranger meanwhile. In strict order that share is the whole prefetch, too.
+    A window is the whole ``prefetch``, because all dispatched messages may come from one queue, plus the queue's share
+    of the prefetch, which is buffered in the QueueScheduler. In strict order that share is also the whole prefetch.
     """
     if len(queues) == 1:
         return {queues[0].name: prefetch}

@@ -1,8 +1,8 @@
-"""Reads dead-letter queues on RabbitMQ, where messages can only be read by having them delivered (browse.py).
+"""Reads dead-letter queues on RabbitMQ, where reading a message means having it delivered (browse.py).
 
-While letters are read, nobody else sees them. So they go back as soon as they need not be held, and are looked for
-again when they are to be moved. Quorum queues count the deliveries of each letter. That does no harm, because
-dead-letter queues are declared without a limit for them (dead_letter_spec).
+Dead letters are invisible to other clients while they are being read. So they are released as early as possible, and
+reacquired when they are to be moved. Quorum queues count each delivery, which is harmless because dead-letter queues
+are declared without a delivery limit (dead_letter_spec).
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from greenworker.protocol.message import BROKER_HEADERS
 
 
 class AmqpDeadQueue:
-    """The DeadQueue (broker/dead_letters.py) of RabbitMQ. A letter's handle is what browse.py has found."""
+    """The DeadQueue (broker/dead_letters.py) for RabbitMQ. A dead letter's handle is a BrowsedMessage."""
 
     def __init__(
         self, urls: Sequence[str], name: str, connecting: ConnectionOptions, options: PublisherOptions
     ) -> None:
         self._name = name
         self._publisher = AmqpPublisher(urls, connecting, options)
-        # No heartbeat: nobody would send ours while a person thinks about the answer to a question.
+        # No heartbeats: we would not send any while waiting for the user to answer a prompt.
         self._connection: Connection = open_first(
             urls, dataclasses.replace(connecting, heartbeat=0), math.inf, open_amqp
         ).connection
@@ -44,12 +44,12 @@ class AmqpDeadQueue:
         self._browser = Browser(self._connection)
 
     def letters(self) -> Iterator[Letter]:
-        with self._telling():
+        with self._translate_errors():
             for found in self._browser.read(self._name):
                 yield Letter(found.content.read(), found)
 
     def put_back(self) -> None:
-        with self._telling():
+        with self._translate_errors():
             self._browser.put_back()
 
     def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
@@ -67,7 +67,7 @@ class AmqpDeadQueue:
     def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
         try:
             self._publisher.publish(successors)
-        except PublishError as exc:  # the letters whose successors were confirmed must not stay here
+        except PublishError as exc:  # dead letters whose successors were confirmed must still be removed
             missing = successors if exc.unpublished is None else exc.unpublished
             pairs = zip(letters, successors, strict=True)
             self.drop([letter for letter, successor in pairs if successor not in missing])
@@ -78,19 +78,19 @@ class AmqpDeadQueue:
         tags: defaultdict[Block, list[int]] = defaultdict(list)
         for letter in letters:
             tags[letter.handle.block].append(letter.handle.tag)
-        with self._telling():
-            for block, of_block in tags.items():
-                block.ack(sorted(of_block))
+        with self._translate_errors():
+            for block, block_tags in tags.items():
+                block.ack(sorted(block_tags))
         return len(letters)
 
     def close(self) -> None:
         self._publisher.close()
-        with contextlib.suppress(OSError, AMQPError, BrokerError):  # the connection is lost, so it need not be closed
+        with contextlib.suppress(OSError, AMQPError, BrokerError):  # a lost connection needs no closing
             self._browser.put_back()
             self._connection.close()
 
     @contextlib.contextmanager
-    def _telling(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except (OSError, AMQPError) as exc:
@@ -98,6 +98,6 @@ class AmqpDeadQueue:
 
 
 def _identity(envelope: Envelope) -> tuple[str | bytes, str]:
-    """What a letter has in common with itself when it is delivered again: RabbitMQ sorts its headers, and adds some."""
-    own = {name: value for name, value in envelope.headers.items() if name not in BROKER_HEADERS}
-    return envelope.body, json.dumps(own, sort_keys=True, default=repr)
+    """Return a key that stays the same across redeliveries, although RabbitMQ sorts the headers and adds some."""
+    headers = {name: value for name, value in envelope.headers.items() if name not in BROKER_HEADERS}
+    return envelope.body, json.dumps(headers, sort_keys=True, default=repr)

@@ -1,4 +1,4 @@
-"""Declares queues on RabbitMQ, and accepts those that exist with other arguments."""
+"""Declares queues on RabbitMQ, tolerating queues that already exist with different arguments."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
 
-# Quorum queues drop messages that were delivered too often, by default since RabbitMQ 4. To look at a message is to
-# have it delivered. In RabbitMQ 3 no value means "no limit".
+# Since RabbitMQ 4, quorum queues by default drop messages that were delivered too often, and browsing a message counts
+# as a delivery. RabbitMQ 3 has no value that means "unlimited".
 NO_LIMIT = 1_000_000_000
 
 
 class MissingQueueError(BrokerError):
-    """A queue is not on the broker, and the settings say that we must not declare it."""
+    """A queue does not exist on the broker, and the settings forbid declaring it."""
 
 
 def queue_arguments(queue: QueueSpec) -> dict[str, Any]:
-    """The ``x-`` arguments of a declaration.
+    """Return the ``x-`` arguments for declaring ``queue``.
 
-    Celery's clients declare a classic queue without ``x-queue-type``. In a virtual host whose default is another type,
-    it becomes one of that type, and RabbitMQ refuses whoever says "classic". So the type is only given for a queue that
-    nobody else declares, or that has priorities, which other types have not.
+    Celery's clients declare a classic queue without ``x-queue-type``. If the virtual host has another default type, the
+    queue gets that type, and RabbitMQ rejects any declaration that says "classic". So "classic" is stated only for a
+    queue that no other client declares, or that has priorities, which other types do not support.
     """
     arguments = dict(queue.arguments)
     if queue.type != "classic" or queue.own or queue.max_priority is not None:
@@ -43,9 +43,9 @@ def queue_arguments(queue: QueueSpec) -> dict[str, Any]:
 def declare(connection: Any, queue: QueueSpec) -> bool:
     """Declare ``queue`` with its exchange and binding on an open py-amqp connection.
 
-    Returns True if the queue is as described. Returns False if it may be of any type: because we must not declare it,
-    or because it exists with other arguments. The latter is logged, and the queue is used as it is, since it is not for
-    us to delete. Raises MissingQueueError if it is missing and must not be declared.
+    Return True if the queue matches its spec. Return False if its type is unknown, because we may not declare it or
+    because it exists with different arguments. The latter is logged and the queue is used as it is, since it is not
+    ours to delete. Raise MissingQueueError if the queue is missing and may not be declared.
     """
     channel = connection.channel()
     try:
@@ -58,33 +58,33 @@ def declare(connection: Any, queue: QueueSpec) -> bool:
             queue = _durable(queue)
         if queue.declared_as is not None:
             return _declare_entity(channel, queue.declared_as)
-        as_described = _declare_queue(channel, queue)
+        matches = _declare_queue(channel, queue)
         if queue.exchange:
             channel.exchange_declare(queue.exchange, queue.exchange_type, durable=True, auto_delete=False)
             channel.queue_bind(queue.name, queue.exchange, queue.routing_key or queue.name)
     except NotFound:
         raise MissingQueueError(
-            f"queue {queue.name} is not on the broker and [queue {queue.name}] declare is off (in a Celery project: "
-            "its no_declare is set): create it there first"
+            f"queue {queue.name} does not exist on the broker and [queue {queue.name}] declare is off (in a Celery "
+            "project: its no_declare is set): create it there first"
         ) from None
     finally:
         if channel.is_open:
             channel.close()
-    return as_described
+    return matches
 
 
 def _exists(channel: Any, queue: str) -> bool:
     try:
         channel.queue_declare(queue, passive=True)
-    except NotFound:  # py-amqp has opened the channel again
+    except NotFound:  # py-amqp has reopened the channel
         return False
     return True
 
 
 def _may_be_transient(connection: Any, queue: QueueSpec) -> bool:
-    """Whether RabbitMQ lets ``queue`` be neither durable nor exclusive. Version 4.3 does not, nor may earlier ones.
+    """Return whether RabbitMQ allows ``queue`` to be neither durable nor exclusive.
 
-    It ends the connection of whoever tries, hence another one.
+    Version 4.3 does not, and earlier ones may not. A refusal closes the connection, so we try on a separate one.
     """
     other = connection.twin()
     try:
@@ -92,10 +92,10 @@ def _may_be_transient(connection: Any, queue: QueueSpec) -> bool:
             queue.name, durable=False, auto_delete=queue.auto_delete, arguments=queue_arguments(queue)
         )
     except ChannelError:
-        pass  # it has arguments that are refused, which the caller will find out
+        pass  # its arguments were refused, which the caller will discover itself
     except InternalError as exc:
         logger.warning(
-            "Queue %s is durable now, although its durable is off, since RabbitMQ refuses such queues: %s",
+            "Declaring queue %s as durable although its durable option is off: RabbitMQ refuses transient queues: %s",
             queue.name,
             exc.reply_text,
         )
@@ -113,15 +113,15 @@ def _durable(queue: QueueSpec) -> QueueSpec:
 
 
 def is_classic(connection: Any, queue: QueueSpec) -> bool:
-    """Whether ``queue``, which exists as described, is a classic one.
+    """Return whether ``queue``, which exists and matches its spec, is a classic queue.
 
-    A queue that was declared without a type has the default one of its virtual host. AMQP tells nobody which that is,
-    but RabbitMQ refuses a declaration with another type.
+    A queue declared without a type gets the default type of its virtual host. AMQP cannot report that type, but
+    RabbitMQ rejects a declaration with a different one.
     """
     if queue.type != "classic":
         return False
     if not queue.durable or queue.auto_delete or queue.private:
-        return True  # no other type has such queues, so the default does not count for them
+        return True  # only classic queues can be like this, so the default type does not apply
     channel = connection.channel()
     arguments = {**queue_arguments(queue), "x-queue-type": "classic"}
     try:
@@ -129,23 +129,23 @@ def is_classic(connection: Any, queue: QueueSpec) -> bool:
     except PreconditionFailed:
         if not queue.own:
             logger.info(
-                "Queue %s is no classic queue, since its virtual host has another default. If it is a quorum queue, "
-                "say so by [queue %s] type = quorum: then that of its dead letters becomes one, too",
+                "Queue %s is not a classic queue, because its virtual host has another default type. If it is a quorum "
+                "queue, set [queue %s] type = quorum, so that its dead-letter queue becomes one too",
                 queue.name,
                 queue.name,
             )
         return False
     finally:
-        if channel.is_open:  # also after an error, since py-amqp opens the channel again
+        if channel.is_open:  # even after an error, because py-amqp reopens the channel
             channel.close()
     return True
 
 
 def try_to_consume(connection: Any, queue: str) -> None:
-    """Consume ``queue`` for a moment, to find out whether the broker allows it. Raises ChannelError if it does not.
+    """Briefly consume ``queue`` to check that the broker allows it. Raise ChannelError if it does not.
 
-    This has a channel of its own, because a refusal closes the channel and would end its other consumers. A message
-    that is delivered goes back to the queue.
+    This uses a separate channel, because a refusal closes the channel along with all its consumers. Any message
+    delivered is requeued.
     """
     channel = connection.channel()
     try:
@@ -157,15 +157,15 @@ def try_to_consume(connection: Any, queue: str) -> None:
 
 
 def _leave_unacked(message: Any) -> None:
-    """Do nothing: when the channel is closed, the message goes back."""
+    """Do nothing: closing the channel requeues the message."""
 
 
 def delete_if_empty(connection: Any, queue: QueueSpec) -> None:
     """Delete a queue on an open py-amqp connection, unless it has messages.
 
-    For quorum queues there is no ``if_empty`` (RabbitMQ closes the connection on which it is used), so their messages
-    are counted first. A message that arrives between the count and the deletion is lost: call this only for queues to
-    which nobody has published for long.
+    Quorum queues do not support ``if_empty`` (RabbitMQ closes the connection that uses it), so their messages are
+    counted first. A message that arrives between the count and the deletion is lost, so call this only for queues that
+    have not been published to for a long time.
     """
     if_empty = is_classic(connection, queue)
     channel = connection.channel()
@@ -175,21 +175,21 @@ def delete_if_empty(connection: Any, queue: QueueSpec) -> None:
         elif not channel.queue_declare(queue.name, passive=True).message_count:
             channel.queue_delete(queue.name)
     except (PreconditionFailed, NotFound):
-        pass  # it has messages, or was deleted already
+        pass  # it has messages, or is already deleted
     finally:
         if channel.is_open:
             channel.close()
 
 
 def _declare_entity(channel: Any, queue: Any) -> bool:
-    """Declare a kombu Queue with its exchanges and bindings; returns as ``declare``."""
+    """Declare a kombu Queue with its exchanges and bindings. The result is as for ``declare``."""
     try:
         queue.bind(channel).declare()
     except PreconditionFailed as exc:
-        _check_existence(channel, queue.name, exc)
+        _raise_unless_exists(channel, queue.name, exc)
         logger.warning(
-            "Queue %s, or an exchange of it, exists with other arguments than the project says; used as it is. "
-            "The broker says: %s",
+            "Queue %s or one of its exchanges exists with different arguments than the project specifies; using it "
+            "as is. The broker says: %s",
             queue.name,
             exc.reply_text,
         )
@@ -197,10 +197,10 @@ def _declare_entity(channel: Any, queue: Any) -> bool:
     return True
 
 
-def _check_existence(channel: Any, queue: str, refusal: ChannelError) -> None:
-    """Raise ``refusal`` of a declaration unless the queue exists. If not, RabbitMQ does not know one of its arguments.
+def _raise_unless_exists(channel: Any, queue: str, refusal: ChannelError) -> None:
+    """Re-raise the ``refusal`` of a declaration unless the queue exists.
 
-    py-amqp has opened the channel again after the refusal.
+    If it does not exist, RabbitMQ rejected one of its arguments. py-amqp has reopened the channel after the refusal.
     """
     if not _exists(channel, queue):
         raise refusal
@@ -210,9 +210,9 @@ def _declare_queue(channel: Any, queue: QueueSpec) -> bool:
     try:
         channel.queue_declare(queue.name, durable=queue.durable, auto_delete=False, arguments=queue_arguments(queue))
     except PreconditionFailed as exc:
-        _check_existence(channel, queue.name, exc)
+        _raise_unless_exists(channel, queue.name, exc)
         logger.warning(
-            "Queue %s exists with other arguments than [queue %s] says; used as it is. The broker says: %s",
+            "Queue %s exists with different arguments than [queue %s] specifies; using it as is. The broker says: %s",
             queue.name,
             queue.name,
             exc.reply_text,

@@ -1,4 +1,4 @@
-"""The driver for RabbitMQ."""
+"""The RabbitMQ driver."""
 
 from __future__ import annotations
 
@@ -45,11 +45,13 @@ class AmqpDriver(Driver):
 
         tls = tls_parameters(self.urls[0], self.connecting)
         if isinstance(tls, dict) and len(self.urls) > 1:
-            tls.pop("server_hostname", None)  # kombu would expect the first host's name of all
+            tls.pop("server_hostname", None)  # kombu would expect the first host's name from every host
         return KombuAddress([kombu_url(url) for url in self.urls], tls)
 
     def identity(self, deadline: float) -> str:
-        """The virtual host and the cluster's own name, since one host may have several names, and a cluster hosts."""
+        """Return the cluster name and virtual host. Host names would not do: hosts have aliases, and clusters have
+        several hosts.
+        """
         connection = self.connect(deadline)
         try:
             opened = connection.connection

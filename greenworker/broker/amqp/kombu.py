@@ -1,4 +1,4 @@
-"""Opens kombu connections to RabbitMQ, with our own transport: all of greenworker's connections to it are such."""
+"""Opens kombu connections to RabbitMQ with our own transport. All of greenworker's AMQP connections come from here."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ COUNT_TIMEOUT = 1.0  # seconds
 
 
 class AmqpListening(ListeningConnection):
-    """See ListeningConnection. ``kombu`` may be a connection of kombu's own, too."""
+    """See ListeningConnection. ``kombu`` may also be a stock kombu connection."""
 
     def count_others(self, mailbox: Any) -> int | None:
-        """RabbitMQ returns a message that no queue has taken, and then confirms it.
+        """Probe with a mandatory message: RabbitMQ returns it if no queue is bound, and then confirms it.
 
-        In an alarm it does neither, and reads nothing more from this connection.
+        During a resource alarm it does neither, and stops reading from this connection.
         """
         connection, channel = self.kombu.connection, self.kombu.default_channel
         returned: list[bool] = []
@@ -36,57 +36,56 @@ class AmqpListening(ListeningConnection):
         channel.confirm_select(nowait=True)
         mailbox.exchange(channel).declare(nowait=True)
         message = channel.prepare_message(NOBODY, None, "application/json", "utf-8", {}, {"delivery_mode": TRANSIENT})
-        channel._basic_publish(
-            message, mailbox.exchange.name, mandatory=True
-        )  # the public one might wait for the confirm
+        # The public method might wait for the confirm.
+        channel._basic_publish(message, mailbox.exchange.name, mandatory=True)
         deadline = time.monotonic() + COUNT_TIMEOUT
         while not confirmed:
-            if getattr(connection, "blocked", False):  # only our own connections know it
-                raise BrokerError("RabbitMQ takes no messages at the moment")
+            if getattr(connection, "blocked", False):  # only our own connections have this attribute
+                raise BrokerError("RabbitMQ is not accepting messages")
             connection.drain_events(timeout=max(0.0, deadline - time.monotonic()))
         return 0 if returned else None
 
 
 def open_amqp(url: str, options: ConnectionOptions, waiter: LoopWaiter | None = None) -> Any:
-    """Connect; returns a connected ``kombu.Connection``, whose ``connection`` is the one of amqp/connection.py.
+    """Return an open ``kombu.Connection`` whose ``connection`` is an AmqpConnection. Raise like ``open_kombu``.
 
-    ``waiter`` is what the loop that will own the connection waits with for the socket. Raises as ``open_kombu``.
+    ``waiter`` is what the loop that will own the connection uses to wait for the socket.
     """
     options = with_parameters(options, url)
-    return open_kombu(url, lambda: _made(without_parameters(url), options, waiter))
+    return open_kombu(url, lambda: _make_connection(without_parameters(url), options, waiter))
 
 
-def _made(url: str, options: ConnectionOptions, waiter: LoopWaiter | None) -> Any:
+def _make_connection(url: str, options: ConnectionOptions, waiter: LoopWaiter | None) -> Any:
     tls = tls_parameters(url, options)
     transport_options: Mapping[str, Any] = {
         "waiter": waiter,
         "reply_timeout": options.reply_timeout,
         "on_blocked": options.on_blocked,
         "on_unblocked": options.on_unblocked,
-        "confirm_publish": False,  # of a Celery project: greenworker asks for confirms itself
+        "confirm_publish": False,  # overrides a Celery project's option: we handle confirms ourselves
     }
     return options.make_kombu(
         kombu_url(url),
         transport=SSLTransport if tls else Transport,
         ssl=tls or None,
-        heartbeat=math.ceil(options.heartbeat),  # AMQP has whole seconds; rounded down, 0.5 would mean off
+        heartbeat=math.ceil(options.heartbeat),  # AMQP uses whole seconds, and 0.5 rounded down would mean off
         connect_timeout=options.connect_timeout,
         transport_options=transport_options,
     )
 
 
 def tls_parameters(url: str, options: ConnectionOptions) -> dict[str, Any] | bool:
-    """The argument ``ssl`` of py-amqp's connection; False for a URL without TLS.
+    """Return the ``ssl`` argument for a py-amqp connection, or False for a URL without TLS.
 
-    The broker's certificate is verified, with the system's or the given authorities, unless that is switched off.
+    Unless verification is off, the broker's certificate is verified against the configured CAs or the system's.
     """
     if not is_encrypted(url):
         return False
     parameters: dict[str, Any] = {
         "cert_reqs": ssl.CERT_REQUIRED if options.tls_verify else ssl.CERT_NONE,
-        # py-amqp checks the host's name whenever it is given one, which ssl refuses to do without verification
+        # py-amqp checks the host name whenever it gets one, which ssl does not allow without verification
         "server_hostname": urlsplit(kombu_url(url)).hostname if options.tls_verify else None,
-        "ca_certs": options.tls_ca,  # None: the system's
+        "ca_certs": options.tls_ca,  # None means the system's CAs
         "certfile": options.tls_cert,
         "keyfile": options.tls_key,
     }

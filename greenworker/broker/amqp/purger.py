@@ -1,4 +1,4 @@
-"""Deletes what waits on RabbitMQ, in queues and in the delay queues, which all queues share."""
+"""Purges RabbitMQ queues, including their messages in the delay queues that all queues share."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import BrokerError
 
-ACKED_AT_ONCE = 1_000
-LANES = 16  # connections that are used at the same time
-FEW = 20  # queues that are not worth another one
+ACK_BATCH = 1_000
+MAX_CONNECTIONS = 16  # used in parallel
+MIN_QUEUES_PER_CONNECTION = 20  # fewer are not worth another connection
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 
 class AmqpPurger:
     """Implements broker/purger.Purger."""
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
-        # No heartbeat: nobody would send ours while a person thinks about the answer to a question.
+        # No heartbeats: we would not send any while waiting for the user to answer a prompt.
         self._connection: Connection = open_first(
             urls, dataclasses.replace(connecting, heartbeat=0), math.inf, open_amqp
         ).connection
@@ -45,59 +45,63 @@ class AmqpPurger:
     def purge(self, queues: Sequence[str]) -> list[int]:
         return self._for_each(queues, Browser.purge)
 
-    def _for_each(self, queues: Sequence[str], ask: Callable[[Browser, str], Answer]) -> list[Answer]:
-        """Ask about each queue. To purge one takes 10 ms, in which RabbitMQ waits for its disk, so many are purged side
-        by side.
-        """
-        lanes = min(LANES, len(queues) // FEW)
-        with _telling():
-            if lanes < 2:
-                return [ask(self._browser, queue) for queue in queues]
-            with ThreadPoolExecutor(lanes) as pool:
-                shares = pool.map(lambda lane: self._elsewhere(queues[lane::lanes], ask), range(lanes))
-                answers = dict(chain.from_iterable(shares))
-        return [answers[queue] for queue in queues]
+    def _for_each(self, queues: Sequence[str], operation: Callable[[Browser, str], T]) -> list[T]:
+        """Apply ``operation`` to each queue and return the results.
 
-    def _elsewhere(self, queues: Sequence[str], ask: Callable[[Browser, str], Answer]) -> list[tuple[str, Answer]]:
-        """Over a connection of its own."""
+        Purging a queue takes 10 ms, which RabbitMQ spends waiting for its disk, so many queues are handled in parallel.
+        """
+        connections = min(MAX_CONNECTIONS, len(queues) // MIN_QUEUES_PER_CONNECTION)
+        with _translate_errors():
+            if connections < 2:
+                return [operation(self._browser, queue) for queue in queues]
+            with ThreadPoolExecutor(connections) as pool:
+                shares = pool.map(
+                    lambda index: self._on_new_connection(queues[index::connections], operation), range(connections)
+                )
+                results = dict(chain.from_iterable(shares))
+        return [results[queue] for queue in queues]
+
+    def _on_new_connection(self, queues: Sequence[str], operation: Callable[[Browser, str], T]) -> list[tuple[str, T]]:
+        """Apply ``operation`` to each queue on a new connection."""
         connection = self._connection.twin()
         try:
             browser = Browser(connection)
-            return [(queue, ask(browser, queue)) for queue in queues]
+            return [(queue, operation(browser, queue)) for queue in queues]
         finally:
             connection.leave()
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
-        """Messages go from higher levels to lower ones, so these are read last. Those for other queues are put back,
-        and may come as much later as this takes.
+        """Scan the levels from highest to lowest, the direction in which messages move.
+
+        Messages for other queues are requeued, and may be late by as long as the scan takes.
         """
         deleted: Counter[str] = Counter()
-        # Celery's clients send to a queue's own routing key, unless its exchange is a direct one.
+        # Celery's clients use the queue's own routing key, unless its exchange is direct.
         names = {binding.routing_key: queue.name for queue in queues for binding in queue.bindings}
-        names |= {ending: queue.name for queue in queues for ending in (queue.name, relay_word(queue.name))}
-        with _telling():
+        names |= {suffix: queue.name for queue in queues for suffix in (queue.name, relay_word(queue.name))}
+        with _translate_errors():
             for level in range(MAX_LEVEL, -1, -1):
                 if self._browser.count(level_name(level)):
                     deleted += self._purge_level(level_name(level), names)
                     self._browser.put_back()
-            for queue in queues:  # what was due while the queue was missing
+            for queue in queues:  # messages that became due while the queue was missing
                 deleted[queue.name] += self._browser.purge(relay_of(queue.name))
         return +deleted
 
     def _purge_level(self, level: str, names: Mapping[str, str]) -> Counter[str]:
-        """``names`` of queues, by the routing key with which messages go there when they are due."""
+        """``names`` maps the routing key of a due message to the name of its queue."""
         deleted: Counter[str] = Counter()
         block: Block | None = None
         tags: list[int] = []
-        for found in self._browser.read(level):
-            if block is not found.block or len(tags) == ACKED_AT_ONCE:
+        for message in self._browser.read(level):
+            if block is not message.block or len(tags) == ACK_BATCH:
                 if block is not None:
                     block.ack(tags)
-                block, tags = found.block, []
-            name = names.get(ending_of(found.routing_key))
+                block, tags = message.block, []
+            name = names.get(ending_of(message.routing_key))
             if name is not None:
                 deleted[name] += 1
-                tags.append(found.tag)
+                tags.append(message.tag)
         if block is not None:
             block.ack(tags)
         return deleted
@@ -107,8 +111,8 @@ class AmqpPurger:
 
 
 @contextlib.contextmanager
-def _telling() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except (OSError, AMQPError) as exc:
-        raise BrokerError(f"RabbitMQ did not delete all: {type(exc).__name__}: {exc}") from exc
+        raise BrokerError(f"RabbitMQ did not finish the purge: {type(exc).__name__}: {exc}") from exc

@@ -1,20 +1,18 @@
-"""Chooses the queue that the next message is handed out from, by weight or in strict order. Meanwhile deliveries wait
-here, in the process.
+"""Buffers deliveries in the process and chooses which queue to dispatch from next, by weight or in strict order.
 
-RabbitMQ limits how many messages of each consumer are unsettled (its window), and knows no order between queues. So
-each queue has a window for at least the whole prefetch, and the arranger limits what is handed out of all queues
-together. Thus idle queues leave no slots empty, each queue gets its share, and the prefetch holds even while a consumer
-with a new window replaces an old one.
+RabbitMQ limits each consumer's unsettled messages (its window) and has no ordering between queues. So every queue gets
+a window of at least the whole prefetch, and the scheduler limits the total that is dispatched. This way idle queues
+leave no slots empty, each queue gets its share, and the prefetch holds even while a consumer is being replaced by one
+with a new window.
 
-By weight: each queue has a claim. At each turn all claims grow by the weights of their queues. Of the queues that have
-messages, the one with the highest claim hands out a message, which costs it the sum of all weights. A queue without
-messages keeps its claim, up to the price of one prefetch, so that it does not lose its share by a moment without
-messages.
+Weights use smooth weighted round-robin. In each round, every queue's credit grows by its weight. Among the queues that
+have messages, the one with the most credit dispatches a message and pays the sum of all weights. An empty queue keeps
+its credit, up to the cost of one prefetch, so being empty for a moment does not cost it its share.
 
-If tasks are faster than the broker, a queue may have no messages here although it has a backlog on the broker, and the
-others would take its turns. So the arranger waits for the messages of a queue that probably has a backlog: because its
-window was full before, or because its consumer has just started. It waits until the window is full again. If that takes
-longer than PATIENCE, it asks the broker whether there still is a backlog, since the broker may only be slow.
+If tasks are faster than the broker, a queue's buffer may be empty although it has a backlog on the broker, and the
+other queues would take its share. So the scheduler waits for a queue that probably has a backlog, because its window
+was full before or its consumer has just started. It waits until the window is full again. After BACKLOG_TIMEOUT it asks
+the broker whether there still is a backlog, since the broker may just be slow.
 """
 
 from __future__ import annotations
@@ -26,26 +24,26 @@ from collections.abc import Callable, Mapping, Sequence
 
 from greenworker.broker.delivery import Delivery
 
-PATIENCE = 0.1  # seconds; enough for many round trips to a broker that is not busy
+PATIENCE = 0.1  # seconds; enough for many round trips to an idle broker
 
 
 class _Flow:
-    """One queue's window on the broker, and how many messages of it are ``used``: delivered to us and not settled.
+    """One queue's window on the broker, and how much of it is ``used`` by delivered, unsettled messages.
 
-    ``backlog``: whether there are probably more on the broker. ``awaited_since``: since when its turn waits for them
+    ``backlog``: whether the broker probably has more. ``awaited_since``: when the scheduler started waiting for them
     (monotonic), or None.
     """
 
     __slots__ = ("awaited_since", "backlog", "used", "window")
 
     def __init__(self) -> None:
-        self.window = 0  # 0: not known
+        self.window = 0  # 0 means unknown
         self.used = 0
         self.backlog = False
         self.awaited_since: float | None = None
 
     def open(self, window: int) -> None:
-        """A new consumer starts with its own window. What was delivered to the one before does not count in it."""
+        """Start a new consumer's window. Deliveries to the previous consumer do not count against it."""
         if window != self.window:
             is_first = self.window == 0
             self.window, self.used, self.backlog, self.awaited_since = window, 0, is_first and window > 0, None
@@ -55,17 +53,17 @@ class _Flow:
         if 0 < self.window <= self.used:
             self.backlog, self.awaited_since = True, None
 
-    def awaited(self, empty: bool, looked_at: float, has_backlog: Callable[[], bool]) -> bool:
-        """Whether the queue's turn has to wait for messages from the broker. ``empty``: none are here.
+    def must_wait(self, empty: bool, polled_at: float, has_backlog: Callable[[], bool]) -> bool:
+        """Return whether the scheduler must wait for this queue's messages. ``empty`` means that none are buffered.
 
-        Once it waits, it does so until the window is full, and not only until the first message comes. ``looked_at`` as
-        in Arranger.release.
+        Once it waits, it does so until the window is full, not just until the first message arrives. See
+        QueueScheduler.release for ``polled_at``.
         """
         if not self.backlog or (self.awaited_since is None and not empty):
             return False
         if self.awaited_since is None:
             self.awaited_since = time.monotonic()
-        if looked_at - self.awaited_since < PATIENCE:
+        if polled_at - self.awaited_since < PATIENCE:
             return True
         self.backlog = has_backlog()
         self.awaited_since = time.monotonic() if self.backlog else None
@@ -73,74 +71,75 @@ class _Flow:
 
 
 class Arranger:
-    """Used by the loop only, except for ``settled``.
+    """Orders the deliveries of several queues. Only ``settled`` may be called outside the consumer loop.
 
-    ``waiting``: how many deliveries wait here. ``awaiting``: whether the last ``release`` has stopped early, to wait
-    for messages that are on their way from the broker.
+    ``waiting``: the number of buffered deliveries. ``awaiting``: whether the last ``release`` stopped early to wait for
+    messages in transit from the broker.
     """
 
     def __init__(
-        self, hand_out: Callable[[Delivery], None], has_backlog: Callable[[str], bool], *, strict: bool
+        self, dispatch: Callable[[Delivery], None], has_backlog: Callable[[str], bool], *, strict: bool
     ) -> None:
-        """``hand_out`` is called with each delivery at its turn. ``has_backlog`` asks the broker whether messages of a
-        queue wait there, and waits for its reply.
+        """``dispatch`` is called with each delivery when it is scheduled.
+
+        ``has_backlog`` asks the broker whether a queue has ready messages, and blocks until the reply.
         """
-        self._hand_out = hand_out
+        self._dispatch = dispatch
         self._has_backlog = has_backlog
         self._strict = strict
         self._weights: dict[str, int] = {}
-        self._claims: dict[str, int] = {}
+        self._credits: dict[str, int] = {}
         self._buffers: dict[str, deque[Delivery]] = {}
         self._flows: defaultdict[str, _Flow] = defaultdict(_Flow)
-        self._settled: deque[str] = deque()  # the queues of settled deliveries, until the next release
+        self._settled: deque[str] = deque()  # queues of the deliveries settled since the last release
         self.waiting = 0
         self.awaiting = False
 
     def set_queues(self, weights: Mapping[str, int], windows: Mapping[str, int] | None = None) -> None:
-        """Set which queues are consumed, and their weights. In strict order, the first queue comes first.
+        """Set the consumed queues and their weights. In strict order, earlier queues have priority.
 
-        Deliveries of other queues that still wait here are handed out last. ``windows``: how many unsettled deliveries
-        the broker allows for each queue. The turn of a queue that is not in it never waits for messages.
+        Buffered deliveries from other queues are dispatched last. ``windows`` holds the broker's limit of unsettled
+        deliveries per queue. The scheduler never waits for a queue that has no window.
         """
         self._weights = dict(weights)
         for name in {*weights, *self._flows}:
             self._flows[name].open((windows or {}).get(name, 0))
         for name in weights:
-            self._claims.setdefault(name, 0)
+            self._credits.setdefault(name, 0)
         waiting = {name: buffer for name, buffer in self._buffers.items() if buffer and name not in weights}
         self._buffers = {**{name: self._buffers.get(name, deque()) for name in weights}, **waiting}
 
     def add(self, delivery: Delivery) -> None:
-        """Take a new delivery, to be handed out at its turn."""
+        """Buffer a new delivery until it is scheduled."""
         self._buffers.setdefault(delivery.queue, deque()).append(delivery)
         self._count_settled()
         self._flows[delivery.queue].delivered()
         self.waiting += 1
 
     def settled(self, queue: str) -> None:
-        """A delivery of ``queue`` was settled. Any greenlet or thread may call it."""
+        """Record that a delivery from ``queue`` was settled. Safe to call from any greenlet or thread."""
         self._settled.append(queue)
 
-    def release(self, room: int, prefetch: int, looked_at: float) -> None:
-        """Hand out up to ``room`` deliveries, in order; ``prefetch`` limits the claims.
+    def release(self, capacity: int, prefetch: int, polled_at: float) -> None:
+        """Dispatch up to ``capacity`` deliveries in order. ``prefetch`` bounds the credits.
 
-        ``looked_at``: all messages that the broker had sent by this time (monotonic) have been added. Without it, a
-        process that stood still would think that messages are missing which lie on its socket. If ``awaiting`` is True
-        afterwards, call this again after PATIENCE.
+        All messages that the broker had sent by ``polled_at`` (monotonic) must have been added. Without it, a process
+        that had stalled would wait for messages that are already in its socket buffer. If ``awaiting`` is True
+        afterwards, call this again after BACKLOG_TIMEOUT.
         """
         self._count_settled()
         self.awaiting = False
-        while room > 0 and self.waiting:
-            name = self._next(prefetch, looked_at)
+        while capacity > 0 and self.waiting:
+            name = self._next(prefetch, polled_at)
             if name is None:
                 self.awaiting = True
                 return
             self.waiting -= 1
-            room -= 1
-            self._hand_out(self._buffers[name].popleft())
+            capacity -= 1
+            self._dispatch(self._buffers[name].popleft())
 
     def take_all(self, queue: str | None = None) -> list[Delivery]:
-        """Remove and return the deliveries that wait, of ``queue`` or of all queues. The caller has to requeue them."""
+        """Remove and return the buffered deliveries of ``queue``, or of all queues. The caller must requeue them."""
         names = list(self._buffers) if queue is None else [queue]
         taken = [delivery for name in names for delivery in self._buffers.pop(name, ())]
         self.waiting -= len(taken)
@@ -151,33 +150,33 @@ class Arranger:
             flow = self._flows[self._settled.popleft()]
             flow.used = max(0, flow.used - 1)
 
-    def _next(self, prefetch: int, looked_at: float) -> str | None:
-        """The queue whose turn it is; None if its turn has to wait for messages."""
+    def _next(self, prefetch: int, polled_at: float) -> str | None:
+        """Return the next queue to dispatch from, or None if we must wait for its messages."""
         candidates = [name for name, buffer in self._buffers.items() if buffer or self._flows[name].backlog]
         while True:
-            name = candidates[0] if self._strict else self._richest(candidates)
+            name = candidates[0] if self._strict else self._most_credit(candidates)
             buffer = self._buffers[name]
-            if self._flows[name].awaited(not buffer, looked_at, functools.partial(self._has_backlog, name)):
+            if self._flows[name].must_wait(not buffer, polled_at, functools.partial(self._has_backlog, name)):
                 return None
             if buffer:
                 break
             candidates.remove(name)
         if not self._strict:
-            self._pay(name, prefetch)
+            self._charge(name, prefetch)
         return name
 
-    def _richest(self, candidates: Sequence[str]) -> str:
-        """The queue that will have the highest claim when all have grown by their weights."""
-        lowest = min(self._claims.values(), default=0)  # queues that are not consumed any more come last
+    def _most_credit(self, candidates: Sequence[str]) -> str:
+        """Return the candidate that will have the most credit once every queue's weight is added."""
+        lowest = min(self._credits.values(), default=0)  # queues that are no longer consumed come last
         return max(
             candidates,
-            key=lambda name: self._claims[name] + self._weights[name] if name in self._weights else lowest - 1,
+            key=lambda name: self._credits[name] + self._weights[name] if name in self._weights else lowest - 1,
         )
 
-    def _pay(self, pick: str, prefetch: int) -> None:
-        claims, total = self._claims, sum(self._weights.values())
-        bound = prefetch * total  # the price of one prefetch, since each message costs the sum of all weights
+    def _charge(self, chosen: str, prefetch: int) -> None:
+        credit, total = self._credits, sum(self._weights.values())
+        bound = prefetch * total  # the cost of one prefetch: each message costs the sum of all weights
         for name, weight in self._weights.items():
-            claims[name] = min(bound, claims[name] + weight)
-        if pick in self._weights:
-            claims[pick] = max(-bound, claims[pick] - total)
+            credit[name] = min(bound, credit[name] + weight)
+        if chosen in self._weights:
+            credit[chosen] = max(-bound, credit[chosen] - total)

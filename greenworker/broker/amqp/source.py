@@ -1,9 +1,9 @@
-"""The source for RabbitMQ: receives messages, and writes all settlements that wait together, once a turn of the loop.
+"""The RabbitMQ source: receives messages, and flushes all pending settlements once per loop iteration.
 
-consumption.py decides what is consumed, and how many messages at a time.
+consumption.py decides which queues are consumed and with what prefetch.
 
-Nothing is published over this connection: while RabbitMQ has an alarm, it reads nothing from connections that have
-published, not even acks.
+Nothing is ever published on this connection. During a resource alarm, RabbitMQ stops reading from connections that have
+published, so it would not even see our acks.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from greenworker.green.base import LoopWaiter
 
 logger = logging.getLogger(__name__)
 
-# At a shutdown, the broker answers only after it has dealt with all our acks. If we gave up the connection before that,
-# acks would be lost, and their tasks would run again. Both waits and the rest of the shutdown have to fit into
-# HANG_TIMEOUT (worker/shutdown.py).
-STOP_TIMEOUT = 10.0  # seconds that the broker may take to end our consumers
-IDLE_STOP_TIMEOUT = 2.0  # the same if there was nothing to ack for longer than that, so that nothing can be lost
-CLOSE_TIMEOUT = 10.0  # seconds that it may take to confirm the end of the connection
-QUORUM_CLOSE_PAUSE = 0.05  # of 500 acks right before a close quorum queues lost 467; after a pause of 20 ms none
+# At shutdown the broker replies only after it has processed all our acks. Dropping the connection earlier would lose
+# acks, and their tasks would run again. Both waits, plus the rest of the shutdown, must fit into HANG_TIMEOUT
+# (worker/shutdown.py).
+STOP_TIMEOUT = 10.0  # seconds for the broker to cancel our consumers
+IDLE_STOP_TIMEOUT = 2.0  # used instead if there was nothing to ack for STOP_TIMEOUT, so no ack can be lost
+CLOSE_TIMEOUT = 10.0  # seconds for the broker to confirm the close
+QUORUM_CLOSE_PAUSE = 0.05  # quorum queues lost 467 of 500 acks sent just before a close; none after 20 ms
 
 
 class AmqpSource:
-    """The Source (broker/source.py) of a RabbitMQ connection.
+    """The Source (broker/source.py) for a RabbitMQ connection.
 
-    Only the loop changes its state, except that ``settle`` adds to the settlements of a channel.
+    Only the consumer loop changes its state, except that ``settle`` appends to a channel's settlements.
     """
 
     session = ""
@@ -75,7 +75,7 @@ class AmqpSource:
         )
         self._channels = self._consumption.reception.channels
         self._heartbeat_at = 0.0
-        self._looked_at = 0.0  # everything that had come by then was read (monotonic)
+        self._polled_at = 0.0  # everything that had arrived by this time has been read (monotonic)
         self._settled_at = -math.inf  # when settlements were last written (monotonic)
 
     @classmethod
@@ -87,7 +87,7 @@ class AmqpSource:
         waiter: LoopWaiter,
         options: SourceOptions,
     ) -> AmqpSource:
-        """Open the connection, too. Raises BrokerError."""
+        """Open a connection and return its source. Raise BrokerError on failure."""
         connection = open_amqp(url, connecting, waiter)
         return cls(
             connection,
@@ -99,7 +99,7 @@ class AmqpSource:
             prefetch_bytes=options.prefetch_bytes,
         )
 
-    # --- called from anywhere -----------------------------------------------------------------------------------
+    # --- called from any greenlet or thread -------------------------------------------------------------------------
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         delivery.channel.settle(delivery, settlement)
@@ -128,91 +128,91 @@ class AmqpSource:
         self._consumption.prefetch_bytes = size
         self.wake()
 
-    # --- what the consumer's steps call -------------------------------------------------------------------------
+    # --- called by the consumer's boot steps ------------------------------------------------------------------------
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._consumption.start(queues, prefetch)
 
     def add_queue(self, queue: QueueSpec, *, retry: bool = False) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._consumption.add(queue, retry=retry)
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
-        with self._telling_loss():
+        with self._detect_loss():
             return self._consumption.fetch(queue.name, count, origin)
 
     def discard(self, queue: QueueSpec) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             delete_if_empty(self.connection, queue)
 
     def release(self, session: str) -> None:
-        """Does nothing: RabbitMQ redelivers as soon as a connection closes."""
+        """Do nothing: RabbitMQ redelivers as soon as a connection closes."""
 
     def decode(self, *raw: Any) -> Envelope:
         return Received(self._consumption.reception.decode, *raw).read()
 
     def bind_delays(self) -> None:
-        """Let messages that clients send to Celery's delay exchanges reach the queues consumed here.
+        """Bind the consumed queues to Celery's delay exchanges, so that clients' delayed messages reach them.
 
-        Raises BrokerError if the broker refuses.
+        Raise BrokerError if the broker refuses.
         """
-        with self._telling_loss():
+        with self._detect_loss():
             self._consumption.bind_delays()
 
     def cancel_queue(self, name: str) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._consumption.cancel(name)
 
     def stop(self) -> None:
-        reception = self._consumption.reception
-        if reception.stopped:
+        receiver = self._consumption.reception
+        if receiver.stopped:
             return
-        reception.stop()  # first, since the connection may be lost in what follows
-        # The worker is about to end: from now on, a broker that is slower than this counts as lost.
+        receiver.stop()  # first, because the connection may be lost below
+        # The worker is shutting down: from here on, treat a slower broker as lost.
         idle = not self.unsettled and time.monotonic() - self._settled_at > STOP_TIMEOUT
         self.connection.reply_timeout = min(self.connection.reply_timeout, IDLE_STOP_TIMEOUT if idle else STOP_TIMEOUT)
-        with self._telling_loss():
+        with self._detect_loss():
             self._consumption.cancel_all()
 
     def close(self) -> None:
         if not self.closed:
             try:
-                self._take_leave()
+                self._close_gracefully()
             except (OSError, AMQPError, BrokerError) as exc:
-                logger.debug("Closing the broker connection: %s", exc)
-        self._end()
+                logger.debug("Error while closing the broker connection: %s", exc)
+        self._mark_closed()
         self._kombu.collect()
         self._waiter.close()
 
-    def _take_leave(self) -> None:
+    def _close_gracefully(self) -> None:
         self.connection.reply_timeout = CLOSE_TIMEOUT
         self.stop()
         self._write()
         if self._consumption.arranger is not None:  # the queues may be quorum queues
             time.sleep(QUORUM_CLOSE_PAUSE)
             self._write()
-        self._end()
+        self._mark_closed()
         self._kombu.release()
 
-    def _end(self) -> None:
-        """What is settled from now on is ignored: the broker delivers it again."""
+    def _mark_closed(self) -> None:
+        """Ignore all further settlements. The broker redelivers their messages."""
         self.closed = True
         self._consumption.reception.close()
 
-    # --- the loop -----------------------------------------------------------------------------------------------
+    # --- consumer loop ----------------------------------------------------------------------------------------------
 
     def pump(self, timeout: float) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             try:
-                self._turn(timeout)
+                self._iterate(timeout)
             except (ChannelError, ChannelLostError) as exc:
                 self._replace_channels(exc)
 
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
-        # To write them is not enough: a crash resets the connection, and RabbitMQ drops what it has not handled yet.
+        # Writing is not enough: a crash resets the connection, and RabbitMQ drops whatever it has not processed yet.
         used: set[object] = {delivery.channel for delivery in deliveries}
-        with self._telling_loss():
+        with self._detect_loss():
             try:
                 self._write()
                 for channel in [each for each in self._channels if each in used]:
@@ -223,68 +223,68 @@ class AmqpSource:
         return True
 
     def _replace_channels(self, exc: Exception) -> None:
-        """The broker has closed a channel. The other channels and the connection stand."""
-        logger.warning("RabbitMQ closed a channel, consuming over a new one: %s", _loss_reason(exc))
+        """Recover after the broker has closed a channel. The connection and the other channels are still open."""
+        logger.warning("RabbitMQ closed a channel, consuming on a new one: %s", _loss_reason(exc))
         self._consumption.replace_channels()
-        self.wake()  # for the rest of the turn
+        self.wake()  # the rest of this iteration was skipped
 
-    def _turn(self, timeout: float) -> None:
+    def _iterate(self, timeout: float) -> None:
         connection, consumption = self.connection, self._consumption
         size = 0
         for channel in self._channels:
             size += channel.settlements.bytes
         if size > consumption.prefetch_bytes or consumption.is_small:
-            consumption.adapt_to_sizes(size)  # before settlements are written: then it sees all that came in a turn
+            consumption.adapt_to_sizes(size)  # before the write, so that it sees everything from the last iteration
         self._write()
         now = time.monotonic()
         if now >= consumption.due_at:
             consumption.maintain()
-        within = min(timeout, max(0.0, consumption.due_at - now))
+        wait = min(timeout, max(0.0, consumption.due_at - now))
         if consumption.arranger is not None:
-            within = min(within, consumption.hand_out(self._looked_at))
-        beat = connection.heartbeat
+            wait = min(wait, consumption.hand_out(self._polled_at))
+        heartbeat = connection.heartbeat
         if connection.buffered or self._waiter.wait(
-            connection.sock.fileno(), min(within, beat / 4) if beat else within
+            connection.sock.fileno(), min(wait, heartbeat / 4) if heartbeat else wait
         ):
-            self._looked_at = time.monotonic()
+            self._polled_at = time.monotonic()
             connection.read_ready()
             if consumption.arranger is not None:
-                consumption.hand_out(self._looked_at)
-            self._waiter.give_way()  # what is done by the end of it is settled in the next turn, before we wait again
+                consumption.hand_out(self._polled_at)
+            self._waiter.give_way()  # tasks that finish meanwhile are settled next iteration, before we wait
         else:
-            self._looked_at = time.monotonic()
-        # After reading, since anything that waits on the socket is a sign of life.
-        if beat and self._looked_at >= self._heartbeat_at:
-            self._heartbeat_at = self._looked_at + beat / 4
+            self._polled_at = time.monotonic()
+        # After reading, because any data on the socket shows that the broker is alive.
+        if heartbeat and self._polled_at >= self._heartbeat_at:
+            self._heartbeat_at = self._polled_at + heartbeat / 4
             connection.heartbeat_tick(rate=2)
 
     def flush(self) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._write()
 
     def _write(self) -> None:
-        """Write the settlements that wait, of all channels at once."""
+        """Flush the pending settlements of all channels in one write."""
         frames = b"".join([channel.settlements.frames() for channel in self._channels])
         if frames:
             self._settled_at = time.monotonic()
             self.connection.write(frames)
 
     @contextlib.contextmanager
-    def _telling_loss(self) -> Iterator[None]:
-        """Raise ConnectionLostError if the connection is lost or closed."""
+    def _detect_loss(self) -> Iterator[None]:
+        """Raise ConnectionLostError if the connection is closed, or is lost inside the block."""
         if self.closed:
             raise ConnectionLostError("the broker connection is closed")
         try:
             yield
         except (OSError, AMQPError) as exc:
-            self._end()
+            self._mark_closed()
             raise ConnectionLostError(_loss_reason(exc)) from exc
 
 
 def _loss_reason(exc: Exception) -> str:
     if isinstance(exc, ChannelLostError) and "timed out" in str(exc):
         return (
-            "a task runs for longer than RabbitMQ's consumer_timeout, and other workers may run it again "
-            f"(raise consumer_timeout in RabbitMQ's settings): {exc}"
+            "a task ran longer than RabbitMQ's consumer_timeout, so other workers may run it again "
+            f"(increase consumer_timeout in RabbitMQ's configuration): {exc}"
         )
     return f"{type(exc).__name__}: {exc}" if str(exc) else type(exc).__name__

@@ -1,12 +1,12 @@
-"""Keeps revoked tasks in a durable queue on RabbitMQ, which is read without being emptied.
+"""Stores revoked tasks in a durable RabbitMQ queue, which is read without being emptied.
 
-A reader has all messages delivered. If there are several, it replaces them by one message with the content of all, in
-one transaction, so that the queue stays short however many revokes are added. Then it closes the connection, and
-RabbitMQ puts back what was not acked. While one worker reads, others would find the queue empty. So readers need a
-lock: an exclusive queue, which RabbitMQ deletes when the connection of its owner is closed.
+A reader consumes all messages. If there are several, it compacts them into one in a transaction, so the queue stays
+short no matter how many revokes are added. It then closes the connection, and RabbitMQ requeues whatever was not acked.
+While one worker reads, others would find the queue empty, so readers take a lock: an exclusive queue, which RabbitMQ
+deletes when its owner's connection closes.
 
-Roads not taken: many can read a stream, but RabbitMQ has them only since 3.9, and limits their size in segments, not in
-tasks; a fanout exchange with a queue for each worker keeps nothing for a worker that starts for the first time.
+Rejected alternatives: a stream allows concurrent readers, but needs RabbitMQ 3.9 and is bounded in segments, not in
+tasks. A fanout exchange with one queue per worker stores nothing for a worker that starts for the first time.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 QUEUE = QueueSpec("greenworker.revoked", arguments={"x-max-length": 10_000}, own=True)
-LOCK_NAP = 0.02  # seconds between two tries to get the lock
-HEARTBEAT = 10.0  # seconds; a reader that stands still loses the lock after two heartbeats
+LOCK_RETRY_DELAY = 0.02  # seconds between attempts to acquire the lock
+HEARTBEAT = 10.0  # seconds; a stalled reader loses the lock after two heartbeats
 
 
 class AmqpRevokes:
-    """The RevokeStore (broker/task_stores.py) of a failover list of AMQP URLs."""
+    """The RevokeStore (broker/task_stores.py) for a failover list of AMQP URLs."""
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, topic: str = REVOKED) -> None:
         self._urls = urls
@@ -48,13 +48,13 @@ class AmqpRevokes:
     def add(self, revokes: RevokedTasks, timeout: float) -> None:
         deadline = time.monotonic() + timeout
         envelope = Envelope(_encode(revokes), "application/json", "utf-8", {}, {})
-        link = Link(self._urls, self._connecting, deadline)
+        connection = Link(self._urls, self._connecting, deadline)
         try:
-            link.publish([Outgoing(envelope, self._queue.name, queue=self._queue)], deadline)
+            connection.publish([Outgoing(envelope, self._queue.name, queue=self._queue)], deadline)
         except (AMQPError, OSError) as exc:
             raise BrokerError(f"queue {self._queue.name}: {exc}") from exc
         finally:
-            link.drop()
+            connection.drop()
 
     def read(self, timeout: float) -> RevokedTasks:
         deadline = time.monotonic() + timeout
@@ -66,15 +66,15 @@ class AmqpRevokes:
             _lock(connection, self._queue.name, deadline)
             return _read(connection, self._queue.name, deadline)
         except NotFound:
-            return RevokedTasks()  # nobody has ever revoked anything
+            return RevokedTasks()  # nothing has ever been revoked
         except (AMQPError, OSError) as exc:
             raise BrokerError(f"queue {self._queue.name}: {exc}") from exc
         finally:
-            connection.leave()  # RabbitMQ puts the messages back before it deletes the lock
+            connection.leave()  # RabbitMQ requeues the messages before it deletes the lock
 
 
 def _lock(connection: Connection, queue: str, deadline: float) -> None:
-    """Get the lock, which ``connection`` has until it is closed. Raises BrokerError at the monotonic ``deadline``."""
+    """Acquire the lock, which ``connection`` holds until it closes. Raise BrokerError at the monotonic ``deadline``."""
     channel = connection.channel()
     while True:
         try:
@@ -82,8 +82,8 @@ def _lock(connection: Connection, queue: str, deadline: float) -> None:
             return
         except ResourceLocked:
             if time.monotonic() > deadline:
-                raise BrokerError(f"queue {queue}: another worker has been reading it all the time") from None
-            time.sleep(LOCK_NAP)
+                raise BrokerError(f"queue {queue}: timed out waiting for another worker to finish reading it") from None
+            time.sleep(LOCK_RETRY_DELAY)
 
 
 def _read(connection: Connection, queue: str, deadline: float) -> RevokedTasks:
@@ -95,18 +95,18 @@ def _read(connection: Connection, queue: str, deadline: float) -> RevokedTasks:
         channel.basic_consume(queue, callback=messages.append)
     while len(messages) < count:
         connection.drain_events(timeout=max(0.1, deadline - time.monotonic()))
-    last = messages[-1].delivery_tag if messages else None  # messages that come later are left as they are
+    last = messages[-1].delivery_tag if messages else None  # later messages are left alone
     contents = [_decode(message, queue) for message in messages]
     revokes = RevokedTasks(_newest(contents, "ids"), _newest(contents, "stamps"))
     if len(contents) > 1:
         try:
-            _put_in_place_of_all(channel, queue, revokes, last)
-        except (AMQPError, OSError) as exc:  # RabbitMQ takes no messages now: leave those in the queue as they are
-            logger.debug("The messages of %s are not merged: %s", queue, exc)
+            _compact(channel, queue, revokes, last)
+        except (AMQPError, OSError) as exc:  # RabbitMQ is not accepting messages: leave the queue as it is
+            logger.debug("Cannot compact the messages of %s: %s", queue, exc)
     return revokes
 
 
-def _put_in_place_of_all(channel: Any, queue: str, revokes: RevokedTasks, last: Any) -> None:
+def _compact(channel: Any, queue: str, revokes: RevokedTasks, last: Any) -> None:
     properties = {"content_type": "application/json", "content_encoding": "utf-8", "delivery_mode": 2}
     channel.basic_publish(amqp.Message(_encode(revokes), **properties), "", queue)
     channel.basic_ack(last, multiple=True)
@@ -114,7 +114,7 @@ def _put_in_place_of_all(channel: Any, queue: str, revokes: RevokedTasks, last: 
 
 
 def _newest(contents: Sequence[RevokedTasks], kind: str) -> tuple[str, ...]:
-    """The ids or stamps (``kind``) in all messages, each once, the oldest first; only the newest LIMIT of them."""
+    """Return the newest MAX_REVOKES distinct ids or stamps (``kind``) from all messages, oldest first."""
     newest_first = dict.fromkeys(name for each in reversed(contents) for name in reversed(getattr(each, kind)))
     return tuple(newest_first)[:LIMIT][::-1]
 
@@ -128,5 +128,5 @@ def _decode(message: Any, queue: str) -> RevokedTasks:
         content = json.loads(message.body)
         return RevokedTasks([str(each) for each in content["ids"]], [str(each) for each in content["stamps"]])
     except (ValueError, KeyError, TypeError) as exc:
-        logger.warning("A message of queue %s is none of greenworker's, and is passed over: %r", queue, exc)
+        logger.warning("Skipping a message in queue %s that is not from greenworker: %r", queue, exc)
         return RevokedTasks()

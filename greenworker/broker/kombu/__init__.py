@@ -1,1 +1,1 @@
-"""All other transports of kombu, through kombu's ordinary consumer and producer."""
+"""All of kombu's other transports, used through its standard consumer and producer."""

@@ -1,6 +1,6 @@
-"""The driver for all of kombu's transports that greenworker has no driver of its own for.
+"""The driver for every kombu transport that has no native greenworker driver.
 
-One for another transport may inherit from it, and have an ``open`` of its own.
+A driver for a specific transport can subclass it and override ``open``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The source of the kombu transports that greenworker has no driver of its own for, made of kombu's own classes.
+"""The source for kombu transports that have no native driver, built on kombu's own classes.
 
-Most of these transports ask the broker for messages again and again. Between two questions the loop waits here, where
-settlements wake it. The pause is short while messages come, and grows to the transport's ``polling_interval``, since
-questions may cost money. Other transports wait on their sockets. That wait cannot be ended from outside, and so it is
-short.
+Most of these transports poll the broker. Between polls the consumer loop waits here, where a settlement can wake it.
+The pause is short while messages arrive, and backs off to the transport's ``polling_interval``, because polls may cost
+money. Other transports block on their sockets. That wait cannot be interrupted, so it is kept short.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from greenworker.green.base import LoopWaiter
 
 logger = logging.getLogger(__name__)
 
-SHORTEST_PAUSE = 0.05  # seconds between two questions for messages
-SHORTEST_WAIT, LONGEST_WAIT = 0.05, 0.5  # on the transport's sockets: with and without messages that may be settled
+MIN_PAUSE = 0.05  # seconds between polls
+MIN_WAIT, MAX_WAIT = 0.05, 0.5  # seconds on the transport's sockets, with and without unsettled messages
 
 
 def kombu_queue(queue: QueueSpec) -> Any:
-    """``queue`` as kombu declares it."""
+    """Return the kombu Queue for ``queue``."""
     if queue.declared_as is not None:
         return queue.declared_as
     exchange = Exchange(queue.exchange, type=queue.exchange_type, durable=True)  # type: ignore[no-untyped-call]
@@ -47,7 +46,7 @@ def kombu_queue(queue: QueueSpec) -> Any:
 
 
 class KombuSource:
-    """The Source (broker/source.py) over kombu's Consumer, one for each queue, on one channel."""
+    """A Source (broker/source.py) with one kombu Consumer per queue, all on one channel."""
 
     session = ""
 
@@ -58,18 +57,18 @@ class KombuSource:
         self._waiter = waiter
         self._channel = connection.channel()
         self._consumers: dict[str, Any] = {}
-        self._outbox: deque[tuple[int | str, Settlement]] = deque()  # filled from anywhere, emptied by the loop
-        self._unsettled: dict[int | str, Any] = {}  # delivery tag -> kombu's message; used by the loop only
+        self._outbox: deque[tuple[int | str, Settlement]] = deque()  # filled from any thread, drained by the loop
+        self._unsettled: dict[int | str, Any] = {}  # delivery tag -> kombu message; used only by the loop
         self._wanted_prefetch = self._prefetch = 0
         self._stopped = False
-        # Seconds; None: it waits on its sockets, as its class says. A project may give an interval even then.
+        # Seconds, or None if the transport class blocks on its sockets, even if the project has set an interval.
         transport = connection.transport
-        waits = getattr(type(transport), "polling_interval", None) is None
-        self._interval: float | None = None if waits else transport.polling_interval
-        self._pause = SHORTEST_PAUSE
-        self._ask_at = 0.0  # monotonic
-        self._silent_fd = os.eventfd(0, os.EFD_CLOEXEC)  # never readable: what to wait on
-        self._troubled = False  # whether the last question for messages has failed
+        blocks = getattr(type(transport), "polling_interval", None) is None
+        self._interval: float | None = None if blocks else transport.polling_interval
+        self._pause = MIN_PAUSE
+        self._poll_at = 0.0  # monotonic
+        self._dummy_fd = os.eventfd(0, os.EFD_CLOEXEC)  # never readable; gives the waiter something to wait on
+        self._poll_failed = False  # whether the last poll failed
 
     @property
     def away(self) -> bool:
@@ -89,21 +88,21 @@ class KombuSource:
             self._waiter.ring()
 
     def keep_alive(self) -> None:
-        """Does nothing: kombu's connections cannot send heartbeats from another thread."""
+        """Do nothing: kombu's connections cannot send heartbeats from another thread."""
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._wanted_prefetch = max(1, prefetch)
             self._apply_prefetch()
             for queue in queues:
                 self._consume(queue)
 
     def add_queue(self, queue: QueueSpec, *, retry: bool = False) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._consume(queue)
 
     def cancel_queue(self, name: str) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             consumer = self._consumers.pop(name, None)
             if consumer is not None:
                 consumer.cancel()
@@ -111,7 +110,7 @@ class KombuSource:
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
         if self._stopped:
             return None
-        with self._telling_loss():
+        with self._detect_loss():
             kombu_queue(queue).bind(self._channel).declare()
             for number in range(count):
                 message = None if self._stopped else self._channel.basic_get(queue.name)
@@ -121,11 +120,11 @@ class KombuSource:
             return count
 
     def discard(self, queue: QueueSpec) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._channel.queue_delete(queue.name, if_empty=True)
 
     def release(self, session: str) -> None:
-        """Does nothing: these brokers have their own timeouts."""
+        """Do nothing: these brokers have their own timeouts."""
 
     def decode(self, *raw: Any) -> Envelope:
         raise NotImplementedError("kombu delivers messages in decoded form only")
@@ -138,49 +137,49 @@ class KombuSource:
         self._wanted_prefetch = max(1, count)
 
     def set_prefetch_bytes(self, size: int) -> None:
-        """Does nothing: most of these brokers allow small messages only."""
+        """Do nothing: most of these brokers only allow small messages."""
 
     def pump(self, timeout: float) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._write()
             self._apply_prefetch()
             if self._interval is None:
-                self._receive(min(timeout, SHORTEST_WAIT if self._unsettled else LONGEST_WAIT))
-            elif (pause := self._ask_at - time.monotonic()) > 0:
-                self._waiter.wait(self._silent_fd, min(timeout, pause))
+                self._receive(min(timeout, MIN_WAIT if self._unsettled else MAX_WAIT))
+            elif (pause := self._poll_at - time.monotonic()) > 0:
+                self._waiter.wait(self._dummy_fd, min(timeout, pause))
             else:
-                came = self._receive(0.0)
-                self._pause = SHORTEST_PAUSE if came else min(self._pause * 2, self._interval)
-                self._ask_at = 0.0 if came else time.monotonic() + self._pause
+                received = self._receive(0.0)
+                self._pause = MIN_PAUSE if received else min(self._pause * 2, self._interval)
+                self._poll_at = 0.0 if received else time.monotonic() + self._pause
             self._write()
 
     def _receive(self, timeout: float) -> bool:
-        """Have the transport pass on messages that come within ``timeout`` seconds; returns whether there were any."""
+        """Deliver the messages that arrive within ``timeout`` seconds, and return whether there were any."""
         try:
-            self._connection.drain_events(timeout=max(timeout, 0.001))  # 0 means for ever to some transports
+            self._connection.drain_events(timeout=max(timeout, 0.001))  # some transports treat 0 as no timeout
         except TimeoutError:
-            self._troubled = False
+            self._poll_failed = False
             return False
         except self._errors():
             raise
-        except Exception as exc:  # most transports raise it for a message that they cannot read, and have removed
-            if self._troubled:
-                raise ConnectionLostError(f"no messages can be received: {type(exc).__name__}: {exc}") from exc
-            self._troubled = True
-            logger.exception("A message cannot be read by kombu's transport, and may be lost")
+        except Exception as exc:  # usually a message that the transport has removed but cannot decode
+            if self._poll_failed:
+                raise ConnectionLostError(f"cannot receive messages: {type(exc).__name__}: {exc}") from exc
+            self._poll_failed = True
+            logger.exception("kombu's transport cannot decode a message, which may be lost")
             return True
-        self._troubled = False
+        self._poll_failed = False
         return True
 
     def flush(self) -> None:
-        with self._telling_loss():
+        with self._detect_loss():
             self._write()
 
     def stop(self) -> None:
         if self._stopped:
             return
         self._stopped = True
-        with self._telling_loss():
+        with self._detect_loss():
             for name in list(self._consumers):
                 self._consumers.pop(name).cancel()
 
@@ -191,17 +190,17 @@ class KombuSource:
                 self.stop()
                 self._write()
                 for message in self._unsettled.values():
-                    message.requeue()  # not every transport does it when its channel is closed
+                    message.requeue()  # not every transport requeues when its channel closes
                 self._unsettled.clear()
                 self._channel.close()
             except errors as exc:
-                logger.debug("Closing the broker connection: %s", exc)
+                logger.debug("Error while closing the broker connection: %s", exc)
         self.closed = True
         self._connection.release()
         self._waiter.close()
-        if self._silent_fd >= 0:
-            os.close(self._silent_fd)
-            self._silent_fd = -1
+        if self._dummy_fd >= 0:
+            os.close(self._dummy_fd)
+            self._dummy_fd = -1
 
     def _consume(self, queue: QueueSpec) -> None:
         if queue.name in self._consumers:
@@ -216,7 +215,7 @@ class KombuSource:
             consumer.consume()  # type: ignore[no-untyped-call]
         except self._errors():
             raise
-        except Exception as exc:  # transports have their own, such as for a queue that has to exist and does not
+        except Exception as exc:  # transports have their own types, for example for a missing predefined queue
             raise BrokerError(f"queue {queue.name}: {type(exc).__name__}: {exc}") from exc
         self._consumers[queue.name] = consumer
 
@@ -249,7 +248,7 @@ class KombuSource:
             message = self._unsettled.pop(tag, None)
             if message is None:
                 continue
-            self._ask_at = 0.0  # there may be room for another one now
+            self._poll_at = 0.0  # the prefetch may allow another message now
             if settlement is Settlement.ACK:
                 message.ack()
             elif settlement is Settlement.DISCARD:
@@ -266,7 +265,7 @@ class KombuSource:
         return (OSError, *self._connection.connection_errors, *self._connection.channel_errors)
 
     @contextlib.contextmanager
-    def _telling_loss(self) -> Iterator[None]:
+    def _detect_loss(self) -> Iterator[None]:
         if self.closed:
             raise ConnectionLostError("the broker connection is closed")
         try:
