@@ -54,9 +54,9 @@ def test_a_broker_that_takes_nothing_and_a_listener_that_never_reads(tmp_path: P
             server.evaluate("vm_memory_monitor:set_vm_memory_high_watermark({absolute, 1000000}).")
             with there.worker() as worker:
                 wait_until(lambda: len(there.ids("end")) == 2_000, 30.0, "all tasks")
-                worker.wait_for_line("Events wait until they can be sent")
+                worker.wait_for_line("Cannot send events, buffering them")
                 server.evaluate("vm_memory_monitor:set_vm_memory_high_watermark({absolute, 4000000000}).")
-                worker.wait_for_line("events were dropped so far")
+                worker.wait_for_line("dropped so far")
         there.close()
     finally:
         server.stop()

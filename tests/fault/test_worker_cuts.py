@@ -44,7 +44,7 @@ def test_a_task_that_ends_without_a_connection_sends_its_link_later_and_does_not
         wait_until(lambda: len(scene.ids("begin")) == 10)
         proxy.refuse()
         proxy.cut()
-        worker.wait_for_line("A replacement of a message of celery is dropped", count=10)
+        worker.wait_for_line("Dropping the replacement of a message from queue celery", count=10)
         proxy.refuse(False)
         wait_until(lambda: len(scene.ids("link")) >= 10, 20.0, "all links have run")
         wait_until(lambda: scene.waiting() == 0)

@@ -73,7 +73,7 @@ def test_a_queue_with_other_arguments_is_used_as_it_is(rabbitmq_url: str) -> Non
         load_program("amqp_queues/other_arguments"),
         rabbitmq_url,
     )
-    assert "Queue q exists with other arguments than [queue q] says; used as it is" in printed
+    assert "Queue q exists with different arguments than [queue q] specifies; using it as is" in printed
     assert "inequivalent arg" in printed
 
 

@@ -68,7 +68,7 @@ def test_what_is_too_large_is_given_up_and_the_others_are_published_once(
     assert [number for number, fate in fates.items() if fate is Fate.UNSENDABLE] == [11, 12, 30]
     assert len(source.settled) == 37
     assert waiting_on(rabbitmq_url, "q") == 37
-    assert caplog.text.count("the broker will never take it") == 3
+    assert caplog.text.count("the broker will never accept it") == 3
     assert f"larger than configured max size {LIMIT}" in caplog.text
 
 
@@ -130,4 +130,4 @@ def test_an_event_that_is_too_large_holds_up_no_others(
         events.stop()
         seen = [json.loads(channel.basic_get("seen", no_ack=True).body)["number"] for _ in range(4)]
     assert seen == [0, 1, 3, 4]
-    assert caplog.text.count("are dropped, since the broker will never take them") == 1
+    assert caplog.text.count("that the broker will never accept; use smaller fields") == 1

@@ -112,7 +112,7 @@ def test_rabbitmq_returns_one_of_several_and_keeps_the_others(rabbitmq_url: str)
     assert store.lead()
     store.begin({"x": before, "y": before})
     lost = message("1", exchange="amq.direct")
-    with pytest.raises(PublishError, match=r"no queue takes exchange 'amq\.direct', routing key") as caught:
+    with pytest.raises(PublishError, match=r"no queue is bound to exchange 'amq\.direct' with routing key") as caught:
         store.send([Tick("x", after, [message("2")]), Tick("y", after, [lost])])
     assert caught.value.unpublished == [lost]
     assert store.progress() == {"x": after, "y": before}
@@ -164,7 +164,7 @@ def test_what_rabbitmq_has_not_answered_for_is_sent_again(rabbitmq_url: str, mon
     assert first.begin({"x": before, "y": before})
     with monkeypatch.context() as patched:
         patched.setattr(amqp_beat._Transactions, "commit", commit_unheard)
-        with pytest.raises(BrokerError, match="beat's connection to RabbitMQ is lost: cut"):
+        with pytest.raises(BrokerError, match="beat lost its connection to RabbitMQ: cut"):
             first.send([Tick("x", after, [message("20")])])
     assert first.lead()
     assert first.progress() == {"x": before, "y": before}

@@ -32,8 +32,8 @@ def test_tasks_run_and_what_cannot_work_there_is_said(tmp_path: Path) -> None:
     )
     done, unknown = sent.stdout.split()
     with Worker(tmp_path, app="shop", environ=environ) as worker:
-        worker.wait_for_line("Remote control and gossip do not work with this broker")
-        worker.wait_for_line(rf"goes to celery\.dead.*{unknown}")
+        worker.wait_for_line("Remote control and gossip are unavailable")
+        worker.wait_for_line(rf"to celery\.dead: .*{unknown}")
         result = tmp_path / "results" / f"celery-task-meta-{done}"
         wait_until(result.exists, what="the result of shop.add")
         assert '"result": 3' in result.read_text()

@@ -108,7 +108,7 @@ def test_a_transport_that_asks_again_and_again_does_not_hold_up_a_stop(
     ears.start()
     wait_until(lambda: ears.listening)
     ears.stop()
-    assert "has not ended" not in caplog.text
+    assert "is still running" not in caplog.text
 
 
 def test_garbage_on_the_channel_does_not_end_the_listening(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -124,7 +124,7 @@ def test_garbage_on_the_channel_does_not_end_the_listening(redis_url: str, caplo
             return hears()
 
         wait_until(is_reached)
-    assert "listening over a new connection" in caplog.text
+    assert "Cannot decode a broadcast; reconnecting" in caplog.text
 
 
 @contextmanager
@@ -158,11 +158,11 @@ def test_missing_rights_are_said_once(
 ) -> None:
     caplog.set_level(logging.INFO, "greenworker")
     with forbidden(broker, request) as (url, allow), listener(url):
-        wait_until(lambda: "does not reach this worker" in caplog.text, state=lambda: caplog.text)
+        wait_until(lambda: "cannot reach this worker" in caplog.text, state=lambda: caplog.text)
         assert "celery.pidbox" in caplog.text
         allow()
-        wait_until(lambda: "reaches this worker again" in caplog.text, state=lambda: caplog.text)
-    assert caplog.text.count("does not reach this worker") == 1
+        wait_until(lambda: "can reach this worker again" in caplog.text, state=lambda: caplog.text)
+    assert caplog.text.count("cannot reach this worker") == 1
 
 
 def test_it_misses_nothing_between_its_start_and_its_first_wait(redis_url: str) -> None:

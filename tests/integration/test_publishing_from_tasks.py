@@ -130,7 +130,7 @@ def test_with_a_short_publish_timeout_a_call_fails_but_a_retry_is_not_given_up(
         gate.touch()
         wait_for(scene, "error", 1)
         assert errors(scene)[0].startswith("not published: broker redis://")
-        worker.wait_for_line("retries, links or dead letters cannot be published now", count=2)
+        worker.wait_for_line("Cannot publish [0-9]+ retries, links or dead letters", count=2)
         proxy.refuse(False)
         wait_for(scene, "done", 1)
         assert scene.ids("done") == [retried]

@@ -96,12 +96,15 @@ def test_ports_that_are_not_redis_are_told(
         f"redis://127.0.0.1:{tls_port}/0",
         f"amqp://127.0.0.1:{tls_port}//",
     ):
-        with pytest.raises(BrokerError, match=r"hung up at once .* does this port speak what the URL says"):
+        with pytest.raises(
+            BrokerError, match=r"closed the connection immediately .* does the URL scheme match this port"
+        ):
             open_connection(url, ConnectionOptions(connect_timeout=5.0))
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"), [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "is no Redis"), (b"", "hung up at once")]
+    ("answer", "told"),
+    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "is no Redis"), (b"", "closed the connection immediately")],
 )
 def test_what_answers_otherwise_is_told(answer: bytes, told: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -189,7 +192,7 @@ def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> N
     ("url", "told"),
     [
         ("redis://127.0.0.1:1/0", "connection refused: is the broker running"),
-        ("redis://no-such-host.invalid/0", "name was not found"),
+        ("redis://no-such-host.invalid/0", "host name not found"),
         ("redis://127.0.0.1/x", "number of a database"),
         ("sentinel://127.0.0.1:1/0", "master_name"),
         (f"sentinel://127.0.0.1:1/0?master_name={MASTER_NAME}", "no sentinel knows a master"),

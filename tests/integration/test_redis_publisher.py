@@ -355,8 +355,8 @@ def test_a_full_redis_is_waited_for_and_consuming_goes_on(tmp_path: Path, caplog
             assert publisher.blocked is None
             consumer.pump_until(lambda: 2 in consumer.numbers)
         publisher.close()
-    assert caplog.text.count("The broker takes no messages for now") == 1
-    assert caplog.text.count("The broker takes messages again") == 1
+    assert caplog.text.count("The broker is not accepting messages") == 1
+    assert caplog.text.count("The broker accepts messages again") == 1
     assert "refuses" not in caplog.text, "consuming needs no memory"
 
 

@@ -186,7 +186,7 @@ def test_results_come_again_after_the_connection_was_lost(
     worker, sender = store_of(make_app(rabbitmq_url)), store_of(make_app(rabbitmq_url))
     address = sender.reply_to()
     rabbitmq.evaluate('[rabbit_networking:close_connection(P, "test") || P <- rabbit_networking:connections()], ok.')
-    wait_until(lambda: "No results come" in caplog.text, what="the loss to be noticed")
+    wait_until(lambda: "Cannot receive results" in caplog.text, what="the loss to be noticed")
     assert sender.reply_to() == address
     worker.store(meta("1", "good", reply_to=address))
     assert sender.wait("1", 10).result == "good"
@@ -214,7 +214,7 @@ def test_who_waits_for_a_result_that_was_dropped_is_told(make_app: MakeApp, monk
         come(str(number), number)
     assert app.AsyncResult("150").get(timeout=1) == 150
     for read in (app.AsyncResult("149").get, app.AsyncResult("149").ready):
-        with pytest.raises(ResultsError, match="149 came and was dropped"):
+        with pytest.raises(ResultsError, match="149 arrived but was evicted"):
             read()
     assert app.AsyncResult("begun").state == PENDING, "its result is still to come"
     come("large", "x" * 99_000)
@@ -266,7 +266,7 @@ def test_what_is_no_result_is_told_and_does_not_end_the_wait(
         producer.publish(["x"], routing_key=address, serializer="pickle")
     worker.store(meta("1", "good", reply_to=address))
     assert sender.wait("1", 10).result == "good"
-    assert caplog.text.count("queue for results is none") == 3
+    assert caplog.text.count("reply queue is not a result") == 3
 
 
 def test_the_worker_reads_results_of_what_its_tasks_send(rabbitmq_url: str, tmp_path: Path, make_app: MakeApp) -> None:

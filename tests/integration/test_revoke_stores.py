@@ -75,7 +75,7 @@ def test_a_reader_that_stands_still_is_not_waited_for_without_end(rabbitmq_url: 
     store.add(RevokedTasks(["a"]), TIMEOUT)
     with amqp_channel(rabbitmq_url) as channel:
         channel.queue_declare(f"{QUEUE.name}.lock", exclusive=True)
-        with pytest.raises(BrokerError, match="another worker has been reading it all the time"):
+        with pytest.raises(BrokerError, match="timed out waiting for another worker to finish reading it"):
             store.read(0.2)
     assert store.read(TIMEOUT).ids == ("a",)
 
@@ -88,7 +88,7 @@ def test_what_is_none_of_ours_is_passed_over(rabbitmq_url: str, caplog: pytest.L
             channel.basic_publish(amqp.Message(body), "", QUEUE.name)
         channel.queue_declare(QUEUE.name, passive=True)  # they are there
     assert [store.read(TIMEOUT).ids for _ in range(2)] == [("a",), ("a",)]
-    assert caplog.text.count("is none of greenworker's") == 3
+    assert caplog.text.count("is not from greenworker") == 3
 
 
 def test_the_embedded_brokers_file_is_the_workers_to_make(tmp_path: Path) -> None:

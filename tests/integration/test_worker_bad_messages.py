@@ -165,8 +165,10 @@ def test_bad_messages_go_to_the_dead_letter_queue(scene: Scene) -> None:
     for name, bad in BAD.items():
         check_letter(name, bad, letters[name])
     for setting in ("max_body_bytes", "max_headers", "max_depth"):
-        line = scene.workers[0].wait_for_line(rf"Message of queue celery .*expected at most .*\[worker\] {setting}")
-        assert "ERROR" in line and "goes to celery.dead" in line
+        line = scene.workers[0].wait_for_line(
+            rf"Moving message from queue celery .*expected at most .*\[worker\] {setting}"
+        )
+        assert "ERROR" in line and "to celery.dead" in line
     assert goes_on(scene)
 
 
@@ -206,7 +208,7 @@ def check_letter(name: str, bad: Bad, letter: Letter) -> None:
 def test_a_dead_letter_is_logged(scene: Scene) -> None:
     publish(scene.url, Bad("", "{broken", saying()), case="logged")
     wait_dead_letters(scene.url, 1)
-    line = scene.workers[0].wait_for_line(r"Message of queue celery \(malformed\) goes to celery\.dead: .*broken")
+    line = scene.workers[0].wait_for_line(r"Moving message from queue celery \(malformed\) to celery\.dead: .*broken")
     assert "ERROR" in line
 
 
@@ -214,7 +216,7 @@ def test_dead_letters_switched_off_are_told_and_dropped(scene: Scene) -> None:
     """That is the operator's word for that queue."""
     publish(scene.url, Bad("", "{careless", saying()), queue="careless")
     line = scene.workers[0].wait_for_line(
-        r"Message of queue careless \(malformed\) is dropped.*dead_letter.*: .*careless"
+        r"Dropping message from queue careless \(malformed\) .*dead_letter.*: .*careless"
     )
     assert "ERROR" in line
     assert goes_on(scene)

@@ -79,9 +79,9 @@ def test_a_body_of_text_is_encoded_as_its_encoding_says() -> None:
 
 
 def test_what_amqp_cannot_carry_is_named() -> None:
-    with pytest.raises(EncodeError, match="header 'colour': expected what AMQP can carry"):
+    with pytest.raises(EncodeError, match="header 'colour': expected a value that AMQP can represent"):
         encode(Envelope(b"", None, None, {"colour": {1}}, {}))
-    with pytest.raises(EncodeError, match="header 'count': expected what AMQP can carry"):
+    with pytest.raises(EncodeError, match="header 'count': expected a value that AMQP can represent"):
         encode(Envelope(b"", None, None, {"count": 2**64}, {}))
     with pytest.raises(EncodeError, match="at most 255 bytes"):
         encode(Envelope(b"", None, None, {"é" * 128: 1}, {}))
@@ -95,7 +95,7 @@ def test_headers_have_to_fit_into_a_frame() -> None:
     _, header, _ = frames_of(encode(Envelope(b"body", None, None, {"x": "x" * (largest - fixed)}, {})))
     assert len(header[2]) == largest
     for body in (b"", b"body"):
-        with pytest.raises(EncodeError, match=f"at most {largest} bytes together, got {largest + 1}"):
+        with pytest.raises(EncodeError, match=f"at most {largest} bytes in total, got {largest + 1}"):
             encode(Envelope(body, None, None, {"x": "x" * (largest - fixed + 1)}, {}))
 
 

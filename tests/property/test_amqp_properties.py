@@ -156,9 +156,9 @@ def test_a_second_flags_word_goes_to_the_stock_decoder(decoder: type[PropertyDec
     data = struct.pack(">HH", 0x8001, 0) + b"\x04text"
     assert decoder().decode(data) == stock_decoded(data)
     no_date = b"\0\0\0\x0b\x01aT" + b"\x7f" * 8
-    with pytest.raises(ValueError, match="no date"):  # an OSError would count as a lost connection
+    with pytest.raises(ValueError, match="timestamp out of range"):  # an OSError would count as a lost connection
         decoder().decode(struct.pack(">H", 0x2001) + no_date)
-    with pytest.raises(ValueError, match="no date"):
+    with pytest.raises(ValueError, match="timestamp out of range"):
         decoder().decode(struct.pack(">H", 0x2000) + no_date)
 
 

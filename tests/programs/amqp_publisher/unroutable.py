@@ -12,7 +12,7 @@ assert "no queue takes" in error and "'nowhere'" in error, error
 assert "no exchange 'x'" in failure(publisher, [Outgoing(envelope(9), "q", exchange="x")])
 missing = dataclasses.replace(queue, name="other", declare=False)
 began = time.monotonic()
-assert "queue other is not on the broker" in failure(publisher, [Outgoing(envelope(9), "other", queue=missing)])
+assert "queue other does not exist on the broker" in failure(publisher, [Outgoing(envelope(9), "other", queue=missing)])
 assert time.monotonic() - began < 2, "tried again what trying again does not mend"
 publisher.publish(outgoing(3))
 assert fetch(URL, 3) == [1, 2, 3]

@@ -20,7 +20,7 @@ source.cancel_queue("theirs")
 try:
     source.add_queue(not_ours)
 except BrokerError as exc:
-    assert "queue theirs is not on the broker" in str(exc)
+    assert "queue theirs does not exist on the broker" in str(exc)
 else:
     raise AssertionError("added, but not there")
 source.add_queue(not_ours, retry=True)

@@ -11,7 +11,7 @@ try:
 except ConnectionLostError:
     raise
 except BrokerError as exc:
-    assert "queue nowhere is not on the broker and [queue nowhere] declare is off" in str(exc), exc
+    assert "queue nowhere does not exist on the broker and [queue nowhere] declare is off" in str(exc), exc
 else:
     raise AssertionError("no error")
 source.close()

@@ -19,7 +19,7 @@ with kombu.Connection(URL) as other:
     try:
         source.add_queue(paused)
     except BrokerError as exc:
-        assert "queue paused: RabbitMQ refuses it" in str(exc), exc
+        assert "queue paused: RabbitMQ refused it" in str(exc), exc
     else:
         raise AssertionError("added, but refused")
     source.add_queue(paused, retry=True)

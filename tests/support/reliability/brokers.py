@@ -96,7 +96,7 @@ def deleted_queue(trial: Trial) -> Figures:
         deleted_at = now()
         _delete(trial, "celery")
         if trial.amqp:
-            worker.wait_for_line("Queue celery is back, consuming")
+            worker.wait_for_line("Queue celery is available again, consuming")
         later = trial.send(0.0, 20)
         trial.wait_for_ends(later, trial.promised(5.0))
         back_after = now() - deleted_at
@@ -116,7 +116,7 @@ def refused_queue(trial: Trial) -> Figures:
     # RabbitMQ lets a consumer have a classic queue to itself alone.
     with _taken(trial) if trial.broker == "classic" else _forbidden(trial):
         worker.start()
-        refusal = f"Queue {MAIL} cannot be consumed.*ACCESS_REFUSED"
+        refusal = f"Cannot consume queue {MAIL}.*ACCESS_REFUSED"
         worker.wait_for_line(refusal)
         ids = trial.send(0.05, count)
         trial.wait_for_ends(ids)

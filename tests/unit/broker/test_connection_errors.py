@@ -43,12 +43,12 @@ def http_port() -> Iterator[int]:
 def test_host_name_that_does_not_resolve() -> None:
     with pytest.raises(BrokerError) as caught:
         open_connection("amqp://shop:hunter2@rabbit.invalid//", ConnectionOptions())
-    assert str(caught.value).startswith("broker amqp://shop:***@rabbit.invalid//: the host's name was not found (")
+    assert str(caught.value).startswith("broker amqp://shop:***@rabbit.invalid//: host name not found (")
     assert str(caught.value).endswith("): check the name in [broker] url, and this machine's DNS")
 
 
 def test_port_of_something_else(http_port: int) -> None:
-    with pytest.raises(BrokerError, match="speaks no AMQP: is this the broker's AMQP port, 5672"):
+    with pytest.raises(BrokerError, match=r"does not speak AMQP: is this the broker's AMQP port \(5672"):
         open_connection(f"amqp://127.0.0.1:{http_port}//", ConnectionOptions())
 
 
@@ -58,17 +58,17 @@ def test_silent_brokers_share_the_time(silent_port: int) -> None:
     began = time.monotonic()
     with pytest.raises(BrokerError) as caught:
         open_any([url, url, url], ConnectionOptions(connect_timeout=20), began + 0.6)
-    assert str(caught.value).count("no answer within [broker] connect_timeout: are host and port right") == 3
+    assert str(caught.value).count("no answer within [broker] connect_timeout: check the host and port") == 3
     assert 0.5 < time.monotonic() - began < 1.5
 
 
 @pytest.mark.parametrize(
     ("code", "cure"),  # the numbers are OpenSSL's X509_V_ERR
     [
-        (20, "set [broker] tls_ca to the file with its authority's certificate"),
+        (20, "set [broker] tls_ca to the file with its CA certificate"),
         (10, "renew it, or set this machine's clock"),
-        (62, "put a name that it was made for into [results] url"),
-        (92, "Python 3.13 and later ask for this, whatever [broker] tls_ca says; make the authority's"),
+        (62, "use a host name from the certificate in [results] url"),
+        (92, "Python 3.13 and later require this, regardless of [broker] tls_ca; reissue the CA"),
     ],
 )
 def test_a_refused_certificate_has_the_cure_of_its_fault(code, cure) -> None:

@@ -142,7 +142,7 @@ def test_fields_that_json_cannot_hold_cost_their_own_event_alone(
     dispatcher.start()
     dispatcher.stop()
     assert [event["price"] for event in broker.messages] == [3]
-    assert caplog.text.count("is not sent: expected") == 3
+    assert caplog.text.count("not sent: expected") == 3
 
 
 def test_what_was_not_confirmed_is_sent_again_and_nothing_else(
@@ -168,5 +168,5 @@ def test_what_was_not_confirmed_is_sent_again_and_nothing_else(
     wait_until(lambda: len(broker.taken) == 3, what="all three")
     assert tries == [3, 1, 1]
     assert [event["number"] for event in broker.messages] == [0, 2, 1]
-    wait_until(lambda: "Events are sent again" in caplog.text)
-    assert caplog.text.count("Events wait until they can be sent") == 1
+    wait_until(lambda: "Sending events has resumed" in caplog.text)
+    assert caplog.text.count("Cannot send events, buffering them") == 1

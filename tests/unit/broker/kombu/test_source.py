@@ -241,7 +241,7 @@ def test_a_message_that_kombu_cannot_read_does_not_keep_others_away(
     source = open_source(got)
     source.start([queue], 10)
     pump_until(source, lambda: bool(got))
-    assert "cannot be read by kombu's transport" in caplog.text
+    assert "kombu's transport cannot decode a message" in caplog.text
 
 
 def test_a_pause_between_two_questions_ends_when_the_loop_is_woken(
@@ -262,5 +262,5 @@ def test_a_broker_without_broadcasts_is_told_of_once(tmp_path: Path, caplog: pyt
     for _ in range(2):
         listener.start()
         assert not listener.listening
-    assert caplog.text.count("Remote control and gossip do not work with this broker") == 1
+    assert caplog.text.count("Remote control and gossip are unavailable") == 1
     listener.stop()
