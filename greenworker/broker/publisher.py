@@ -1,7 +1,7 @@
-"""Publishing with the broker's confirmation: when ``publish`` returns, the messages are on their queues.
+"""The Publisher interface. Publishing is confirmed: when ``publish`` returns, the messages are in their queues.
 
-Any greenlet or thread may publish. Publishers have a few connections of their own, each used by one caller at a time:
-the loop's connection stays free for consuming, and a thousand tasks that publish do not need a thousand sockets.
+Any greenlet or thread may publish. A publisher has a small pool of its own connections, each used by one caller at a
+time. This keeps the consumer's connection free, and a thousand publishing tasks do not need a thousand sockets.
 """
 
 from __future__ import annotations
@@ -18,35 +18,37 @@ from greenworker.errors import PublishError
 
 @dataclass(slots=True, eq=False)
 class Outgoing:
-    """A message and where to publish it. Compared by identity, since PublishError lists those that were not published.
-    Nobody changes one, as with an Envelope.
+    """A message and its destination. Treat it as immutable, like an Envelope.
 
-    If ``queue`` is given, it is declared before the first message to it. If ``exchange_type`` is given, the exchange
-    is. (On Redis, "fanout" makes it a broadcast: only those who listen at that moment receive it.) ``instead`` makes
-    the message that the replacer publishes if the broker will never take this one.
+    It is compared by identity, because PublishError lists the unpublished ones.
+
+    If ``queue`` is set, it is declared before the first message is sent to it. If ``exchange_type`` is set, so is the
+    exchange. (On Redis, "fanout" makes the message a broadcast, which only reaches current listeners.) ``fallback``
+    builds the message that the replacer publishes if the broker will never accept this one.
     """
 
     envelope: Envelope
     routing_key: str
     exchange: str = ""
     queue: QueueSpec | None = None
-    delay: float = 0.0  # seconds that the broker holds it back from its queue; only if Publisher.can_park
-    mandatory: bool = True  # whether it is an error if no queue takes it; else nobody needs to be there
+    delay: float = 0.0  # seconds that the broker parks (holds back) the message; requires Publisher.can_park
+    mandatory: bool = True  # whether it is an error if the message is routed to no queue
     exchange_type: str = ""
     instead: Callable[[], Outgoing] | None = None
 
     def later(self, seconds: float) -> Outgoing:
-        """The same message to be published ``seconds`` from now: its delay is shorter by as much, so that it still
-        reaches its queue at the same time.
+        """Return this message for publishing ``seconds`` from now.
+
+        The delay is reduced by that amount, so the message still reaches its queue at the same time.
         """
         return dataclasses.replace(self, delay=max(0.0, self.delay - seconds)) if self.delay else self
 
 
 @record
 class Replacement:
-    """A message to publish in place of a delivery: a retry, a dead letter, a task that the broker keeps until its ETA.
+    """A message to publish in place of a delivery: a retry, a dead letter, or a task to be parked until its ETA.
 
-    ``moves``: it is the delivery's own message, unchanged, that goes to another queue or is to come again later.
+    ``moves`` means that it is the delivery's own message, unchanged, going to another queue or coming back later.
     """
 
     delivery: Delivery
@@ -55,29 +57,29 @@ class Replacement:
 
 
 class Publisher(Protocol):
-    """Publishes everything: new tasks, retries, dead letters, events."""
+    """Publishes all outgoing messages: new tasks, retries, dead letters and events."""
 
-    can_park: bool  # whether the broker can hold a message back for Outgoing.delay seconds
+    can_park: bool  # whether the broker can park a message, that is, hold it back for Outgoing.delay seconds
 
     @property
     def blocked(self) -> str | None:
-        """Why the broker takes no messages at the moment (an alarm of RabbitMQ, a full or read-only Redis), or None."""
+        """Why the broker is not accepting messages (a RabbitMQ alarm, a full or read-only Redis), or None."""
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
-        """Publish all and wait until the broker has confirmed each.
+        """Publish the messages and wait until the broker has confirmed all of them.
 
-        Raises PublishError if the broker is unavailable or silent for ``timeout`` seconds (None: the timeout of
-        PublisherOptions). Messages that were confirmed by then stay published.
+        Raise PublishError if the broker is unavailable, or silent for ``timeout`` seconds (default:
+        PublisherOptions.timeout). Messages confirmed by then stay published.
 
-        If ``messages`` is an iterator, the first may be published while the last are being made. When it raises an
-        error, so does this; messages before that one may be published then.
+        If ``messages`` is an iterator, publishing may start before it is exhausted. If it raises, the exception
+        propagates, and the earlier messages may have been published.
         """
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
-        """Publish as ``publish`` does, then ack the deliveries. Brokers that can do both in one atomic step do so.
+        """Publish like ``publish``, then ack the deliveries, atomically if the broker supports that.
 
-        If a delivery is acked already, its message is published all the same. While RabbitMQ takes no messages because
-        it is short of memory or disk, the ``timeout`` is suspended.
+        A replacement is published even if its delivery is already acked. The ``timeout`` is suspended while RabbitMQ
+        blocks publishing because of a memory or disk alarm.
         """
 
     def is_empty(self, queue: str) -> bool:
@@ -95,11 +97,11 @@ def publish_then_ack(
     replacements: Sequence[Replacement],
     timeout: float | None,
 ) -> None:
-    """``Publisher.replace`` for brokers that cannot publish and ack in one step. Raises what ``publish`` raises."""
+    """Implement ``Publisher.replace`` for brokers that cannot publish and ack atomically. Raise like ``publish``."""
     try:
         publish([replacement.outgoing for replacement in replacements], timeout)
     except PublishError as exc:
-        if exc.unpublished is not None:  # the others are published: ack them, so that they are not published twice
+        if exc.unpublished is not None:  # ack those that were published, so that they are not published twice
             unpublished = set(exc.unpublished)
             _ack(replacement for replacement in replacements if replacement.outgoing not in unpublished)
         raise
@@ -113,9 +115,9 @@ def _ack(replacements: Iterable[Replacement]) -> None:
 
 @record
 class PublisherOptions:
-    """Settings of a publisher. Times in seconds; ``connections``: how many there may be.
+    """Options for a publisher. Durations are in seconds, and ``connections`` is the pool size.
 
-    The last three are only for the file of the embedded broker.
+    The last three apply only to the embedded broker.
     """
 
     timeout: float = 10.0

@@ -1,13 +1,12 @@
-"""Publishes to RabbitMQ over a limited set of connections, and waits for the confirms of many messages at once.
+"""Publishes to RabbitMQ over a connection pool, waiting for the confirms of many messages at once.
 
-A batch is written as a whole, and then there is one wait, so that a hundred messages take one round trip. Callers that
-publish at the same moment share a trip (``round_trips``). An iterator is written part by part, while it makes the next
-one, and then there is one wait, too. What was not confirmed when a connection broke is published again on the next one,
-what was confirmed is not. Every message is ``mandatory``: one that no queue took comes back and is an error, never a
-confirmed nothing.
+A batch is written in full before we wait, so a hundred messages take one round trip. Concurrent callers share a batch
+(round_trips.py). An iterator is written chunk by chunk while it produces the next chunk, also with a single wait at the
+end. If a connection breaks, only the unconfirmed messages are published again on the next one. Messages are by default
+``mandatory``: an unroutable one is returned and raises an error, instead of being confirmed and dropped.
 
-Only the broker's silence counts towards a timeout: every reply that a try waits for may take all the time that was left
-when the try began. A try may therefore end well after its deadline, if CPU-bound tasks slow the event loop down.
+Only time in which the broker is silent counts towards a timeout: each reply may take all the time that was left when
+the attempt began. An attempt can therefore finish well after its deadline if CPU-bound tasks slow down the event loop.
 """
 
 from __future__ import annotations
@@ -40,49 +39,49 @@ from greenworker.protocol.display import shown
 logger = logging.getLogger(__name__)
 
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
-PART = 100  # messages that are written together while others are being made; if one of them is wrong, none is published
-WRITE_BYTES = 131_072  # written at once, once there are as many; the last message may exceed it
-# A refusal closes the channel, and then nobody knows which of the messages before it were published. So one that may be
-# refused for its size (RabbitMQ 4 takes 16 MiB, unless told otherwise) travels alone.
+PART = 100  # messages of an iterator per write; if one of them is invalid, none is published
+WRITE_BYTES = 131_072  # flush threshold; the last message may exceed it
+# A refusal closes the channel, which leaves the fate of the earlier messages unknown. So a message that might be
+# refused for its size (RabbitMQ 4 accepts 16 MiB by default) is sent alone.
 LARGE_BYTES = 1_048_576
-ALARM_INTERVAL = 10.0  # seconds in one wait during an alarm; as many are left for the confirms after it
+ALARM_INTERVAL = 10.0  # seconds per wait during an alarm, and the minimum allowed for the confirms afterwards
 NO_MORE: Iterator[list[Outgoing]] = iter(())
 
 
 class AmqpPublisher:
-    """The Publisher of a failover list of RabbitMQ URLs. Any greenlet or thread may call it."""
+    """The Publisher for a failover list of RabbitMQ URLs. Safe to call from any greenlet or thread."""
 
     can_park = True
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = tuple(urls)
-        self._blockade = Blockade()
+        self._blocked_state = Blockade()
         self._connecting = dataclasses.replace(
-            connecting, on_blocked=self._blockade.begin, on_unblocked=self._blockade.end
+            connecting, on_blocked=self._blocked_state.begin, on_unblocked=self._blocked_state.end
         )
         self._timeout = options.timeout
-        self._links: Links[Link] = Links(options.connections)
-        self._trips = RoundTrips(options.connections, self._publish)
+        self._pool: Links[Link] = Links(options.connections)
+        self._batcher = RoundTrips(options.connections, self._publish)
 
     @property
     def blocked(self) -> str | None:
-        return self._blockade.reason
+        return self._blocked_state.reason
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         timeout = self._timeout if timeout is None else timeout
         if not isinstance(messages, Sequence):
-            self._publish_as_made(iter(messages), time.monotonic() + timeout)
+            self._publish_stream(iter(messages), time.monotonic() + timeout)
         elif messages:
-            self._trips.publish(messages, timeout)
+            self._batcher.publish(messages, timeout)
 
-    def _publish_as_made(self, messages: Iterator[Outgoing], deadline: float) -> None:
-        """Write each part of ``messages`` while RabbitMQ stores the one before, and wait for all confirms together."""
+    def _publish_stream(self, messages: Iterator[Outgoing], deadline: float) -> None:
+        """Write each chunk of ``messages`` while RabbitMQ stores the previous one, then wait for all confirms."""
         errors: list[Exception] = []
-        parts = _parts(messages, errors)
+        chunks = _chunks(messages, errors)
         try:
-            self._publish(next(parts, []), deadline, more=parts)
+            self._publish(next(chunks, []), deadline, more=chunks)
         except PublishError as exc:
-            exc.unpublished = [*(exc.unpublished or ()), *chain.from_iterable(parts)]
+            exc.unpublished = [*(exc.unpublished or ()), *chain.from_iterable(chunks)]
             raise
         if errors:
             raise errors[0]
@@ -92,98 +91,98 @@ class AmqpPublisher:
         messages: Sequence[Outgoing],
         deadline: float,
         *,
-        patient: bool = False,
+        wait_out_alarm: bool = False,
         more: Iterator[list[Outgoing]] = NO_MORE,
     ) -> None:
-        """Publish ``messages``, then what ``more`` gives, over several connections if need be.
+        """Publish ``messages`` and then the chunks from ``more``, reconnecting as necessary.
 
-        Raises PublishError, which has those that were given and not confirmed.
+        Raise a PublishError that lists the messages taken so far and not confirmed.
         """
-        left = list(messages)
+        pending = list(messages)
         delays = backoff(RETRY_DELAY, RETRY_DELAY_MAX)
-        in_doubt = False  # whether a try has written messages that got no answer
-        while left:
-            link = None
+        in_doubt = False  # whether an attempt wrote messages that the broker never answered
+        while pending:
+            connection = None
             try:
-                timeout = _left(deadline)
-                with self._connected(deadline) as link:
-                    link.publish(left, time.monotonic() + timeout, patient=patient, more=more)
+                timeout = _time_left(deadline)
+                with self._connected(deadline) as connection:
+                    connection.publish(pending, time.monotonic() + timeout, wait_out_alarm=wait_out_alarm, more=more)
             except (OSError, AMQPError, BrokerError) as exc:
-                if link is not None:
-                    left, in_doubt = link.unconfirmed, in_doubt or link.in_doubt
-                self._raise_if_final(exc, deadline, left, in_doubt=in_doubt)
-                logger.debug("Publishing failed, trying again: %s", exc)
+                if connection is not None:
+                    pending, in_doubt = connection.unconfirmed, in_doubt or connection.in_doubt
+                self._raise_if_final(exc, deadline, pending, in_doubt=in_doubt)
+                logger.debug("Publishing failed, retrying: %s", exc)
                 time.sleep(min(next(delays), max(0.0, deadline - time.monotonic())))
-                left = left or next(more, [])  # an empty list would end it, with the rest of ``more`` unpublished
+                pending = pending or next(more, [])  # an empty list would end the loop with ``more`` unpublished
             else:
-                self._blockade.end()  # the connection that was notified of the alarm may have been closed since
+                self._blocked_state.end()  # the connection that was notified of the alarm may have closed since
                 return
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
-        publish_then_ack(self._publish_patiently, replacements, timeout)
+        publish_then_ack(self._publish_through_alarm, replacements, timeout)
 
-    def _publish_patiently(self, messages: Sequence[Outgoing], timeout: float | None) -> None:
-        """Publish ``messages``, and wait for the end of an alarm if there is one.
+    def _publish_through_alarm(self, messages: Sequence[Outgoing], timeout: float | None) -> None:
+        """Publish ``messages``, waiting out any resource alarm.
 
-        The replacer tries again until it succeeds, and during an alarm, each try would leave a copy that RabbitMQ
-        publishes afterwards. This shares no round trip with other callers, who would not wait as long.
+        The replacer retries until it succeeds, and during an alarm every attempt would leave a copy that RabbitMQ
+        publishes afterwards. These messages are not batched with those of other callers, who would not wait that long.
         """
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
-        self._publish(messages, deadline, patient=True)
+        self._publish(messages, deadline, wait_out_alarm=True)
 
     def is_empty(self, queue: str) -> bool:
         deadline = time.monotonic() + self._timeout
         while True:
-            link = self._links.take(deadline)
-            was_open = link is not None
+            connection = self._pool.take(deadline)
+            was_open = connection is not None
             try:
-                link = link or Link(self._urls, self._connecting, deadline)
-                depth = link.queue_depth(queue, deadline)
+                connection = connection or Link(self._urls, self._connecting, deadline)
+                depth = connection.queue_depth(queue, deadline)
             except (OSError, AMQPError) as exc:
-                self._links.give_back(link, usable=False)
-                if not was_open:  # else it may have died while it was idle
+                self._pool.give_back(connection, usable=False)
+                if not was_open:  # otherwise it may have died while idle, so retry
                     raise BrokerError(f"queue {queue!r}: {exc}") from exc
             except BaseException:  # as in ``_connected``
-                self._links.give_back(link, usable=False)
+                self._pool.give_back(connection, usable=False)
                 raise
             else:
-                self._links.give_back(link, usable=True)
+                self._pool.give_back(connection, usable=True)
                 return depth == 0
 
     def close(self) -> None:
-        self._links.close()
+        self._pool.close()
 
     @contextlib.contextmanager
     def _connected(self, deadline: float) -> Iterator[Link]:
-        """Borrow a connection, or open one. Raises BrokerError, OSError, AMQPError."""
-        timeout = _left(deadline)
-        link, usable = self._links.take(deadline), False
+        """Acquire a pooled connection or open a new one. May raise BrokerError, OSError or AMQPError."""
+        timeout = _time_left(deadline)
+        connection, usable = self._pool.take(deadline), False
         try:
-            link = link or Link(self._urls, self._connecting, time.monotonic() + timeout)
-            yield link
+            connection = connection or Link(self._urls, self._connecting, time.monotonic() + timeout)
+            yield connection
             usable = True
-        except EncodeError:  # nothing of its part was written, and what was written before is confirmed
+        except EncodeError:  # nothing of its chunk was written, and earlier chunks are confirmed
             usable = True
             raise
-        finally:  # after anything else, such as a time limit thrown into this greenlet, half a frame may be written
-            self._links.give_back(link, usable=usable)
+        finally:  # any other error, such as a time limit raised in this greenlet, may leave half a frame
+            self._pool.give_back(connection, usable=usable)
 
     def _raise_if_final(
         self, exc: Exception, deadline: float, unconfirmed: Sequence[Outgoing], *, in_doubt: bool
     ) -> None:
-        """Raise PublishError if another try is of no use, or if it is too late for one."""
+        """Raise PublishError if a retry is pointless or the deadline has passed."""
         if isinstance(exc, PublishError) and exc.unpublished is not None:
             raise exc
         if isinstance(exc, (ChannelError, MissingQueueError)):
             refusal = _refusal(f"not published: {exc}", unconfirmed)
-            # Of a right or an exchange that is missing, RabbitMQ says something else.
+            # A missing permission or exchange causes a different error.
             refusal.final = isinstance(exc, PreconditionFailed) and exc.method_sig == Basic.Publish
             raise refusal from exc
         if time.monotonic() < deadline and not isinstance(exc, (PublishError, LoginRefusedError)):
             return
         reason = str(exc).removeprefix("not published: ")
         if self.blocked is not None:
-            reason = f"the broker takes no messages at the moment ({self.blocked})"
+            reason = f"the broker is not accepting messages ({self.blocked})"
         elif isinstance(exc, TimeoutError):
             reason = "the broker did not answer in time"
         error = (not_confirmed if in_doubt else not_published)(reason, unconfirmed)
@@ -191,36 +190,38 @@ class AmqpPublisher:
         raise error from exc
 
 
-def _parts(messages: Iterator[Outgoing], errors: list[Exception]) -> Iterator[list[Outgoing]]:
-    """``messages`` in parts. An error of ``messages`` ends them and is put into ``errors``, since what was published
-    before it has yet to be confirmed.
+def _chunks(messages: Iterator[Outgoing], errors: list[Exception]) -> Iterator[list[Outgoing]]:
+    """Yield ``messages`` in chunks.
+
+    If the iterator raises, stop and append the exception to ``errors``, because the earlier chunks still have to be
+    confirmed.
     """
     try:
-        while part := list(islice(messages, PART)):
-            yield part
+        while chunk := list(islice(messages, PART)):
+            yield chunk
     except Exception as exc:
         errors.append(exc)
 
 
 class Link:
-    """A connection for publishing: sends a batch, waits once for all confirms, and knows what was not confirmed.
+    """A publishing connection: sends a batch, waits once for all confirms, and tracks what was not confirmed.
 
     Used by one caller at a time.
     """
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, deadline: float) -> None:
-        """Connect to the first broker that answers, by the monotonic ``deadline``. Raises BrokerError."""
-        # No heartbeats: nobody would send them between two publishes, and the broker would close the connection.
+        """Connect to the first broker that responds before the monotonic ``deadline``, or raise BrokerError."""
+        # No heartbeats: none would be sent between publishes, so the broker would close the connection.
         options = dataclasses.replace(connecting, heartbeat=0)
         self._reply_timeout = connecting.reply_timeout
-        self._timeout = _left(deadline)  # how long the broker may be silent, during the current ``publish``
-        self._patient = False
+        self._timeout = _time_left(deadline)  # how long the broker may be silent during the current ``publish``
+        self._wait_out_alarm = False
         self._connection: Connection = open_first(urls, options, deadline, open_amqp).connection
         self._sequence = 0
-        self._unwritten: Sequence[Outgoing] = ()  # the part that comes next
-        self._sent: list[Outgoing] = []  # all that is on its way, or was
-        self._pending: dict[int, Outgoing] = {}  # those without an answer, by confirm sequence number
-        self._returned: set[tuple[str, str]] = set()  # exchange and routing key that no queue took
+        self._unwritten: Sequence[Outgoing] = ()  # the next chunk
+        self._sent: list[Outgoing] = []  # everything written during the current ``publish``
+        self._pending: dict[int, Outgoing] = {}  # unanswered messages by confirm sequence number
+        self._returned: set[tuple[str, str]] = set()  # unroutable (exchange, routing key) pairs
         self._nacked: list[Outgoing] = []
         self._connection.reply_timeout = min(self._timeout, self._reply_timeout)
         try:
@@ -240,9 +241,9 @@ class Link:
 
     @property
     def unconfirmed(self) -> list[Outgoing]:
-        """The messages of the last ``publish`` that were not confirmed, or were refused.
+        """The messages of the last ``publish`` that were refused or not confirmed.
 
-        Those that no queue took are among them, although RabbitMQ acks these, too.
+        This includes unroutable messages, although RabbitMQ acks those too.
         """
         refused = list(self._nacked)
         if self._returned:
@@ -251,7 +252,7 @@ class Link:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether the last ``publish`` has written messages to which the broker has not answered."""
+        """Whether the last ``publish`` wrote messages that the broker has not answered."""
         return bool(self._pending)
 
     def publish(
@@ -259,28 +260,31 @@ class Link:
         messages: Sequence[Outgoing],
         deadline: float,
         *,
-        patient: bool = False,
+        wait_out_alarm: bool = False,
         more: Iterable[Sequence[Outgoing]] = (),
     ) -> None:
-        """Publish ``messages``, and each part of ``more`` as soon as it is made, then wait for all confirms. Each
-        reply may take as long as there is until the monotonic ``deadline`` now.
+        """Publish ``messages``, then each chunk of ``more`` as it is produced, and wait for all confirms.
 
-        ``patient``: the time does not count while RabbitMQ, in an alarm, reads nothing from us. What it was sent it
-        publishes afterwards, also over a connection that was given up.
+        Each reply may take as long as currently remains until the monotonic ``deadline``. With ``wait_out_alarm``, time
+        does not count while an alarm keeps RabbitMQ from reading. It publishes what it was sent once the alarm clears,
+        even if we have closed the connection by then.
 
-        A queue that was declared here once and is gone is declared again. Raises PublishError for a message that no
-        queue took or that was refused, EncodeError for one that AMQP cannot carry (then nothing of its part is
-        published, and the parts before it are confirmed), TimeoutError if the broker stays silent, py-amqp's errors and
-        OSError.
+        A queue that was declared on this connection and has since been deleted is declared again. Raises:
+
+        * PublishError if a message is unroutable or refused.
+        * EncodeError if AMQP cannot represent a message. Nothing of its chunk is published, and earlier chunks are
+          confirmed.
+        * TimeoutError if the broker stays silent.
+        * py-amqp's errors and OSError.
         """
-        self._forget()
-        self._unwritten = messages  # before anything can fail: what is nowhere here is taken for published
-        self._timeout, self._patient = _left(deadline), patient
+        self._reset()
+        self._unwritten = messages  # before anything can fail: an untracked message counts as published
+        self._timeout, self._wait_out_alarm = _time_left(deadline), wait_out_alarm
         self._connection.reply_timeout = min(self._timeout, self._reply_timeout)
-        self._connection.sock.settimeout(self._timeout)  # for writing: nobody else uses this socket now
-        for part in chain([messages], more):
+        self._connection.sock.settimeout(self._timeout)  # for writes; this socket has no other user right now
+        for chunk in chain([messages], more):
             try:
-                self._send(part)
+                self._send(chunk)
             except EncodeError:
                 self._confirm()
                 raise
@@ -295,8 +299,7 @@ class Link:
         if self._returned:
             exchange, routing_key = min(self._returned)
             raise _refusal(
-                f"no queue takes what is published to exchange {exchange!r} with routing key {routing_key!r}: "
-                "declare the queue, or bind it",
+                f"no queue is bound to exchange {exchange!r} with routing key {routing_key!r}: declare or bind one",
                 self.unconfirmed,
             )
         if self._nacked:
@@ -304,11 +307,11 @@ class Link:
             refusal = _refusal(reason, self.unconfirmed)
             refusal.temporary = True
             raise refusal
-        self._forget()  # so that an idle connection does not keep them in memory
+        self._reset()  # so that an idle connection does not keep the messages alive
 
     def queue_depth(self, queue: str, deadline: float) -> int:
         """Return the number of ready messages in ``queue``, or 0 if it does not exist. Raises AMQPError and OSError."""
-        self._connection.reply_timeout = _left(deadline)
+        self._connection.reply_timeout = _time_left(deadline)
         if self._query_channel is None:
             self._query_channel = self._connection.channel()
         try:
@@ -321,17 +324,17 @@ class Link:
         self._connection.leave()
 
     def is_lost(self) -> bool:
-        """See Lifeline."""
+        """See HeartbeatWriter.is_lost."""
         return self._connection.lifeline.is_lost()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._sent, self._unwritten = [], ()
         self._pending.clear()
         self._returned.clear()
         self._nacked.clear()
 
     def _send(self, messages: Sequence[Outgoing]) -> None:
-        """Declare what ``messages`` need, and write them."""
+        """Declare what ``messages`` need, then write them."""
         self._unwritten = messages  # first, as in ``publish``
         self._declare(messages)
         frames = self._encode(messages)
@@ -342,21 +345,21 @@ class Link:
         self._write(frames)
 
     def _declare(self, messages: Sequence[Outgoing]) -> None:
-        """Declare the queues and exchanges of ``messages`` that are new here.
+        """Declare the queues and exchanges of ``messages`` that are new to this connection.
 
-        What was written before is confirmed first, since a declaration that is refused ends the connection. So does
-        publishing to an exchange that is not there, which is why others are looked for.
+        Earlier messages are confirmed first, because a refused declaration ends the connection. So does publishing to a
+        missing exchange, which is why exchanges that we do not declare are checked passively.
         """
         for message in messages:
             queue = message.queue
-            if queue is not None and not queue.private and not self._is_there(queue.name, message.delay):
+            if queue is not None and not queue.private and not self._is_declared(queue.name, message.delay):
                 if len(queue.name.encode()) > LONGEST_NAME:
                     raise EncodeError(f"queue: expected at most {LONGEST_NAME} bytes, got {shown(queue.name)}")
                 self._confirm()
                 declare(self._connection, queue)
                 if message.delay >= 1:
-                    self._route(message)  # now, or the queue would be declared for each of the others, too
-                elif not queue.own:  # nothing is delayed for a queue of ours
+                    self._route(message)  # now, or the queue would be redeclared for every following message
+                elif not queue.own:  # internal queues never get delayed messages
                     self._delays.restore(queue.name)
                 self._declared.add(queue.name)
                 self._exchanges.update(binding.exchange for binding in queue.bindings)
@@ -369,31 +372,34 @@ class Link:
                 self._channel.exchange_declare(message.exchange, "direct", passive=True)  # the type does not matter
                 self._exchanges.add(message.exchange)
 
-    def _is_there(self, queue: str, delay: float) -> bool:
-        """Whether a queue that a message goes to need not be declared. If it is missing, RabbitMQ returns the message,
-        and it is declared then; but it does not return one with a ``delay``.
+    def _is_declared(self, queue: str, delay: float) -> bool:
+        """Return whether the declaration of a message's queue can be skipped.
+
+        If the queue is missing, RabbitMQ returns the message and we declare it then. But a message with a ``delay`` is
+        never returned.
         """
         return queue in self._declared and (delay < 1 or self._delays.trusts(queue))
 
     def _encode(self, messages: Sequence[Outgoing]) -> list[bytes]:
-        """The frames of each message: all, before the first is written, so that one that cannot be encoded does not
-        leave them half published.
+        """Return the frames of each message.
+
+        All are encoded before the first is written, so an encoding error cannot leave them half published.
         """
         encode, route = self._encoder.publish, self._route
         return [encode(message.envelope, *route(message), mandatory=message.mandatory) for message in messages]
 
     def _write(self, encoded: Sequence[bytes]) -> None:
-        """Write messages, many at a time; between two writes, handle what the broker has sent.
+        """Write the messages in large blocks, handling the broker's replies between writes.
 
-        This waits for the end of an alarm, in which the broker does not read what is written: the part that it has read
-        would be published, and published again when the batch is tried again.
+        This waits out an alarm, during which the broker stops reading. Otherwise the part that it had read would be
+        published, and then published again when the batch is retried.
         """
         frames: list[bytes] = []
-        waiting = 0
+        buffered_bytes = 0
         for number, each in enumerate(encoded, self._sequence - len(encoded) + 1):
             frames.append(each)
-            waiting += len(each)
-            if waiting >= WRITE_BYTES:
+            buffered_bytes += len(each)
+            if buffered_bytes >= WRITE_BYTES:
                 is_large = len(each) >= LARGE_BYTES
                 if is_large and len(frames) > 1:
                     self._connection.write(b"".join(frames[:-1]))
@@ -406,21 +412,21 @@ class Link:
                     self._connection.drain_events(timeout=0)
                 while self._connection.blocked:
                     self._receive()
-                frames, waiting = [], 0
+                frames, buffered_bytes = [], 0
         self._connection.write(b"".join(frames))
 
     def _confirm(self, before: float = math.inf) -> None:
-        """Wait until no message is pending whose sequence number is lower than ``before``."""
+        """Wait until all messages with a sequence number below ``before`` are answered."""
         while self._pending and next(iter(self._pending)) < before:
             self._receive()
 
     def _receive(self) -> None:
-        """Wait for the broker to send something, and handle it. Raises TimeoutError.
+        """Wait for input from the broker and handle it, or raise TimeoutError.
 
-        Outside of an alarm, a connection that is silent for ``reply_timeout`` is given up, since a new one may work.
+        Outside an alarm, a connection that is silent for ``reply_timeout`` is abandoned, because a new one may work.
         """
         connection = self._connection
-        if connection.blocked and self._patient:
+        if connection.blocked and self._wait_out_alarm:
             self._timeout = max(self._timeout, ALARM_INTERVAL)
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=ALARM_INTERVAL)
@@ -435,7 +441,9 @@ class Link:
         if message.delay < 1:
             return message.exchange, message.routing_key
         if message.queue is None and message.exchange:
-            raise PublishError("a message to an exchange cannot be parked: only its queue's name says where it ends")
+            raise PublishError(
+                "a message to an exchange cannot be delayed: the name of its destination queue is required"
+            )
         if message.queue is None:
             return self._delays.route(message.delay, message.routing_key)
         return self._delays.route(message.delay, message.queue.name, temporary=message.queue.temporary)
@@ -447,7 +455,7 @@ class Link:
         self._nacked += self._answered(tag, multiple)
 
     def _answered(self, tag: int, multiple: bool) -> list[Outgoing]:
-        """Take the messages that an ack or nack is for out of those pending, and return them."""
+        """Remove and return the pending messages that an ack or nack covers."""
         sequences = list(takewhile(tag.__ge__, self._pending)) if multiple else [tag]
         return [self._pending.pop(sequence) for sequence in sequences if sequence in self._pending]
 
@@ -461,5 +469,5 @@ def _refusal(reason: str, refused: Sequence[Outgoing]) -> RefusedError:
     return error
 
 
-def _left(deadline: float) -> float:
+def _time_left(deadline: float) -> float:
     return max(0.1, deadline - time.monotonic())

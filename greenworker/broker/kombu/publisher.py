@@ -1,6 +1,6 @@
-"""The publisher of the kombu transports that greenworker has no driver of its own for, made of kombu's own classes.
+"""The publisher for kombu transports that have no native driver, built on kombu's own classes.
 
-It is not tuned for speed. Nothing is done about what a transport cannot do, such as confirm messages or hold them back.
+It is not tuned for speed, and does not emulate features that a transport lacks, such as confirms or delays.
 """
 
 from __future__ import annotations
@@ -27,46 +27,46 @@ RETRY_DELAY = 0.2
 
 
 class KombuPublisher:
-    """The Publisher (broker/publisher.py) for these transports, with one connection, for one caller at a time.
+    """A Publisher (broker/publisher.py) with a single connection, used by one caller at a time.
 
-    Messages are confirmed only if the transport does that.
+    Messages are confirmed only if the transport supports it.
     """
 
     can_park = False
-    blocked: str | None = None  # these transports do not tell
+    blocked: str | None = None  # these transports do not report it
 
     def __init__(self, connect: Callable[[float], Any], options: PublisherOptions) -> None:
         """``connect`` is Driver.connect."""
         self._connect = connect
         self._timeout = options.timeout
-        self._lock = threading.Lock()  # guards all below
+        self._lock = threading.Lock()  # guards the fields below
         self._connection: Any = None
-        self._producer: Any = None  # only one for each connection, since kombu's producers never close their channels
+        self._producer: Any = None  # one per connection, because kombu's producers never close their channels
         self._declared: set[str] = set()  # queues
         self._exchanges: set[str] = set()
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
-        left = deque(messages)
+        pending = deque(messages)
         error = not_published
-        while left:
+        while pending:
             if not self._lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
-                raise not_published("other callers kept the producer connection busy", left)
+                raise not_published("other callers kept the producer connection busy", pending)
             try:
-                self._publish(left, deadline)
-            except BaseException as exc:  # also a time limit thrown into this greenlet: half a message may be written
+                self._publish(pending, deadline)
+            except BaseException as exc:  # includes a time limit raised in this greenlet halfway through a write
                 errors = self._errors()
-                if self._connection is not None:  # the first of ``left`` may have been written
+                if self._connection is not None:  # the first message in ``pending`` may have been written
                     error = not_confirmed
                 self._drop()
                 if not isinstance(exc, errors):
                     raise
                 if time.monotonic() >= deadline:
-                    raise error(str(exc), left) from exc
-                logger.debug("Publishing failed, trying again: %s", exc)
+                    raise error(str(exc), pending) from exc
+                logger.debug("Publishing failed, retrying: %s", exc)
             finally:
                 self._lock.release()
-            if left:
+            if pending:
                 time.sleep(min(RETRY_DELAY, max(0.0, deadline - time.monotonic())))
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
@@ -90,11 +90,11 @@ class KombuPublisher:
             self._connection = self._connect(deadline)
             self._producer = Producer(self._connection.channel())  # type: ignore[no-untyped-call]
 
-    def _publish(self, left: deque[Outgoing], deadline: float) -> None:
-        """Publish the messages of ``left`` in order, and remove each from it when it is published."""
+    def _publish(self, pending: deque[Outgoing], deadline: float) -> None:
+        """Publish the ``pending`` messages in order, removing each once it is published."""
         self._ensure_connection(deadline)
-        while left:
-            message = left[0]
+        while pending:
+            message = pending[0]
             queue = message.queue
             if queue is not None and queue.name not in self._declared and not queue.private:
                 kombu_queue(queue).bind(self._producer.channel).declare()
@@ -114,7 +114,7 @@ class KombuPublisher:
                 headers=dict(envelope.headers),
                 **{key: value for key, value in envelope.properties.items() if key in _PROPERTIES},
             )
-            left.popleft()
+            pending.popleft()
 
     def _errors(self) -> tuple[type[BaseException], ...]:
         if self._connection is None:
@@ -129,5 +129,5 @@ class KombuPublisher:
             connection.collect()
 
 
-# Without ``expiration``, which kombu takes in seconds; a worker heeds the header ``expires``.
+# ``expiration`` is omitted because kombu takes it in seconds. Workers honor the ``expires`` header.
 _PROPERTIES = frozenset({"correlation_id", "reply_to", "priority", "delivery_mode", "message_id", "type"})
