@@ -163,7 +163,7 @@ def test_what_rabbitmq_does_not_take_stays(rabbitmq_url: str) -> None:
     queue = driver_at([rabbitmq_url], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions(timeout=2.0))
     letters = list(queue.letters())
     ways = [Outgoing(letters[0].envelope, "mail", queue=place[1]), Outgoing(letters[1].envelope, "nowhere")]
-    with pytest.raises(PublishError, match="not published: no queue"):
+    with pytest.raises(PublishError, match="no queue is bound"):
         queue.move(letters[:2], ways)
     queue.close()
     wait_until(lambda: waiting_on(rabbitmq_url, "mail.dead") == 2, what="two letters back")

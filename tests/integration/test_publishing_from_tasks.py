@@ -221,7 +221,7 @@ def test_a_message_whose_outcome_is_unknown_is_reported_as_such(
         with memory_alarm(rabbitmq):
             gate.touch()
             wait_for(scene, "error", 1)
-    assert errors(scene)[0].startswith("not confirmed; it may still be delivered: the broker takes no messages")
+    assert errors(scene)[0].startswith("not confirmed; it may still be delivered: the broker is not accepting")
 
 
 def test_a_nack_is_retried_and_holds_up_no_other_task(open_scene: OpenScene, tmp_path: Path) -> None:

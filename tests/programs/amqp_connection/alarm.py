@@ -22,7 +22,7 @@ def refused():
     try:
         publisher.publish([Outgoing(envelope(11), "q", queue=queue)], timeout=1.0)
     except PublishError as exc:
-        assert "takes no messages at the moment" in str(exc), exc
+        assert "is not accepting messages" in str(exc), exc
         return True
     return False
 

@@ -41,6 +41,6 @@ delivered = arrived[1][1].envelope
 assert "x-death" in delivered.headers, "by which the ledger tells it from the one that was parked"
 assert delivered.properties["priority"] == 7 and delivered.properties["correlation_id"] == "1"
 assert delivered.body == envelope(1).body
-assert "cannot be parked" in failure(publisher, [Outgoing(envelope(4), "x", exchange="amq.direct", delay=5)])
+assert "cannot be delayed" in failure(publisher, [Outgoing(envelope(4), "x", exchange="amq.direct", delay=5)])
 source.close()
 publisher.close()

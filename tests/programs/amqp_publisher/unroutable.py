@@ -8,7 +8,7 @@ from tests.support.amqp_scenes import envelope, open_publisher
 publisher = open_publisher(URL)
 lost = Outgoing(envelope(9), "nowhere")
 error = failure(publisher, [*outgoing(1), lost, *outgoing(2)])
-assert "no queue takes" in error and "'nowhere'" in error, error
+assert "no queue is bound" in error and "'nowhere'" in error, error
 assert "no exchange 'x'" in failure(publisher, [Outgoing(envelope(9), "q", exchange="x")])
 missing = dataclasses.replace(queue, name="other", declare=False)
 began = time.monotonic()
