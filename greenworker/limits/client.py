@@ -80,9 +80,7 @@ class LimitCalls:
         self._held.discard(claim)
 
     def holds(self, claim: Claim) -> bool:
-        """Return True if the permit is still ours. Others may have taken it during a store outage or after data
-        loss.
-        """
+        """Return True if the permit is still ours. Others may take it during a store outage or after data loss."""
         return claim in self._held
 
     @staticmethod

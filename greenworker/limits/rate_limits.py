@@ -33,10 +33,9 @@ class RateLimits:
         live_nodes: Callable[[], int] = lambda: 1,
         processes: int = 1,
     ) -> None:
-        """``make_shared`` creates a task's cluster-wide rate. Without it, such a rate is divided evenly among
-        ``live_nodes``.
+        """``make_shared`` creates a task's cluster-wide rate.
 
-        Every other rate is divided among ``processes`` workers.
+        Without it, such a rate is divided evenly among ``live_nodes``. Every other rate is divided among ``processes``.
         """
         self.of_tasks: dict[str, TokenBucket | SharedRate] = {}
         self._clock = clock

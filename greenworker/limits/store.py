@@ -84,8 +84,7 @@ class Work:
 
 @record
 class Claim:
-    """``holder`` claims one of the ``permits`` of ``name``. The permit expires ``lease`` seconds after its last
-    renewal.
+    """``holder`` claims one of the ``permits`` of ``name``, until ``lease`` seconds after its last renewal.
 
     ``side`` is the entry of the side queue for these permits, if any. With ``will_defer``, that queue's mark changes if
     no permit is free, because the caller will then put a message there. ``location`` is stored with the permit. With
