@@ -20,8 +20,9 @@ from greenworker.broker.drivers import open_any
 from greenworker.limits.store import TAKEN, Claim, LimitStore, Work
 from greenworker.protocol.locks import LOCK_HEADER
 from tests.support.limits import LimitScene, open_limit_scene
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, amqp_channel
-from tests.support.worker import run, wait_until
+from tests.support.worker import run
 
 
 @pytest.fixture(params=BROKERS)

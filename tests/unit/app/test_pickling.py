@@ -50,3 +50,10 @@ def test_a_copy_of_a_task_is_another_task() -> None:
     copied = copy.copy(task)
     copied.max_retries = 17
     assert (task.max_retries, copied.max_retries) == (3, 17)
+
+
+def test_the_names_that_stored_pickles_refer_to_do_not_change() -> None:
+    task = App("stored", set_as_current=False).task(name="stored.nothing")(lambda: None)
+    pickled = pickle.dumps(task, 0)
+    assert b"greenworker.app.process\napp_again\n" in pickled
+    assert b"greenworker.app.task\n_task_again\n" in pickled

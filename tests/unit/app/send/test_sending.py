@@ -15,7 +15,7 @@ import pytest
 
 from greenworker import App
 from greenworker.app.context import CURRENT, TaskContext, running
-from greenworker.app.send import templates as drafts
+from greenworker.app.send import templates
 from greenworker.app.send.messages import new_id
 from greenworker.errors import EncodeError
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task
@@ -113,7 +113,7 @@ def test_what_changes_between_two_calls_is_in_the_next_message(project: Project)
 
 
 def test_names_without_an_end_do_not_fill_the_memory(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(drafts, "MOST_DRAFTS", 3)
+    monkeypatch.setattr(templates, "MOST_DRAFTS", 3)
     for number in range(10):
         app.send_task(f"made.up{number}")
     assert len(app._drafts._drafts) == 3
