@@ -126,8 +126,8 @@ class TaskExecutor:
                 self.started[request.message.task] += 1
                 outcome = self.execute(request, run, hooks)
             else:
-                for dropped in hooks.dropped:
-                    dropped(request, outcome)
+                for on_skipped in hooks.dropped:
+                    on_skipped(request, outcome)
             if request.stage is RUNNING:
                 request.move(FINISH)
                 self._settler.settle(request, outcome)
@@ -149,8 +149,8 @@ class TaskExecutor:
             self._timer.call_later(FAULT_DELAY, functools.partial(self._requeue, request))
         finally:
             if not deferred:
-                for left in hooks.left:
-                    left(request)
+                for on_release in hooks.left:
+                    on_release(request)
 
     def _may_start(self, request: Request, hooks: Moments) -> bool:
         """Return False if the request was deferred or requeued. The caller must not settle it then."""
@@ -186,8 +186,8 @@ class TaskExecutor:
         """Run the body under its time limits and return its outcome. Never raise, whatever the body does."""
         request.hostname = self._hostname
         CURRENT.set(request)  # each job has its own contextvars.Context
-        for began in companions.began:
-            began(request)
+        for before_run in companions.began:
+            before_run(request)
         # Not a context manager: its generator would cost each of 10,000 sleeping tasks 0.8 KB, even without limits.
         limits = request.limits = self._start_limits(request, run)
         try:
@@ -196,8 +196,8 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
-        for ended in companions.ended:
-            ended(request, outcome)
+        for after_run in companions.ended:
+            after_run(request, outcome)
         return outcome
 
     def _run_body(self, request: Request, run: Run) -> Outcome:

@@ -21,17 +21,16 @@ class Capabilities:
 
     green: bool  # jobs are greenlets in one thread
     limits: bool  # an exception can be raised in a running job, so time limits work
-    put_back: bool  # a running job can be stopped at shutdown, and its message requeued
     terminate: bool  # a running job can be terminated on request
     resize: bool  # the pool can grow and shrink
 
 
 CAPABILITIES: Mapping[str, Capabilities] = {
-    "gevent": Capabilities(green=True, limits=True, put_back=True, terminate=True, resize=True),
-    "eventlet": Capabilities(green=True, limits=True, put_back=True, terminate=True, resize=True),
+    "gevent": Capabilities(green=True, limits=True, terminate=True, resize=True),
+    "eventlet": Capabilities(green=True, limits=True, terminate=True, resize=True),
     # CPython can raise in another thread only between bytecodes, not in a blocking call, where tasks mostly are.
-    "threads": Capabilities(green=False, limits=False, put_back=False, terminate=False, resize=True),
-    "solo": Capabilities(green=False, limits=False, put_back=False, terminate=False, resize=False),
+    "threads": Capabilities(green=False, limits=False, terminate=False, resize=True),
+    "solo": Capabilities(green=False, limits=False, terminate=False, resize=False),
 }
 
 

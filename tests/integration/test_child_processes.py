@@ -44,7 +44,7 @@ def test_tasks_start_processes(pool: str, tmp_path: Path) -> None:
     ):
         sent = {call: client.send_task(call[0], call[1:]) for call in EXPECTED}
         assert {call: result.get(timeout=40) for call, result in sent.items()} == EXPECTED
-        assert "Nothing else" not in worker.output
+        assert "Event loop" not in worker.output
         assert worker.output.count("received") == len(EXPECTED), "no child has run tasks"
 
         client.send_task("shop.naps", [str(naps)])

@@ -18,7 +18,7 @@ def test_a_hang_ends_the_process_and_names_its_task(open_scene: OpenScene) -> No
     with scene.worker(arguments=["-I", "stuck"]) as worker:
         (stuck,) = scene.send("stuck.read", False)
         assert worker.wait() == EXIT_PUT_BACK
-        worker.wait_for_line(rf"Nothing has run for \d s because of task stuck.read.{stuck}.*exit code 75.*time_limit")
+        worker.wait_for_line(rf"Event loop hung for \d s because of task stuck.read.{stuck}.*with code 75.*time_limit")
 
 
 @pytest.mark.full
@@ -39,7 +39,7 @@ def test_a_hang_ends_the_process_and_counts_against_its_task_alone(pool: str, op
         wait_until(lambda: len(scene.ids("begin")) == 10, what="the neighbours run")
         (stuck,) = scene.send("stuck.read", True)
         assert worker.wait() == EXIT_PUT_BACK
-        worker.wait_for_line(rf"Nothing has run for \d s because of task stuck.read.{stuck}.*exit code 75.*time_limit")
+        worker.wait_for_line(rf"Event loop hung for \d s because of task stuck.read.{stuck}.*with code 75.*time_limit")
         worker.wait_for_line("threading.py.* in run$")
     for _ in range(2):
         with scene.worker(arguments=arguments) as worker:
@@ -64,8 +64,8 @@ def test_what_a_task_has_started_hangs_no_longer_than_its_time_limit_or_the_work
         (limited,) = scene.send("stuck.read", True, time_limit=1.0)
         assert isinstance(scene.outcome(limited), TimeLimitExceeded)
         assert scene.outcome(neighbour) == 3.0
-        worker.wait_for_line(f"task stuck.read.{limited}. keeps everything else from running for longer than its time")
+        worker.wait_for_line(f"task stuck.read.{limited}. has blocked the event loop for longer than its time")
 
         scene.send("stuck.read", True)
-        worker.wait_for_line("Nothing else has run", count=2)
+        worker.wait_for_line("Event loop blocked", count=2)
         assert worker.stop(timeout=15.0) != EXIT_OK

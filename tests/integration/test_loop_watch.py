@@ -73,6 +73,6 @@ def test_a_long_block_is_logged(scene: Scene, pool: str, worker: Worker) -> None
     if pool == "threads":
         pytest.skip("threads hold up nobody")
     scene.run("compute", 1.3)
-    line = worker.wait_for_line("Nothing else ran for")
+    line = worker.wait_for_line("Event loop was blocked for")
     assert "tests.compute[" in line
     assert "hard_tasks.py" in line

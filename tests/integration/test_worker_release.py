@@ -125,7 +125,7 @@ def test_a_release_that_fails_or_hangs_costs_nothing(tmp_path: Path) -> None:
     ):
         assert [app.send_task("release.count").get(20.0) for _ in range(3)] == [0, 1, 2]
         worker.wait_for_line("release releasing:fail failed", count=3)
-        worker.wait_for_line("release releasing:hang was ended", count=3)
+        worker.wait_for_line("release releasing:hang was interrupted", count=3)
 
 
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])

@@ -258,7 +258,7 @@ class Sequence:
         )
         limit = parse_max_running(LATE, "1 per header tenant", lambda: None)
         places.limit(LATE, limit, shared=True)
-        places._is_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
+        places._mark_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
         return places
 
     lease_timeout = 60.0

@@ -23,8 +23,8 @@ lag.start()
 watch.start()
 while len(alive) < 2:
     pass
-blocks.LONGEST_BLOCK = blocks.LONG  # this block has lasted longer
-before, until = len(alive), time.monotonic() + 3 * blocks.LONG
+blocks.LONGEST_BLOCK = blocks.LONG_BLOCK  # this block has lasted longer
+before, until = len(alive), time.monotonic() + 3 * blocks.LONG_BLOCK
 while time.monotonic() < until:
     pass
 assert len(alive) <= before + 1, (before, alive)  # one call may have been on its way

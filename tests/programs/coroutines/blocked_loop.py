@@ -48,5 +48,5 @@ thread.join(10)
 wait_until(lambda: len(lines) == 2)
 assert lines[0].startswith("No async task has run for 0."), lines
 assert ": task shop.fetch[7] is at <string>:" in lines[0] and "(forgets_to_await), in " in lines[0], lines
-assert lines[1].startswith("Async tasks run again, after "), lines
+assert lines[1].startswith("Async tasks are running again after "), lines
 runner.stop()

@@ -4,7 +4,7 @@ from tests.programs.held_interpreter.common import hold, lag, watch
 from tests.support.polling import wait_until
 
 lag.stop()
-wait_until(lambda: watch._back_at > time.monotonic() + 1)  # without beats, its pause is long
+wait_until(lambda: watch._wake_at > time.monotonic() + 1)  # without beats, its pause is long
 watch.hurry()
 hold(0.5)
 watch.stop()

@@ -24,7 +24,7 @@ watch = BlockWatch(library(POOL), lag, clock, block_policy)
 
 
 def looked():
-    return watch._back_at > time.monotonic()  # the native thread has set its timer for the next look
+    return watch._wake_at > time.monotonic()  # the native thread has set its timer for the next look
 
 
 timer.start()

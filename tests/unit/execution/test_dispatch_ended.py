@@ -79,7 +79,9 @@ def test_terminate_says_where_the_pool_cannot(bench: DispatcherBench) -> None:
     bench.receive(task_id="a")
 
     def body(request: Request) -> Outcome:
-        with pytest.raises(CannotTerminateError, match=r"1 running tasks are not ended, tests.add\[a\] among them"):
+        with pytest.raises(
+            CannotTerminateError, match=r"cannot terminate 1 running task\(s\), including tests.add\[a\]"
+        ):
             bench.running.terminate(["a"])
         assert bench.running.terminate(["b"]) == 0, "another node's task is no error of this one"
         return Succeeded(None)
@@ -135,7 +137,7 @@ def test_late_outcome_is_dropped_and_said(bench: DispatcherBench, caplog: pytest
     bench.outcome = abandoned
     bench.pool.run_one()
     assert bench.settled == [PutBack()]
-    assert "ended after it was settled" in caplog.text
+    assert "finished after it was settled" in caplog.text
 
 
 def test_put_back_running_interrupts_each_body(bench: DispatcherBench) -> None:
@@ -234,4 +236,4 @@ def test_an_overdue_request_is_settled_without_its_body_whose_outcome_is_dropped
     assert bench.limits.ended == bench.settled == [late]
     assert bench.pool.given_up == [run]
     assert len(bench.ledger) == 0
-    assert f"{request} ended after it was settled; dropped: Succeeded" in caplog.text
+    assert f"{request} finished after it was settled; discarding Succeeded" in caplog.text

@@ -1,4 +1,4 @@
-"""The watchdog and the executor recognize a few modules by name or path. These tests fail if one is renamed."""
+"""The watchdog and the executor recognize some modules and locals by name. These tests fail on a rename."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
+from greenworker.bridge.execution import CeleryExecutor
 from greenworker.bridge.tasks import let_interrupt
 from greenworker.broker.publisher import Publisher
 from greenworker.execution import executor
 from greenworker.execution.asyncio_loop import EventLoop
+from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import TaskExecutor
-from greenworker.green.aio.loops import Apart
+from greenworker.green.aio.loops import StateSwitcher
 from greenworker.green.aio.runners import Host
 from greenworker.limits.store import LimitStore
 from greenworker.results.writer import ResultsWriter
@@ -25,7 +27,7 @@ def frame_in(defined: Any) -> Any:
     return SimpleNamespace(f_globals={"__name__": defined.__module__})
 
 
-@pytest.mark.parametrize("defined", [Publisher, LimitStore, ResultsWriter, Apart])
+@pytest.mark.parametrize("defined", [Publisher, LimitStore, ResultsWriter, StateSwitcher])
 def test_code_that_holds_shared_locks_is_not_interrupted(defined: Any) -> None:
     assert preemption._is_locking(frame_in(defined))
 
@@ -39,3 +41,11 @@ def test_the_executor_and_the_shared_event_loop_are_never_suspended(defined: Any
 def test_stacks_and_tracebacks_leave_out_the_files_that_call_a_body() -> None:
     assert {inspect.getfile(TaskExecutor), inspect.getfile(let_interrupt)} == executor.AROUND_BODIES
     assert {inspect.getfile(EventLoop), inspect.getfile(Host)} == executor._AROUND_COROUTINES
+
+
+@pytest.mark.parametrize(
+    ("function", "name"),
+    [(TaskExecutor.execute, "request"), (CeleryExecutor.execute, "request"), (CoroutineRunner.run, "body")],
+)
+def test_the_locals_that_the_watchdog_reads_exist(function: Any, name: str) -> None:
+    assert name in function.__code__.co_varnames

@@ -61,10 +61,10 @@ def test_a_broker_that_refuses_is_said(store: SlowStore, caplog: pytest.LogCaptu
     store.error = BrokerError("no room")
     store.goes_on.set()
     shared.tell(["a", "b"], [])
-    wait_until(lambda: "Workers that start later may run 2 tasks revoked now: no room" in caplog.text, TIMEOUT)
+    wait_until(lambda: "Workers that start later may still run 2 revoked task(s): no room" in caplog.text, TIMEOUT)
     revocations = Revocations()
     shared.learn(revocations)
-    assert "Tasks that were revoked while this worker was away may run: not now" in caplog.text
+    assert "Tasks revoked while this worker was offline may still run: not now" in caplog.text
 
 
 def test_a_fault_of_the_store_does_not_end_the_telling(store: SlowStore) -> None:

@@ -156,7 +156,7 @@ def test_a_hook_that_hangs_is_ended_and_the_next_still_runs(
     task.then = lambda name: bench.wait(HOOK_TIMEOUT + 1) if name == "on_success" else None
     assert bench.execute() == Succeeded("value")
     assert task.names == ["before_start", "on_success", "after_return"]
-    assert "its hook on_success was ended: not done in 30 s" in caplog.text
+    assert "its hook on_success was interrupted: timed out after 30 s" in caplog.text
     assert bench.timer.pending == 0
 
 
@@ -167,7 +167,7 @@ def test_a_before_start_that_times_out_fails_the_task(bench: HooksBench) -> None
     outcome = bench.execute()
     assert (ran, task.names) == ([], ["before_start", "on_failure", "after_return"])
     assert isinstance(outcome, Failed) and isinstance(outcome.error, TimeoutError)
-    assert "before_start hook was not done in 30 s" in str(outcome.error)
+    assert "before_start hook timed out after 30 s" in str(outcome.error)
     assert "in before_start" in outcome.traceback
 
 
@@ -195,7 +195,7 @@ def test_a_shutdown_after_the_body_leaves_its_outcome(bench: HooksBench, caplog:
     task.then = stop
     assert bench.execute() == Succeeded("value")
     assert isinstance(bench.run.interrupted, StopTask)
-    assert "its hook on_success was ended: the worker stops" in caplog.text
+    assert "its hook on_success was interrupted: the worker is shutting down" in caplog.text
 
 
 def test_a_hook_may_be_a_coroutine(bench: HooksBench) -> None:

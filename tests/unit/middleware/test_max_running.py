@@ -18,7 +18,7 @@ from greenworker.execution.request import Request, Stage
 from greenworker.limits.client import LimitCalls
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.store import EVER, LISTED, LimitStoreOptions, SideQueue
-from greenworker.middleware.max_running import ASK_AGAIN, CHORES_TIME, FullKey, FullKeys, Places
+from greenworker.middleware.max_running import CHORES_TIME, STORE_RETRY_DELAY, FullKey, FullKeys, Places
 from greenworker.protocol.message import Envelope
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock, FakeTimer
@@ -115,9 +115,9 @@ def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: Lim
     request.delivery.routing_key = SIDE.name
     claim = places._claim(SIDE)
     [answer] = calls.store.take([claim])
-    place = places._place(SIDE, claim, answer)
+    place = places._granted(SIDE, claim, answer)
     assert place is not None
-    places._places[request] = place
+    places._permits[request] = place
     places.left(request)
     if acked:
         request.delivery.ack()
@@ -177,7 +177,7 @@ def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(
     monkeypatch.setattr(calls.store, "take", lambda claims: raising(LimitStoreError("away"))())
     assert not places.may_start(request)
     assert (request.stage, resumed) == (Stage.RECEIVED, [])
-    clock.advance(ASK_AGAIN)
+    clock.advance(STORE_RETRY_DELAY)
     timer.run_due()
     assert resumed == [request]
     monkeypatch.setattr(calls.store, "take", take)
@@ -200,7 +200,7 @@ def delivery(headers: Mapping[str, Any], *, queue: str = "celery", routing_key: 
 def keys() -> FullKeys:
     keys = FullKeys()
     keys.limit(TASK, KEY)
-    keys.note(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
+    keys.add(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
     return keys
 
 
@@ -239,7 +239,7 @@ def test_a_key_is_full_until_somebody_says_so_or_nobody_has_seen_it_for_long(key
     assert keys.get(TENANT) is not None
     keys.forget(10.1)
     assert not keys
-    keys.note(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
-    keys.end(TENANT)
-    keys.end(TENANT)
+    keys.add(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
+    keys.discard(TENANT)
+    keys.discard(TENANT)
     assert keys.find(delivery({})) is None
