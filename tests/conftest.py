@@ -1,4 +1,4 @@
-"""Fixtures that every test may ask for: private brokers; and what happens where a broker is not installed."""
+"""Fixtures for all tests: private brokers and scenes. Also handles tests whose broker is not installed."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ from tests.support.redis_server import RedisServer
 if TYPE_CHECKING:
     from tests.support.scene import OpenScene, Scene
 
-# Examples share two cores with real brokers: a deadline for one would measure the neighbours.
+# Examples share two cores with real brokers, so a deadline would only measure the load from other processes.
 hypothesis.settings.register_profile("quick", deadline=None, max_examples=50)
 hypothesis.settings.register_profile("full", deadline=None, max_examples=2_000)
 hypothesis.settings.load_profile("quick")
 
-# A shell that starts us in the background has INT and QUIT ignored, and so would every worker that tests start.
+# A shell ignores INT and QUIT in background jobs, and every worker that the tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
-if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # by nohup; unlike SIG_IGN, a handler is not inherited
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # ignored under nohup; unlike SIG_IGN, a handler is not inherited
     signal.signal(signal.SIGHUP, lambda *_: None)
 
-NOT_HERE = "not here: "  # begins the reason of a test that was skipped for want of a broker
+MISSING_PREFIX = "not here: "  # prefix of the skip reason when a broker is missing
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Hide the collected tests from the garbage collector: walking them stalls this process, and any proxy in it."""
+    """Freeze the collected tests: a GC pass over them stalls this process and any proxy running in it."""
     gc.disable()
     try:
         return (yield)
@@ -49,10 +49,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest leaves out what is marked
+@pytest.hookimpl(tryfirst=True)  # before pytest deselects by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the file that takes longest, and leave workers and connections in eventlet to the full tier: in the
-    quick one, ``test_worker_matrix`` and the unit tests show that it works.
+    """Run the slowest file first, and move eventlet integration and fault tests to the full tier.
+
+    In the quick tier, ``test_worker_matrix`` and the unit tests cover eventlet.
     """
     for item in items:
         pool = (
@@ -73,7 +74,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     from xdist.scheduler import LoadFileScheduling
 
     class Scheduling(LoadFileScheduling):
-        # xdist documents this method as the one to override. Were it renamed, the run would only take longer.
+        # xdist documents this method as the one to override. If it were renamed, the run would only be slower.
         def _split_scope(self, nodeid: str) -> str:
             path = nodeid.partition("::")[0]
             return nodeid if path.endswith("/test_reliability.py") else path
@@ -82,19 +83,19 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """What tests said for the end of the run. From their reports, which come from other processes where xdist runs."""
+    """Print skipped brokers and the pool matrix. The data comes from reports, so that it also works under xdist."""
     skipped = [report.longrepr[2] for report in terminalreporter.stats.get("skipped", []) if report.longrepr]
-    missing = Counter(reason.partition(NOT_HERE)[2] for reason in skipped if NOT_HERE in reason)
+    missing = Counter(reason.partition(MISSING_PREFIX)[2] for reason in skipped if MISSING_PREFIX in reason)
     for reason, count in missing.items():
         terminalreporter.write_line(f"{count} tests were skipped: {reason}", yellow=True)
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
-    told = [value for report in reports for name, value in getattr(report, "user_properties", ()) if name == "matrix"]
-    if told:
-        write_matrix(terminalreporter, {(pool, broker): outcome for pool, broker, outcome in told})
+    cells = [value for report in reports for name, value in getattr(report, "user_properties", ()) if name == "matrix"]
+    if cells:
+        write_matrix(terminalreporter, {(pool, broker): outcome for pool, broker, outcome in cells})
 
 
 def write_matrix(terminalreporter: pytest.TerminalReporter, cells: Mapping[tuple[str, str], str]) -> None:
-    """Pool by broker: which loop ran there, or why none did."""
+    """Print a table of pools by brokers: which loop ran, or why none did."""
     brokers = sorted({broker for _, broker in cells})
     terminalreporter.write_line(f"{'pool':<10}" + "".join(f"{broker:<30}" for broker in brokers))
     for pool in dict.fromkeys(pool for pool, _ in sorted(cells)):
@@ -103,17 +104,17 @@ def write_matrix(terminalreporter: pytest.TerminalReporter, cells: Mapping[tuple
 
 
 def skip_or_fail(request: pytest.FixtureRequest, reason: str | None) -> None:
-    """Skip the test for ``reason`` (None: run it); in CI fail it, for a test that never runs there guards nothing."""
+    """Skip the test if there is a ``reason``. In CI, fail it instead: a test that never runs there guards nothing."""
     if reason is None:
         return
     if os.environ.get("CI") == "true":
         pytest.fail(f"{reason}, and with CI=true it must be there", pytrace=False)
-    pytest.skip(f"{NOT_HERE}{reason}")
+    pytest.skip(f"{MISSING_PREFIX}{reason}")
 
 
 @pytest.fixture(scope="session")
 def rabbitmq_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitMQ | None]:
-    """One private RabbitMQ for the whole run, started when the first test asks; None where it is not installed."""
+    """A private RabbitMQ for the whole run, started on first use. None if it is not installed."""
     if rabbitmq_support.missing():
         yield None
         return
@@ -125,7 +126,7 @@ def rabbitmq_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rabbi
 
 @pytest.fixture(scope="session")
 def redis_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer | None]:
-    """The same for Redis."""
+    """A private Redis for the whole run, started on first use. None if it is not installed."""
     if redis_support.missing():
         yield None
         return
@@ -135,7 +136,7 @@ def redis_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisSer
 
 @pytest.fixture
 def rabbitmq(request: pytest.FixtureRequest, rabbitmq_session: RabbitMQ | None) -> RabbitMQ:
-    """The run's RabbitMQ, shared: a test that stops or kills one makes its own."""
+    """The shared RabbitMQ. A test that stops or kills a broker must start its own."""
     skip_or_fail(request, rabbitmq_support.missing())
     assert rabbitmq_session is not None
     return rabbitmq_session
@@ -157,14 +158,14 @@ def redis_url(request: pytest.FixtureRequest, redis_session: RedisServer | None)
 
 @pytest.fixture(scope="module")
 def redis_module_url(request: pytest.FixtureRequest, redis_session: RedisServer | None) -> str:
-    """The same for a worker that serves all tests of a module."""
+    """The URL of a Redis database for a worker that serves all tests of a module."""
     skip_or_fail(request, redis_support.missing())
     assert redis_session is not None
     return redis_session.new_database()
 
 
 def new_broker_url(kind: str, folder: Path, request: pytest.FixtureRequest) -> str:
-    """The URL of an empty broker: sqlite, redis, or rabbitmq, whose queues may be called for: classic or quorum."""
+    """Return the URL of an empty broker. ``kind`` is sqlite, redis, or for RabbitMQ: rabbitmq, classic or quorum."""
     if kind == "sqlite":
         return f"sqlite:////{str(folder).lstrip('/')}/state/broker.db"
     if kind == "redis":
@@ -177,7 +178,7 @@ def new_broker_url(kind: str, folder: Path, request: pytest.FixtureRequest) -> s
 
 
 def _scenes(folder: Path, request: pytest.FixtureRequest) -> Iterator[OpenScene]:
-    from tests.support.scene import Scene  # with Celery, which most unit tests need not wait for
+    from tests.support.scene import Scene  # imports Celery, which most unit tests need not wait for
 
     with ExitStack() as scenes:
 
@@ -187,8 +188,8 @@ def _scenes(folder: Path, request: pytest.FixtureRequest) -> Iterator[OpenScene]
             if kind in {"classic", "quorum"}:
                 options = {**options, "queue celery": {"type": kind}}
             if options.get("results") in {"redis", "rpc"}:
-                place = "rpc://" if options["results"] == "rpc" else new_broker_url("redis", here, request)
-                options = {**options, "results": place}
+                results_url = "rpc://" if options["results"] == "rpc" else new_broker_url("redis", here, request)
+                options = {**options, "results": results_url}
             return scenes.enter_context(Scene(here, url or new_broker_url(kind, here, request), **options))
 
         numbers = itertools.count()
@@ -197,11 +198,11 @@ def _scenes(folder: Path, request: pytest.FixtureRequest) -> Iterator[OpenScene]
 
 @pytest.fixture
 def open_scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OpenScene]:
-    """Opens scenes (support/scene.py) for one test: ``open_scene("redis", worker={"concurrency": 4})``."""
+    """A factory of scenes (support/scene.py) for one test: ``open_scene("redis", worker={"concurrency": 4})``."""
     yield from _scenes(tmp_path, request)
 
 
 @pytest.fixture(scope="module")
 def open_module_scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenScene]:
-    """The same for all tests of a file, whose worker is started once."""
+    """A factory of scenes that all tests of a file share, so that their worker starts only once."""
     yield from _scenes(tmp_path_factory.mktemp("scene"), request)

@@ -1,4 +1,4 @@
-"""The workers that files of integration tests share."""
+"""Workers that are shared by the tests of a file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.tasks import PLACES
     ids="-".join,
 )
 def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Scene]:
-    """A scene whose only worker serves all tests of a file, one after another."""
+    """A scene with one worker that serves all tests of a file."""
     pool, broker = request.param
     worker = {"pool": pool, "concurrency": PLACES}
     with open_module_scene(broker, results=True, worker=worker, log={"format": "text"}) as scene:

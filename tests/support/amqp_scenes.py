@@ -1,4 +1,4 @@
-"""What the AMQP tests' patched processes share: sources and publishers, messages, waiting with a deadline."""
+"""Helpers for AMQP test programs: sources, publishers, messages and pumping."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEADLINE = 30.0
 
 
 def envelope(number: int, **properties: Any) -> Envelope:
-    """A Celery message of protocol 2 with ``number`` as its id and only argument."""
+    """Return a Celery protocol 2 message with ``number`` as its id and only argument."""
     return Envelope(
         body=json.dumps([[number], {}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}]).encode(),
         content_type="application/json",
@@ -34,12 +34,12 @@ def envelope(number: int, **properties: Any) -> Envelope:
 
 
 def number_of(delivery: Delivery) -> int:
-    """The number that ``envelope`` was given."""
+    """Return the number that was passed to ``envelope``."""
     return int(delivery.envelope.headers["id"])
 
 
 def open_publisher(*urls: str, timeout: float = 10.0, connections: int = 4, **connecting: Any) -> AmqpPublisher:
-    """A publisher for RabbitMQ URLs."""
+    """Return a publisher for the given RabbitMQ URLs."""
     return AmqpPublisher(urls, ConnectionOptions(**connecting), PublisherOptions(timeout, connections))
 
 
@@ -59,7 +59,7 @@ def publish(url: str, queue: QueueSpec, numbers: Sequence[int], **properties: An
 def open_source(
     pool: str, url: str, on_delivery: Callable[[Delivery], None], *, strict_order: bool = False, **connecting: Any
 ) -> AmqpSource:
-    """A source that waits the way of ``pool``."""
+    """Return a source that uses the waiter of ``pool``."""
     options = SourceOptions(strict_order=strict_order)
     made = make_source(url, ConnectionOptions(**connecting), on_delivery, library(pool).make_waiter(), options)
     assert isinstance(made, AmqpSource)
@@ -72,14 +72,14 @@ def pump_until(source: AmqpSource, condition: Callable[[], bool], timeout: float
 
 
 def pump_quiet(source: AmqpSource, seconds: float) -> None:
-    """Pump for a while in which nothing is expected to come."""
+    """Pump for ``seconds``, during which no delivery is expected."""
     deadline = time.monotonic() + seconds
     while (left := deadline - time.monotonic()) > 0:
         source.pump(left)
 
 
 def in_background(call: Callable[[], object]) -> threading.Thread:
-    """Run ``call`` in a thread (green where patched)."""
+    """Run ``call`` in a thread, which is green if the process is patched."""
     thread = threading.Thread(target=call, daemon=True)
     thread.start()
     return thread

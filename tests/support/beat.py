@@ -1,4 +1,4 @@
-"""Beat for tests: processes that only send periodic tasks, and what they have put on the queue."""
+"""Standalone beat processes, and helpers to read the messages they sent."""
 
 from __future__ import annotations
 
@@ -20,36 +20,36 @@ STANDS_BY = "another node sends the periodic tasks"
 
 
 def broker_url(broker: str, folder: Path, request: pytest.FixtureRequest) -> str:
-    """The URL of a broker of that kind for the test alone."""
+    """Return the URL of a broker of that kind that no other test uses."""
     return f"sqlite:///{folder}/state/broker.db" if broker == "sqlite" else request.getfixturevalue(f"{broker}_url")
 
 
 class BeatNode(Worker):
-    """``greenworker beat``, with a worker's arguments and ways to end it."""
+    """A ``greenworker beat`` process, started and stopped like a ``Worker``."""
 
     def __init__(self, folder: Path, **arguments: Any) -> None:
         super().__init__(folder, **arguments)
         self._command[self._command.index("worker")] = "beat"
 
     def start(self) -> Self:
-        """Start, and wait until it knows whether it is the one that sends."""
+        """Start the process and wait until it is either the leader or on standby."""
         self.launch()
         self.wait_for_line(f"{LEADS}|{STANDS_BY}")
         return self
 
     @property
     def leads(self) -> bool:
-        """Whether it has taken the lease at some time."""
+        """Whether it has ever acquired the lease."""
         return LEADS in self.output
 
 
 def take_ids(url: str, queue: str = "celery") -> list[str]:
-    """Take all messages off the queue; returns their tasks' ids, in order."""
+    """Drain the queue and return the task ids, in order."""
     return [headers["id"] for headers in take_headers(url, queue)]
 
 
 def take_headers(url: str, queue: str = "celery") -> list[Mapping[str, Any]]:
-    """The same, with all of their headers."""
+    """Drain the queue and return the headers of its messages, in order."""
     connection = open_connection(url, ConnectionOptions())
     try:
         channel = connection.channel()
@@ -62,6 +62,6 @@ def take_headers(url: str, queue: str = "celery") -> list[Mapping[str, Any]]:
 
 
 def is_whole(ids: Sequence[str], every: int = 1) -> bool:
-    """Whether the ids are those of each due time from the first to the last, once and in order."""
+    """Return whether ``ids`` cover every due time from the first to the last, once each and in order."""
     times = [datetime.fromisoformat(each.partition(":")[2]) for each in ids]
     return len(times) > 1 and all(later - earlier == timedelta(seconds=every) for earlier, later in pairwise(times))

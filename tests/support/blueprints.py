@@ -1,4 +1,4 @@
-"""Blueprints of steps that write down, in their parent's journal, what is called."""
+"""Boot steps that record their calls in their parent's journal."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from greenworker.bootsteps import Blueprint, Step
 
 
 class Journal:
-    """The parent of the steps below: writes down what is called."""
+    """The parent of the steps below, which collects their calls."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
 
     def take(self) -> list[str]:
-        """The calls since the last take."""
+        """Return and clear the recorded calls."""
         calls, self.calls = self.calls, []
         return calls
 
 
 class Recording(Step[Journal]):
-    """Writes every call into the parent's journal."""
+    """A step that records every call in the parent's journal."""
 
     def create(self, parent: Journal) -> None:
         parent.calls.append(f"create {self.name}")

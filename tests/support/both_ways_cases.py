@@ -1,6 +1,7 @@
-"""The cases that run both ways, as a table: its name, the task, how it is called, and what must come back.
+"""The table of interoperability cases: a name, a task, how it is called, and the expected result.
 
-The same rows hold whichever side is Celery's. Where a Celery worker does otherwise than ours, the row's check says so.
+The same rows apply whether Celery is the client or the worker. Where a Celery worker behaves differently from ours, the
+row's check says so.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from zoneinfo import ZoneInfo
 
 from greenworker.protocol.results import PENDING, STARTED
 
-LATE = 3.0  # seconds by which a task may be late where many share the machine
-EARLY = 0.02  # and by which it may be early: an ETA is told to the millisecond, and clocks are read at different ends
+LATE = 3.0  # seconds that a task may be late on a busy machine
+EARLY = 0.02  # seconds that it may be early: ETAs have millisecond precision, and each side reads its own clock
 TEXTS = ["naïve café", "日本語", "🦊" * 3, "a\nb\t\0c", "", "%s {x} \\ \"'"]
 TOKYO = ZoneInfo("Asia/Tokyo")
 WEST = timezone(timedelta(hours=-3, minutes=-30))
@@ -25,16 +26,16 @@ WEST = timezone(timedelta(hours=-3, minutes=-30))
 
 @dataclass
 class Seen:
-    """What came of a case."""
+    """The observed outcome of a case."""
 
-    result: Any  # the AsyncResult of either kind of client
-    options: Mapping[str, Any]  # what it was sent with
+    result: Any  # Celery's or greenworker's AsyncResult
+    options: Mapping[str, Any]  # the options it was sent with
     sent_at: float
     worker: str  # celery or greenworker
     value: Any = None  # what get() returned, or the exception that it raised
-    passed: Any = None  # the info of the state that it was seen in on its way
-    notes: Sequence[Mapping[str, Any]] = ()  # what its runs noted
-    linked: Sequence[Mapping[str, Any]] = ()  # what the task linked to it noted
+    passed: Any = None  # the info of the intermediate state
+    notes: Sequence[Mapping[str, Any]] = ()  # the journal lines of its runs
+    linked: Sequence[Mapping[str, Any]] = ()  # the journal lines of the linked task
 
     @property
     def waits(self) -> list[float]:
@@ -48,23 +49,23 @@ Check = Callable[[Seen], None]
 
 @dataclass(frozen=True)
 class Case:
-    """One row. ``check`` looks at what came back, which is there if ``is_stored``; ``notes``: lines in the journal."""
+    """One row. ``check`` verifies the result, which exists if ``is_stored``. ``notes`` counts journal lines."""
 
     name: str
     task: str
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
-    options: Mapping[str, Any] = field(default_factory=dict)  # what send_task takes
-    when: Callable[[Any], Mapping[str, Any]] | None = None  # options that are made of the client when it sends
+    options: Mapping[str, Any] = field(default_factory=dict)  # for send_task
+    when: Callable[[Any], Mapping[str, Any]] | None = None  # builds further options from the client at send time
     check: Check = lambda seen: None
     notes: int = 1
     is_stored: bool = True
-    passes: str = ""  # the state in which it must be seen before it ends
-    gated: bool = False  # it is held until it was seen so
+    passes: str = ""  # an intermediate state that must be observed
+    gated: bool = False  # the task blocks until that state has been observed
     timed: bool = False  # ``check`` allows it to be at most LATE seconds late
 
 
-# --- what must come back ----------------------------------------------------------------------------------------------
+# --- expected results -------------------------------------------------------------------------------------------------
 
 
 def returns(value: Any) -> Check:
@@ -77,7 +78,7 @@ def returns(value: Any) -> Check:
 
 
 def raises(name: str, *args: Any, runs: int = 1, trace: Sequence[str] = ()) -> Check:
-    """An exception of that class; ``args`` where the case names any. ``trace``: what its traceback has."""
+    """Expect an exception of class ``name``, with ``args`` if given, and each text of ``trace`` in its traceback."""
 
     def check(seen: Seen) -> None:
         assert isinstance(seen.value, Exception), seen.value
@@ -91,7 +92,7 @@ def raises(name: str, *args: Any, runs: int = 1, trace: Sequence[str] = ()) -> C
     return check
 
 
-def is_told(**expected: Any) -> Check:
+def request_has(**expected: Any) -> Check:
     def check(seen: Seen) -> None:
         assert seen.value | expected == seen.value
         assert seen.value["own id"]
@@ -101,31 +102,31 @@ def is_told(**expected: Any) -> Check:
 
 
 def due_in(seconds: float) -> Check:
-    """It ran as late after it was sent as it was to; its ETA is told as the moment that it means."""
+    """Expect the task to run ``seconds`` after it was sent, and to see that time as its ETA."""
 
     def check(seen: Seen) -> None:
         due_at = seen.sent_at + seconds
         assert due_at - EARLY <= seen.value["at"] <= due_at + LATE
-        assert abs(moment(seen.value["eta"]) - due_at) < LATE
+        assert abs(to_timestamp(seen.value["eta"]) - due_at) < LATE
 
     return check
 
 
 def expires_in(seconds: float) -> Check:
     def check(seen: Seen) -> None:
-        assert abs(moment(seen.value["expires"]) - seen.sent_at - seconds) < LATE
+        assert abs(to_timestamp(seen.value["expires"]) - seen.sent_at - seconds) < LATE
 
     return check
 
 
-def moment(text: str) -> float:
-    """The time of a date that a message carries; a naive one is UTC, as in Celery."""
-    told = datetime.fromisoformat(text)
-    return (told if told.tzinfo else told.replace(tzinfo=UTC)).timestamp()
+def to_timestamp(text: str) -> float:
+    """Convert a date in a message to a timestamp. A naive date is UTC, as in Celery."""
+    parsed = datetime.fromisoformat(text)
+    return (parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp()
 
 
-def is_tried_again(*waits: tuple[float, float]) -> Check:
-    """It ended well, after so many retries, each between so many and so many seconds after the try before."""
+def is_retried(*waits: tuple[float, float]) -> Check:
+    """Expect success after one retry for each of ``waits``, the minimum and maximum seconds since the previous try."""
 
     def check(seen: Seen) -> None:
         assert seen.value == len(waits)
@@ -146,7 +147,7 @@ def is_not_stored(state: str = PENDING, runs: int = 1) -> Check:
 
 
 def was(info: Callable[[Any], bool], state_after: str = "") -> Check:
-    """``info`` holds of what it told on its way."""
+    """Expect the predicate ``info`` to hold for the info of the intermediate state."""
 
     def check(seen: Seen) -> None:
         assert info(seen.passed), seen.passed
@@ -159,7 +160,7 @@ def was(info: Callable[[Any], bool], state_after: str = "") -> Check:
 
 
 def runs_its_link(seen: Seen) -> None:
-    """With its result first, as a child of it."""
+    """Expect the linked task to run as a child, with the result as its first argument."""
     assert seen.value == [[1, 2], {}]
     assert [(note["args"], note["parent"], note["root"]) for note in seen.linked] == [
         ("([[1, 2], {}], 'linked')", seen.result.id, seen.result.id)
@@ -171,11 +172,11 @@ def runs_its_errback(seen: Seen) -> None:
     assert seen.notes[-1]["errback"] == ["ShopError", ["wrong"]]
 
 
-# --- how they are called ----------------------------------------------------------------------------------------------
+# --- call options -----------------------------------------------------------------------------------------------------
 
 
 def eta(seconds: float, zone: Any) -> Callable[[Any], Mapping[str, Any]]:
-    """``zone`` None: naive, which means UTC."""
+    """Send with an ETA in ``zone``. None gives a naive date, which means UTC."""
 
     def when(client: Any) -> Mapping[str, Any]:
         due = datetime.now(zone or UTC) + timedelta(seconds=seconds)
@@ -231,13 +232,13 @@ CASES = [
     Case("date in another zone", "echo", [IN_WEST], check=returns([[IN_WEST], {}])),
 
     Case("retry with countdown", "retries", [2], {"countdown": 0.2}, notes=3,
-         check=is_tried_again((0.2, 0.2), (0.2, 0.2)), timed=True),
-    Case("retry after the task's delay", "retries", [1], notes=2, check=is_tried_again((1, 1)), timed=True),
-    Case("retry_backoff", "retries_doubling", [2], notes=3, check=is_tried_again((1, 1), (2, 2)), timed=True),
-    Case("retry_backoff=2", "retries_from_two", [1], notes=2, check=is_tried_again((2, 2)), timed=True),
-    Case("retry_backoff_max", "retries_capped", [2], notes=3, check=is_tried_again((1, 1), (1, 1)), timed=True),
-    Case("retry_jitter", "retries_jittered", [2], notes=3, check=is_tried_again((0, 1), (0, 2)), timed=True),
-    Case("retry_kwargs", "retries_constant", [2], notes=3, check=is_tried_again((0.5, 0.5), (0.5, 0.5)), timed=True),
+         check=is_retried((0.2, 0.2), (0.2, 0.2)), timed=True),
+    Case("retry after the task's delay", "retries", [1], notes=2, check=is_retried((1, 1)), timed=True),
+    Case("retry_backoff", "retries_doubling", [2], notes=3, check=is_retried((1, 1), (2, 2)), timed=True),
+    Case("retry_backoff=2", "retries_from_two", [1], notes=2, check=is_retried((2, 2)), timed=True),
+    Case("retry_backoff_max", "retries_capped", [2], notes=3, check=is_retried((1, 1), (1, 1)), timed=True),
+    Case("retry_jitter", "retries_jittered", [2], notes=3, check=is_retried((0, 1), (0, 2)), timed=True),
+    Case("retry_kwargs", "retries_constant", [2], notes=3, check=is_retried((0.5, 0.5), (0.5, 0.5)), timed=True),
     Case("retry exhausted", "retries", [9], {"countdown": 0, "max_retries": 2}, notes=3,
          check=raises("ShopError", "try 2", runs=3)),
     Case("retry exhausted, no reason given", "gives_up", notes=2, check=raises("MaxRetriesExceededError", runs=2)),
@@ -258,7 +259,8 @@ CASES = [
     Case("soft limit, caught", "cleans_up", options={"soft_time_limit": 1, "time_limit": 20},
          check=returns("cleaned up")),
     Case("hard limit", "sleeps", options={"time_limit": 1}, check=raises("TimeLimitExceeded")),
-    Case("limits are told", "told", options={"soft_time_limit": 30, "time_limit": 60}, check=is_told(limits=[60, 30])),
+    Case("limits are told", "told", options={"soft_time_limit": 30, "time_limit": 60},
+         check=request_has(limits=[60, 30])),
 
     Case("ignore_result of a call", "told", options={"ignore_result": True}, is_stored=False, check=is_not_stored()),
     Case("ignore_result of a task", "told_quietly", is_stored=False, check=is_not_stored()),
@@ -269,8 +271,8 @@ CASES = [
     Case("link", "echo", [1, 2], when=link, check=runs_its_link),
     Case("link_error", "fails", ["wrong"], when=link_error, notes=2, check=runs_its_errback),
 
-    Case("headers", "told", options={"headers": HEADERS}, check=is_told(headers=HEADERS)),
-    Case("priority", "told", options={"priority": 7}, check=is_told(priority=7)),
+    Case("headers", "told", options={"headers": HEADERS}, check=request_has(headers=HEADERS)),
+    Case("priority", "told", options={"priority": 7}, check=request_has(priority=7)),
     Case("gzip", "echo", [LONG], options={"compression": "gzip"}, check=returns([[LONG], {}])),
     Case("bzip2", "echo", [LONG], options={"compression": "bzip2"}, check=returns([[LONG], {}])),
     Case("zstd", "echo", [LONG], options={"compression": "zstd"}, check=returns([[LONG], {}])),

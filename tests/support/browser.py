@@ -1,4 +1,4 @@
-"""A headless Chromium that tests drive by the DevTools protocol, through two pipes and without any further package."""
+"""A headless Chromium, driven by the DevTools protocol over two pipes. It needs no third-party package."""
 
 from __future__ import annotations
 
@@ -17,28 +17,29 @@ from typing import Any, Self
 from tests.support.polling import wait_until
 
 PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-# It must look for nothing outside of this machine.
+# The browser must not contact anything outside this machine.
 FLAGS = (
     *("--headless", "--remote-debugging-pipe", "--no-first-run", "--disable-gpu", "--hide-scrollbars"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"),
-    *(["--no-sandbox"] if os.geteuid() == 0 else []),  # as root, it does not start with one
+    *(["--no-sandbox"] if os.geteuid() == 0 else []),  # the sandbox does not start as root
 )
 ANSWER_TIMEOUT = 20.0
-HIGHEST = 5_000  # pixels of a page in which everything is drawn
+MAX_HEIGHT = 5_000  # pixels; enough to render any page completely
 
 
 def missing() -> str | None:
-    """Why there is no browser; None if there is one."""
+    """Return why no browser is available, or None."""
     return None if any(map(shutil.which, PROGRAMS)) else f"none of {', '.join(PROGRAMS)} is installed"
 
 
 class Browser:
-    """One tab. ``errors``: what its console has told of errors, refusals of the content policy included."""
+    """One tab. ``errors`` collects console errors, including Content Security Policy violations."""
 
     def __init__(self, folder: Path) -> None:
         program = next(filter(None, map(shutil.which, PROGRAMS)))
         (theirs, self._to), (self._from, back) = os.pipe(), os.pipe()
-        # It reads from 3 and writes to 4. Numbers beyond these are needed, for the shell sets one after the other.
+        # Chromium reads from fd 3 and writes to fd 4. The shell redirects one after the other, so start from higher
+        # fds.
         ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (theirs, back)]
         move = f'exec "$@" 3<&{ends[0]} 4>&{ends[1]}'
         self._process = subprocess.Popen(
@@ -78,13 +79,13 @@ class Browser:
         self.wait_for("document.readyState === 'complete'")
 
     def evaluate(self, expression: str) -> Any:
-        """The value of a JavaScript expression, a promise's when it is there."""
+        """Return the value of a JavaScript expression, awaiting it if it is a promise."""
         answer = self.call("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 
     def wait_for(self, expression: str, timeout: float = 20.0) -> Any:
-        """The value of an expression when it has become true."""
+        """Wait until an expression is truthy, and return its value."""
         found: list[Any] = []
 
         def is_true() -> bool:
@@ -102,23 +103,23 @@ class Browser:
             self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code, **text)
 
     def resize(self, width: int, height: int) -> None:
-        """Have a window of this size, in pixels."""
+        """Set the window size, in pixels."""
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
     def picture(self, path: Path, width: int, scheme: str) -> None:
-        """Write a picture of the whole page. ``scheme``: light or dark."""
+        """Save a screenshot of the whole page. ``scheme`` is light or dark."""
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
-        self.resize(width, HIGHEST)
+        self.resize(width, MAX_HEIGHT)
         self.resize(width, self.evaluate("document.body.offsetHeight"))
         path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
 
     def call(self, method: str, **parameters: Any) -> Mapping[str, Any]:
         """Call a method of the protocol, and return its result."""
         self._calls += 1
-        order = {"id": self._calls, "method": method, "params": parameters}
+        command = {"id": self._calls, "method": method, "params": parameters}
         if self._session is not None:
-            order["sessionId"] = self._session
-        os.write(self._to, json.dumps(order).encode() + b"\0")
+            command["sessionId"] = self._session
+        os.write(self._to, json.dumps(command).encode() + b"\0")
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (message := self._read(deadline)).get("id") != self._calls:
             self._note(message)
@@ -136,11 +137,11 @@ class Browser:
         return dict(json.loads(message))
 
     def _note(self, event: Mapping[str, Any]) -> None:
-        told = event.get("params", {})
+        params = event.get("params", {})
         match event.get("method"):
             case "Runtime.exceptionThrown":
-                self.errors.append(str(told["exceptionDetails"]))
-            case "Runtime.consoleAPICalled" if told["type"] in ("error", "assert"):
-                self.errors.append(str(told["args"]))
-            case "Log.entryAdded" if told["entry"]["level"] == "error":
-                self.errors.append(f"{told['entry']['text']} {told['entry'].get('url', '')}")
+                self.errors.append(str(params["exceptionDetails"]))
+            case "Runtime.consoleAPICalled" if params["type"] in ("error", "assert"):
+                self.errors.append(str(params["args"]))
+            case "Log.entryAdded" if params["entry"]["level"] == "error":
+                self.errors.append(f"{params['entry']['text']} {params['entry'].get('url', '')}")

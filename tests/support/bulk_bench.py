@@ -1,4 +1,4 @@
-"""Messages a second: ``app.bulk`` against a loop of ``delay``. ``python -m tests.support.bulk_bench URL [COUNT]``."""
+"""Compares the throughput of ``app.bulk`` and ``delay``: ``python -m tests.support.bulk_bench URL [COUNT]``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ COUNT = 2_000
 
 
 def measure(url: str, count: int = COUNT) -> dict[str, float]:
-    """Messages a second of each way of sending ``count`` tasks to the broker at ``url``."""
+    """Send ``count`` tasks to the broker at ``url`` with each method, and return their messages per second."""
     with App("bulk", broker=url, results="none") as app:
 
         @app.task(name="bulk.add")
@@ -26,7 +26,7 @@ def measure(url: str, count: int = COUNT) -> dict[str, float]:
         def bulk() -> None:
             add.bulk((number, 1) for number in range(count))
 
-        add.delay(0, 1)  # connects, declares
+        add.delay(0, 1)  # connect and declare before timing
         return {"delay": count / _seconds(loop), "bulk": count / _seconds(bulk)}
 
 

@@ -1,4 +1,4 @@
-"""A real Celery client, as the projects have that greenworker serves: it sends messages and reads results."""
+"""A real Celery client, as in the projects that greenworker serves. It sends messages and reads results."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from celery import Celery
 
 
 def celery_client(broker_url: str, result_backend: str | None = None, **settings: object) -> Celery:
-    """A Celery app that only sends. ``settings`` are Celery's own, lower case (``task_protocol=1``, ...).
+    """Return a Celery app that only sends. ``settings`` are Celery's lowercase settings, such as ``task_protocol=1``.
 
-    Nothing in it waits for ever: a broker that is away is an error after a few seconds, as a test needs it.
+    It never blocks indefinitely: an unavailable broker raises an error after a few seconds.
     """
     app = Celery("client", broker=broker_url, backend=result_backend, set_as_current=False)
     app.conf.update(

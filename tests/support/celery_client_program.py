@@ -1,8 +1,8 @@
-"""A shop's own program: it sends 1,000 tasks of seven kinds with Celery and checks every result by itself.
+"""A user's program that sends 1,000 tasks of seven kinds with Celery and checks every result.
 
     BROKER_URL=... RESULT_BACKEND=... python celery_client_program.py [COUNT]
 
-Prints how many of each kind came back as they should, and each that did not; the exit code is 1 if there is one.
+It prints the number of correct results of each kind, and every wrong one. It exits with 1 if any was wrong.
 """
 
 import os
@@ -38,12 +38,12 @@ def with_keywords(number):
 def failing(number):
     result = app.send_task("shop.fails", ["no apples", number])
 
-    def came_back():
+    def is_correct():
         error = result.get(timeout=WAIT, propagate=False)
-        said = (type(error).__name__, error.args) == ("ShopError", ("no apples", number))
-        return said and result.state == "FAILURE" and "Traceback" in result.traceback
+        matches = (type(error).__name__, error.args) == ("ShopError", ("no apples", number))
+        return matches and result.state == "FAILURE" and "Traceback" in result.traceback
 
-    return came_back
+    return is_correct
 
 
 def retried(number):
@@ -55,25 +55,25 @@ def retried(number):
 def given_up(number):
     result = app.send_task("shop.gives_up")
 
-    def came_back():
+    def is_correct():
         try:
             result.get(timeout=WAIT)
         except MaxRetriesExceededError:
             return True
         return False
 
-    return came_back
+    return is_correct
 
 
 def delayed(number):
     due = time.time() + 1.0
     result = app.send_task("shop.told", countdown=1.0, expires=600, priority=number % 10)
 
-    def came_back():
-        told = result.get(timeout=WAIT)
-        return told["at"] >= due - 0.02 and told["priority"] == number % 10
+    def is_correct():
+        request = result.get(timeout=WAIT)
+        return request["at"] >= due - 0.02 and request["priority"] == number % 10
 
-    return came_back
+    return is_correct
 
 
 def chained(number):
@@ -93,9 +93,9 @@ def main():
     sent = [(KINDS[number % len(KINDS)], number) for number in numbers]
     checks = [(kind.__name__, number, kind(number)) for kind, number in sent]
     good = Counter()
-    for name, number, came_back in checks:
+    for name, number, is_correct in checks:
         try:
-            fault = None if came_back() else "wrong result"
+            fault = None if is_correct() else "wrong result"
         except Exception as error:
             fault = repr(error)
         if fault is None:

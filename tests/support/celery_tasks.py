@@ -1,6 +1,6 @@
-"""The tasks of ``either_tasks`` as a Celery app, for a real Celery worker beside greenworker's; and two commands.
+"""The tasks of ``either_tasks`` and two remote-control commands, as an app for a real Celery worker.
 
-Its URLs, and settings that a test wants (JSON), are in the environment.
+URLs and extra settings (as JSON) come from the environment.
 """
 
 import json

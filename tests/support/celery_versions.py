@@ -1,6 +1,6 @@
-"""Other versions of Celery than the one in .venv, to run a worker and a client with.
+"""Other Celery versions than the one in .venv, for running a worker and a client.
 
-Each is a folder of packages that stand before .venv's on the Python path: Celery, and the kombu of its time.
+Each is a folder with Celery and a matching kombu, which precedes .venv on the Python path.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from tests.support.worker import REPOSITORY
 
 INSTALL_TIMEOUT = 50.0
 VERSIONS = {
-    "5.5": ("celery==5.5.*", "kombu==5.5.*"),  # it wants a kombu below 5.6
+    "5.5": ("celery==5.5.*", "kombu==5.5.*"),  # requires kombu < 5.6
     "5.6": ("celery==5.6.*", "kombu==5.6.*"),
 }
 
 
 def packages(version: str) -> Path:
-    """The folder with Celery ``version``, which is filled at the first call. Processes of tests share it."""
+    """Return the folder with Celery ``version``, installing it on first use. Test processes share it."""
     folder = REPOSITORY / ".venv" / f"celery-{version}"
     folder.mkdir(exist_ok=True)
     made, wanted = folder / "made", " ".join(VERSIONS[version])

@@ -1,4 +1,4 @@
-"""A real Celery worker process, as the projects have that greenworker works beside."""
+"""A real Celery worker process, to run alongside greenworker."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ START_TIMEOUT = 30.0
 
 
 class CeleryWorker:
-    """``celery -A APP worker``, ready when the block begins; ``alone``: without gossip and mingle."""
+    """A context manager that starts ``celery -A APP worker`` and waits for it. ``alone`` disables gossip and mingle."""
 
     def __init__(
         self,
@@ -26,12 +26,12 @@ class CeleryWorker:
         environ: Mapping[str, str],
         arguments: Sequence[str] = (),
         *,
-        pool: str = "threads",  # a second -P would not do: Celery patches for the first one
+        pool: str = "threads",  # a second -P does not work: Celery patches for the first one
         alone: bool = True,
     ) -> None:
         self._folder = folder
         self._output = folder / "celery.log"
-        self._begins_at = 0  # where its output begins, in bytes: others may have written to the file before
+        self._offset = 0  # byte offset of this worker's output: earlier workers may have written to the file
         self._environ = {**os.environ, "PYTHONPATH": str(REPOSITORY), "PYTHONUNBUFFERED": "1", **environ}
         self._command = [sys.executable, "-m", "celery", "-A", app, "worker", "-l", "INFO", "-P", pool, "-c", "4"]
         self._command += [*(["--without-gossip", "--without-mingle"] if alone else []), *arguments]
@@ -39,8 +39,8 @@ class CeleryWorker:
 
     @property
     def output(self) -> str:
-        """What it printed so far."""
-        return self._output.read_bytes()[self._begins_at :].decode(errors="replace")
+        """The output so far."""
+        return self._output.read_bytes()[self._offset :].decode(errors="replace")
 
     def send(self, signum: signal.Signals) -> None:
         """Send a signal to the worker's process."""
@@ -48,14 +48,14 @@ class CeleryWorker:
         self._process.send_signal(signum)
 
     def kill(self) -> None:
-        """SIGKILL. Harmless twice."""
+        """Send SIGKILL. Idempotent."""
         if self._process is not None:
             self._process.kill()
             self._process.wait(10.0)
 
     def __enter__(self) -> Self:
         with self._output.open("ab") as output:
-            self._begins_at = output.tell()
+            self._offset = output.tell()
             self._process = subprocess.Popen(
                 self._command, cwd=self._folder, env=self._environ, stdout=output, stderr=output
             )

@@ -1,4 +1,4 @@
-"""A clock and a timer that tests move by hand."""
+"""A fake clock and timer that tests advance manually."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 
 class FakeClock:
-    """Stands still until ``advance``."""
+    """A clock that moves only when ``advance`` is called."""
 
     def __init__(self) -> None:
         self.seconds = 1_000.0
@@ -34,7 +34,7 @@ class FakeEntry:
 
 
 class FakeTimer:
-    """Calls what is due when ``run_due`` is called."""
+    """A timer that fires only when ``run_due`` is called."""
 
     def __init__(self, clock: FakeClock) -> None:
         self._clock = clock

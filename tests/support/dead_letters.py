@@ -1,4 +1,4 @@
-"""Dead-letter queues as anybody reads them: with plain kombu, whatever the broker."""
+"""Reads dead-letter queues as a user would: with plain kombu, on any broker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.polling import wait_until
 
 @dataclass(frozen=True)
 class Letter:
-    """A dead letter, not decoded: many could not be."""
+    """A dead letter. Its body is left encoded, because it may be malformed."""
 
     body: bytes
     headers: dict[str, Any]
@@ -26,7 +26,7 @@ class Letter:
 
 
 def dead_letters(url: str, queue: str = "celery") -> list[Letter]:
-    """Takes all messages off the dead-letter queue of ``queue``."""
+    """Drain the dead-letter queue of ``queue`` and return its messages."""
     letters = []
     with kombu.Connection(url) as connection, connection.channel() as channel:
         try:
@@ -34,12 +34,12 @@ def dead_letters(url: str, queue: str = "celery") -> list[Letter]:
                 body = message.body if isinstance(message.body, bytes) else message.body.encode()
                 letters.append(Letter(body, dict(message.headers), message.content_type))
         except connection.channel_errors:
-            pass  # there is no such queue yet: the first dead letter makes it
+            pass  # the queue is only created with the first dead letter
     return letters
 
 
 def wait_dead_letters(url: str, count: int, queue: str = "celery", timeout: float = 15.0) -> list[Letter]:
-    """The next ``count`` dead letters of ``queue``. Fails when that many, or more, do not come."""
+    """Return the next ``count`` dead letters of ``queue``. Fail if fewer or more arrive."""
     letters: list[Letter] = []
 
     def complete() -> bool:

@@ -1,4 +1,4 @@
-"""A dispatcher for tests: its pool keeps what it is given until the test runs it, and time moves when the test says."""
+"""A test bench for the dispatcher. The test decides when jobs run and when time advances."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class HeldRun:
 
 
 class HeldPool:
-    """Keeps jobs until the test runs them."""
+    """A pool that queues jobs until the test runs them."""
 
     def __init__(self) -> None:
         self.runs: deque[HeldRun] = deque()
@@ -78,9 +78,9 @@ class HeldPool:
 
 
 class Limits(Companion):
-    """A limit that workers share. ``ended`` are the outcomes that it was told of, ``left`` whoever has left.
+    """Fake middleware for a cluster-wide limit, which defers every request while ``full`` is set.
 
-    ``full``: whoever wants to start is put aside.
+    ``ended`` records the outcomes that were settled, and ``gone`` the requests that left the worker.
     """
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class Limits(Companion):
         return not self.full
 
     def settling(self, request: Request, outcome: Outcome) -> None:
-        assert request.delivery.settled is None, "who can read the result may send an equal task"
+        assert request.delivery.settled is None, "a client that sees the result may send a duplicate"
         self.ended.append(outcome)
 
     def left(self, request: Request) -> None:
@@ -102,7 +102,7 @@ class Limits(Companion):
 
 
 class Bodies(TaskExecutor):
-    """Runs no bodies: the bench says what comes of them."""
+    """An executor that takes the outcome from the bench instead of running the task."""
 
     outcome: Callable[[Request], Outcome]
 
@@ -113,7 +113,7 @@ class Bodies(TaskExecutor):
 
 
 class DispatcherBench:
-    """A dispatcher and an executor between a held pool and a settler that notes what it gets."""
+    """A real dispatcher and executor, with a fake pool. The bench itself acts as a recording settler."""
 
     def __init__(
         self,
@@ -172,14 +172,14 @@ class DispatcherBench:
 
     @property
     def outcome(self) -> Callable[[Request], Outcome]:
-        """What comes of a body."""
+        """The function that gives the outcome of each task."""
         return self.executor.outcome  # type: ignore[attr-defined, no-any-return]
 
     @outcome.setter
     def outcome(self, outcome: Callable[[Request], Outcome]) -> None:
         self.executor.outcome = outcome  # type: ignore[attr-defined]
 
-    # the settler
+    # The settler's interface
     def settle(self, request: Request, outcome: Outcome) -> None:
         for settling in self.companions.returned.settling:
             settling(request, outcome)
@@ -193,12 +193,12 @@ class DispatcherBench:
         self.ledger.remove(request)
 
     def make_rate(self, name: str, rate: float) -> SharedRate:
-        """A rate of all workers, whose store does not answer."""
+        """Create a cluster-wide rate limit whose store never responds."""
         calls: Any = SimpleNamespace(call=lambda job: None)
         self.rate = SharedRate(name, rate, calls=calls, timer=self.timer, clock=self.clock, call_soon=self.calls.append)
         return self.rate
 
-    # what tests do
+    # Actions for tests
     def receive(self, **fields: Any) -> Request:
         request = make_request(app=self.app, source=self.source, **fields)
         self.ledger.add(request)

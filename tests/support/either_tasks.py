@@ -1,7 +1,7 @@
-"""Tasks for an App of either kind: greenworker and Celery run the same functions, and what came of them is compared.
+"""Tasks that both greenworker and Celery run, so that their behavior can be compared.
 
-``tasks`` gives them to greenworker's App, ``celery_tasks`` to a Celery app. They note what they got and under whom they
-ran, as the journal knows nothing of a Celery task.
+``tasks`` registers them with greenworker's App, ``celery_tasks`` with a Celery app. They record their request
+explicitly, because the journal cannot see the context of a Celery task.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from tests.support.journal import VARIABLE, Journal, note
 from tests.support.polling import wait_until
 from tests.support.worker import Ini
 
-HELD = 30.0  # seconds for which a task that is held waits to be let go
-# Seconds that a repeated try takes at least. Celery sends a retry first and stores RETRY then: over the result of that
-# retry, if another of its threads has ended it already, as it may where jitter makes its delay 0.
+HELD = 30.0  # seconds that a held task waits to be released
+# Minimum duration of a retry, in seconds. Celery publishes a retry before it stores RETRY. If another of its threads
+# finishes the retry first, which can happen when jitter makes the delay 0, RETRY overwrites the result.
 STORED = 0.5
 
 URGENT = "urgent"  # a queue with priorities
@@ -32,7 +32,7 @@ MAX_PRIORITY = 9
 
 
 def celery_settings() -> dict[str, Any]:
-    """For a Celery app that sends, and for one whose worker runs: these queues and serializers."""
+    """Return the settings for these queues and serializers, for a Celery client or worker."""
     arguments = {"celery": None, URGENT: {"x-max-priority": MAX_PRIORITY}}
     queues = [
         kombu.Queue(name, kombu.Exchange(name), routing_key=name, queue_arguments=arguments[name]) for name in QUEUES
@@ -41,7 +41,7 @@ def celery_settings() -> dict[str, Any]:
 
 
 def our_settings() -> Ini:
-    """The same in greenworker's words."""
+    """Return greenworker's equivalent of ``celery_settings``."""
     return {
         "worker": {"queues": ", ".join(QUEUES), "concurrency": 20},
         "broker": {"accept": ", ".join(SERIALIZERS)},
@@ -50,11 +50,11 @@ def our_settings() -> Ini:
 
 
 class ShopError(Exception):
-    """An exception of the project's own."""
+    """A project-specific exception."""
 
 
 def ran(request: Any, **what: Any) -> None:
-    """A line about this run, with the names that both kinds of request have."""
+    """Record this run, using only attributes that both kinds of request have."""
     note(
         id=request.id,
         name=request.task,
@@ -66,18 +66,18 @@ def ran(request: Any, **what: Any) -> None:
 
 
 def tried(request: Any) -> None:
-    """A line about a run that may be one of several, which ends when the end of the one before must be stored."""
+    """Record this run. If it is a retry, wait until the state of the previous try must have been stored."""
     ran(request)
     if request.retries:
         time.sleep(STORED)
 
 
 def iso(moment: Any) -> str | None:
-    """Celery's request has the text of a date where ours has the date."""
+    """Return a date as text. Celery's request holds a string where ours holds a datetime."""
     return moment.isoformat() if isinstance(moment, datetime) else moment
 
 
-# --- what they return and raise ---------------------------------------------------------------------------------------
+# --- return values and exceptions -------------------------------------------------------------------------------------
 
 
 def echo(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -111,7 +111,7 @@ def total(self: Any, *numbers: int) -> int:
 
 
 def told(self: Any) -> dict[str, Any]:
-    """What the message said beside its arguments, and when it ran."""
+    """Return the metadata of the message, and the time at which the task ran."""
     request = self.request
     ran(request)
     return {
@@ -149,7 +149,7 @@ def breaks() -> None:
 
 
 def retries(self: Any, failures: int, **options: Any) -> int:
-    """Fails so many times; ``options`` go to ``retry``."""
+    """Fail ``failures`` times, passing ``options`` to ``retry``."""
     tried(self.request)
     if self.request.retries < failures:
         raise self.retry(exc=ShopError(f"try {self.request.retries}"), **options)
@@ -162,7 +162,7 @@ def gives_up(self: Any) -> None:
 
 
 def autoretries(self: Any, failures: int) -> int:
-    """Fails so many times, and leaves it to ``autoretry_for`` when it runs again."""
+    """Fail ``failures`` times, leaving the retries to ``autoretry_for``."""
     tried(self.request)
     if self.request.retries < failures:
         raise ShopError(f"try {self.request.retries}")
@@ -170,7 +170,7 @@ def autoretries(self: Any, failures: int) -> int:
 
 
 def flaky(self: Any, failures: int = 1) -> int:
-    """The same without a word of the outcome before: where states are looked at, it is ``retries``."""
+    """Like ``retries``, but without waiting for the previous state to be stored. Use ``retries`` to check states."""
     ran(self.request)
     if self.request.retries < failures:
         raise self.retry(exc=ShopError("again"), countdown=0.2)
@@ -186,17 +186,17 @@ BACKOFFS = {
 }
 
 
-# --- tasks that take their time ---------------------------------------------------------------------------------------
+# --- long-running tasks -----------------------------------------------------------------------------------------------
 
 
 def sleeps(self: Any) -> None:
-    """Ends by its limits alone."""
+    """Sleep until a time limit interrupts the task."""
     ran(self.request)
     time.sleep(30)
 
 
 def held(self: Any, gate: str, state: str | None = None) -> str:
-    """Runs until the file ``gate`` is there, in a state of its own if it is given one."""
+    """Block until the file ``gate`` exists, in the custom ``state`` if one is given."""
     if state is not None:
         self.update_state(state=state, meta={"done": 1})
     wait_until(Path(gate).exists, HELD, "the gate to open")
@@ -204,13 +204,13 @@ def held(self: Any, gate: str, state: str | None = None) -> str:
 
 
 def errback(request: Any, exc: BaseException, traceback: Any, *more: int) -> None:
-    """Is called where the task has failed."""
+    """An errback that is called directly in the worker where the task failed."""
     trace = type(exc).__name__ in str(traceback)
     note(id=request.id, errback=[type(exc).__name__, list(exc.args)], traceback=trace, more=list(more))
 
 
 def old_errback(self: Any, task_id: str, *more: int) -> None:
-    """Is sent, as its arguments tell."""
+    """An errback that is sent as a task, because of its signature."""
     ran(self.request, of=task_id, more=list(more))
 
 
@@ -219,7 +219,9 @@ BOUND = (echo, total, told, fails, sleeps, held, old_errback)
 
 
 def define(app: Any, who: str, errors: ModuleType) -> None:
-    """Make them tasks of ``app``; ``who`` stands in some notes, ``errors`` has its exceptions."""
+    """Register the tasks with ``app``. ``who`` appears in some journal lines, ``errors`` is the app's exceptions
+    module.
+    """
     for function in PLAIN:
         app.task(name=f"shop.{function.__name__}")(function)
     for function in BOUND:
@@ -250,7 +252,7 @@ def define(app: Any, who: str, errors: ModuleType) -> None:
 
     @app.task(name="shop.rejects_once", bind=True, acks_late=True)  # type: ignore[untyped-decorator]
     def rejects_once(self: Any) -> int:
-        """Gives its message back to the queue the first time."""
+        """Requeue the message on its first delivery."""
         ran(self.request)
         runs = len(Journal(Path(os.environ[VARIABLE])).of(self.request.id))
         if runs == 1:
@@ -266,7 +268,7 @@ def define(app: Any, who: str, errors: ModuleType) -> None:
 
     @app.task(name="shop.asks")  # type: ignore[untyped-decorator]
     def asks(for_what: str) -> None:
-        """``rejects`` and ``ignores``, with the acks that the app has."""
+        """Like ``rejects`` or ``ignores``, but with the app's default ack policy."""
         raise errors.Reject("no", requeue=False) if for_what == "reject" else errors.Ignore()
 
     @app.task(name="shop.sends")  # type: ignore[untyped-decorator]
@@ -275,7 +277,7 @@ def define(app: Any, who: str, errors: ModuleType) -> None:
 
     @app.task(name="shop.tells", bind=True)  # type: ignore[untyped-decorator]
     def tells(self: Any) -> None:
-        """Tells monitors of itself."""
+        """Send a custom event."""
         self.send_event("task-progress", percent=50)
 
     @app.task(name="shop.note", ignore_result=True)  # type: ignore[untyped-decorator]
@@ -303,18 +305,18 @@ OF_TASKS = (
 OF_MESSAGES = ("before_task_publish", "after_task_publish", "task_unknown", "task_rejected")
 OF_WORKERS = ("worker_init", "worker_ready", "worker_shutting_down", "worker_shutdown")
 VALUES = ("state", "result", "retval", "exception", "expired", "terminated", "how", "sig", "name", "args", "kwargs")
-SIGNALS = "NOTE_SIGNALS"  # set it, and each signal is noted, with what it carries
+SIGNALS = "NOTE_SIGNALS"  # if this environment variable is set, every signal is recorded with its arguments
 
 
 def listen(signals: ModuleType, current: Callable[[], str | None]) -> None:
-    """Note every signal of ``signals``, if asked to; ``current`` is the id of the task that runs here."""
+    """Record every signal in ``signals`` if SIGNALS is set. ``current`` returns the id of the current task."""
     if SIGNALS in os.environ:
         for name in (*OF_TASKS, *OF_MESSAGES, *OF_WORKERS):
-            getattr(signals, name).connect(_Noting(name, current), weak=False)
+            getattr(signals, name).connect(_SignalRecorder(name, current), weak=False)
 
 
-class _Noting:
-    """Receives one signal."""
+class _SignalRecorder:
+    """A receiver that records one signal."""
 
     def __init__(self, name: str, current: Callable[[], str | None]) -> None:
         self.name = name
@@ -322,21 +324,21 @@ class _Noting:
 
     def __call__(self, sender: Any = None, **arguments: Any) -> None:
         arguments.pop("signal")
-        values = {name: _shown(arguments[name]) for name in VALUES if name in arguments}
+        values = {name: _comparable(arguments[name]) for name in VALUES if name in arguments}
         task = _task_of(self.name, sender, arguments)
         carried = {"keywords": sorted(arguments), "values": values, "task_id": _id_of(arguments)}
         note(event=self.name, of=task, current=self._current(), **carried)
 
 
-def _shown(value: Any) -> Any:
-    """For people, and to compare: of exceptions their class, since each side has its own way to print them."""
+def _comparable(value: Any) -> Any:
+    """Return a readable, comparable form of ``value``. Exceptions become class names, because their reprs differ."""
     if isinstance(value, BaseException):
         return type(value).__name__
     return value if value is None or isinstance(value, (bool, int, str)) else repr(value)
 
 
 def _task_of(name: str, sender: Any, arguments: dict[str, Any]) -> str | None:
-    """The name of the task that a signal is about."""
+    """Return the name of the task that a signal refers to."""
     if name == "task_received":
         return str(arguments["request"].name)
     if name in OF_TASKS:

@@ -1,4 +1,4 @@
-"""Celery's own receiver of events, as Flower and ``celery events`` have it, in a thread beside the test."""
+"""Celery's event receiver, as used by Flower and ``celery events``, running in a thread of the test."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ PROBE = "probe-sent"
 
 
 class EventReceiver:
-    """Hears every event on the broker at ``url`` from the beginning of the block to its end.
+    """A context manager that receives every event on the broker at ``url``.
 
-    ``events`` are in the order in which they came; ``state`` is what a monitor makes of them.
+    ``events`` are in order of arrival, and ``state`` is the cluster state that a monitor derives from them.
     """
 
     def __init__(self, url: str) -> None:
@@ -30,11 +30,11 @@ class EventReceiver:
         self._thread = threading.Thread(target=self._run, name="event receiver", daemon=True)
 
     def of(self, kind: str) -> list[dict[str, Any]]:
-        """All events of a type."""
+        """Return all events of a type."""
         return [event for event in self.events if event["type"] == kind]
 
     def wait_for(self, kind: str, count: int = 1, timeout: float = 20.0) -> None:
-        """Wait until ``count`` events of a type have come."""
+        """Wait until ``count`` events of a type have arrived."""
         wait_until(
             lambda: len(self.of(kind)) >= count,
             timeout,
@@ -46,7 +46,7 @@ class EventReceiver:
         self._thread.start()
         deadline = time.monotonic() + START_TIMEOUT
         with self._app.events.default_dispatcher() as dispatcher:
-            while not self._probed.wait(0.05):  # when kombu has subscribed, nothing else tells
+            while not self._probed.wait(0.05):  # the only way to know that kombu has subscribed
                 assert time.monotonic() < deadline, "the receiver does not listen"
                 dispatcher.send(PROBE)
         return self
@@ -64,7 +64,7 @@ class EventReceiver:
                     try:
                         own.drain_events(timeout=0.2)
                     except TimeoutError:
-                        pass  # nothing came
+                        pass  # no event arrived
 
     def _probe(self, event: dict[str, Any]) -> None:
         self._probed.set()

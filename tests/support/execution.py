@@ -1,4 +1,4 @@
-"""Requests, deliveries and what settles them, for tests of the execution layer: real classes, a recording source."""
+"""Factories and recording fakes for tests of the execution layer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from greenworker.settings import Settings
 
 @dataclass
 class RecordingSource:
-    """Notes each settlement, in order."""
+    """A source that records each settlement, in order."""
 
     settled: list[tuple[Any, Settlement]] = field(default_factory=list)
     closed: bool = False
@@ -33,7 +33,7 @@ class RecordingSource:
 
 
 class SteppedRun:
-    """A run that is interrupted where the code in it waits next, as by a hub."""
+    """A run that raises thrown exceptions at its next ``wait``, as a greenlet does."""
 
     def __init__(self) -> None:
         self.interruptible = False
@@ -54,7 +54,7 @@ class SteppedRun:
 
 
 class RecordingPublisher:
-    """Confirms at once, or raises what ``errors`` holds first."""
+    """A publisher that confirms immediately, or raises the first of ``errors``."""
 
     can_park = True
     blocked: str | None = None
@@ -83,7 +83,7 @@ class RecordingPublisher:
 
 
 class RecordingEvents:
-    """Plays the event dispatcher; ``told`` has types and fields."""
+    """A fake event dispatcher that records the type and fields of each event."""
 
     task_events = True
 
@@ -101,7 +101,7 @@ class RecordingEvents:
 
 
 class RecordingResults:
-    """Encodes as a store does, and calls ``stored`` when told to (at once, unless ``held``)."""
+    """A result store that encodes like a real one. It calls ``stored`` immediately, or on ``release`` if ``held``."""
 
     keeps = True
 
@@ -126,7 +126,7 @@ class RecordingResults:
 
 
 def make_app() -> App:
-    """An app with one task, ``tests.add``, and settings that come from nowhere."""
+    """Return an app with default settings and one task, ``tests.add``."""
     app = App("tests", settings=Settings())
 
     @app.task(name="tests.add")
@@ -147,7 +147,7 @@ def make_request(
     redelivered: bool = False,
     **message_fields: Any,
 ) -> Request:
-    """A request just received."""
+    """Return a request that has just been received."""
     app = app or make_app()
     message = TaskMessage(task_id, task, **message_fields)
     delivery = make_delivery(encode_task(message), source or RecordingSource(), tag=tag, redelivered=redelivered)
@@ -155,14 +155,14 @@ def make_request(
 
 
 def in_force(*companions: Companion) -> Companions:
-    """With these companions, the outermost first."""
+    """Return a stack of the given middleware, outermost first."""
     made = Companions()
     made.use(companions)
     return made
 
 
 def make_executor(kind: type[TaskExecutor] = TaskExecutor, **parts: Any) -> TaskExecutor:
-    """An executor with these parts, and plain ones for those that the test does not name."""
+    """Return an executor built from ``parts``, with defaults for the rest."""
     plain = {
         "hostname": "node@host",
         "coroutines": None,
@@ -182,7 +182,7 @@ def make_delivery(envelope: Envelope, source: RecordingSource, *, tag: int = 1, 
 
 
 def raising(exc: BaseException) -> Callable[[], None]:
-    """A body that raises ``exc``."""
+    """Return a task body that raises ``exc``."""
 
     def body() -> None:
         raise exc

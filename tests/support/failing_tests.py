@@ -1,4 +1,4 @@
-"""Tests that fail on purpose, which tests/unit/scripts/test_reruns.py runs in a pytest of its own."""
+"""Tests that fail on purpose. tests/unit/scripts/test_reruns.py runs them in a separate pytest process."""
 
 import pytest
 

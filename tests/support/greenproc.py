@@ -1,4 +1,4 @@
-"""Runs a piece of Python in a fresh process that is patched for a pool, as a worker process is."""
+"""Runs Python source in a new process that is monkey-patched for a pool, like a worker process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GREEN_POOLS = ("gevent", "eventlet")
 
 each_pool = pytest.mark.parametrize("pool", POOLS)
 green_pools = pytest.mark.parametrize("pool", GREEN_POOLS)
-# For slow tests: the pools but gevent are left to the full tier.
+# For slow tests: only gevent runs in the quick tier.
 in_full_each_pool = pytest.mark.parametrize(
     "pool", [pool if pool == "gevent" else pytest.param(pool, marks=pytest.mark.full) for pool in POOLS]
 )
@@ -28,16 +28,16 @@ def patched_source(pool: str, source: str) -> str:
 
 
 def run_patched(pool: str, source: str, *argv: str, timeout: float = 60.0, env: dict[str, str] | None = None) -> str:
-    """Run ``source`` (dedented) in a process patched for ``pool``; return what it printed.
+    """Run ``source`` (dedented) in a process patched for ``pool``, and return its output.
 
-    It can import ``POOL`` from ``patched``, and ``sys.argv[1:]`` is ``argv``. Raise AssertionError, with all output,
-    if the process fails or takes more than ``timeout`` seconds.
+    It can import ``POOL`` from ``patched``, and ``sys.argv[1:]`` is ``argv``. Raise AssertionError, with all output, if
+    the process fails or takes more than ``timeout`` seconds.
     """
     return run_python(patched_source(pool, source), *argv, timeout=timeout, env=env)
 
 
 def run_python(source: str, *argv: str, timeout: float = 60.0, env: dict[str, str] | None = None) -> str:
-    """The same without patching anything first."""
+    """Like ``run_patched``, but without patching."""
     try:
         done = subprocess.run(
             [sys.executable, "-X", "faulthandler", "-c", textwrap.dedent(source), *argv],
@@ -49,12 +49,14 @@ def run_python(source: str, *argv: str, timeout: float = 60.0, env: dict[str, st
             check=False,
         )
     except subprocess.TimeoutExpired as exc:
-        raise AssertionError(f"no end after {timeout} s\nstdout: {exc.stdout!r}\nstderr: {exc.stderr!r}") from None
+        raise AssertionError(f"timed out after {timeout} s\nstdout: {exc.stdout!r}\nstderr: {exc.stderr!r}") from None
     assert done.returncode == 0, f"exit {done.returncode}\nstdout: {done.stdout}\nstderr: {done.stderr}"
     return done.stdout
 
 
 def pool_scene(pool: str, scene: str, *argv: str) -> None:
-    """Run ``scene``, which drives a pool with what ``pool_scenes`` has, in a process patched for ``pool``."""
+    """Run the program ``scene`` with logging disabled in a process patched for ``pool``, and check that it
+    completes.
+    """
     source = f"import logging; logging.disable()\n{scene}\nprint('passed')"
     assert run_patched(pool, source, *argv).splitlines()[-1] == "passed"

@@ -1,4 +1,4 @@
-"""Tasks that are hard to end or harm others: stuck in every wait there is, computing, deaf. ``tasks`` has the App."""
+"""Tasks that are hard to stop or harm others: they block, spin or swallow exceptions. The App is in ``tasks``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def exit_process(code: int) -> None:
     os._exit(code)
 
 
-# --- time limits: each notes when it felt its own ---------------------------------------------------------------------
+# --- time limits: each task records when its limit hit ----------------------------------------------------------------
 
 
 @app.task(name="tests.soft", soft_time_limit=0.3)
@@ -59,7 +59,7 @@ def hard(swallow: bool = False) -> str:
 @app.task(name="tests.both", soft_time_limit=0.2, time_limit=0.4)
 def both() -> None:
     began = time.monotonic()
-    while True:  # what the soft limit raises is caught again and again; the hard limit is no Exception
+    while True:  # this swallows the soft limit, but the hard limit is not an Exception
         try:
             time.sleep(30)
         except Exception as exc:
@@ -89,7 +89,7 @@ async def async_hard() -> None:
 
 @app.task(name="tests.blocked")
 def blocked(where: str) -> None:
-    """Waits for ever, in one of the ways there are."""
+    """Block indefinitely in one of the ``WAITS``."""
     began = time.monotonic()
     try:
         WAITS[where]()
@@ -149,7 +149,7 @@ def spin() -> None:
 
 @app.task(name="tests.compute")
 def compute(seconds: float) -> str:
-    """As ``spin``, but it ends, and takes a soft limit."""
+    """Like ``spin``, but return after ``seconds`` or on a soft time limit."""
     note(event="begin")
     until = time.monotonic() + seconds
     try:
@@ -164,7 +164,7 @@ def compute(seconds: float) -> str:
 
 @app.task(name="tests.async_spin")
 async def async_spin() -> None:
-    """As ``spin``, in an asyncio task that the coroutine has started."""
+    """Like ``spin``, but in an asyncio task that the coroutine starts."""
     await asyncio.gather(asyncio.to_thread(str), _spin())
 
 
@@ -180,14 +180,14 @@ async def async_compute(seconds: float) -> str:
 
 @app.task(name="tests.compute_late")
 def compute_late(seconds: float) -> None:
-    """The same after a wait, so that the block does not begin with the task."""
+    """Like ``compute``, but sleep first, so that the loop is not blocked from the start of the task."""
     time.sleep(0.05)
     compute.run(seconds)
 
 
 @app.task(name="tests.wait_in_c")
 def wait_in_c(seconds: float) -> None:
-    """Wait in a system call that no green thread library knows of."""
+    """Block in a system call that neither gevent nor eventlet patches."""
     note(event="begin")
     ctypes.CDLL(None).usleep(int(seconds * 1e6))
     note(event="end")
@@ -195,14 +195,14 @@ def wait_in_c(seconds: float) -> None:
 
 @app.task(name="tests.compute_in_c")
 def compute_in_c(seconds: float) -> None:
-    """Keep the interpreter: all of this loop is in C, so no other thread gets its turn."""
+    """Hold the GIL: the whole loop runs in C, so no other thread can run."""
     note(event="begin")
     until = time.monotonic() + seconds
     next(filter(until.__le__, iter(time.monotonic, None)))
     note(event="end")
 
 
-# --- tasks that do not end --------------------------------------------------------------------------------------------
+# --- tasks that do not stop -------------------------------------------------------------------------------------------
 
 
 @app.task(name="tests.stubborn")
@@ -212,12 +212,12 @@ def stubborn() -> None:
         try:
             time.sleep(0.1)
         except BaseException:
-            pass  # on purpose: the worker has to end all the same
+            pass  # on purpose: the worker must exit anyway
 
 
 @app.task(name="tests.swallow")
 def swallow(until: str, *, computes: bool = False) -> None:
-    """Go on whatever is raised in it, until there is a file called ``until``."""
+    """Swallow every exception until the file ``until`` exists."""
     note(event="begin")
     while True:
         try:
@@ -243,7 +243,7 @@ def kills() -> None:
 
 @app.task(name="tests.census")
 def census() -> dict[str, Any]:
-    """What has piled up in the process."""
+    """Count the live greenlets and open files of the process, to detect leaks."""
     gc.collect()
     greenlets = sum(isinstance(each, greenlet) and not each.dead for each in gc.get_objects())
     found = {"greenlets": greenlets, "files": len(list(Path("/proc/self/fd").iterdir()))}

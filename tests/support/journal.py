@@ -1,4 +1,4 @@
-"""What tasks under test did: each appends a line to the file that TASK_JOURNAL names, the test reads it."""
+"""A record of what tasks did. Tasks append lines to the file named by TASK_JOURNAL, and the test reads them."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ VARIABLE = "TASK_JOURNAL"
 
 
 def note(**what: Any) -> None:
-    """One line, appended in one write, so that many tasks and processes can share the file.
+    """Append one line in a single write, so that many tasks and processes can share the file.
 
-    The task's id, name and retries are in it, and ``at``, the wall clock.
+    The line includes the task's id, name and retries, and the wall-clock time as ``at``.
     """
     context = worker_context()
     line = {"id": context.id, "task": context.task, "retries": context.retries} if context else {}
@@ -27,7 +27,7 @@ def note(**what: Any) -> None:
 
 
 class Journal:
-    """The file, as the test reads it. ``environ`` is what the worker needs to write it."""
+    """The test's view of the file. Pass ``environ`` to the worker so that its tasks write there."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -39,9 +39,9 @@ class Journal:
         return {VARIABLE: str(self.path)}
 
     def lines(self) -> list[dict[str, Any]]:
-        """Everything noted so far, in order. A line that is being written does not count yet.
+        """Return all complete lines so far, in order.
 
-        Tests ask again and again, so what was read before is not read anew.
+        Tests poll this, so only new data is read and parsed.
         """
         if self.path.exists():
             with self.path.open("rb") as file:
@@ -53,6 +53,6 @@ class Journal:
         return self._lines.copy()
 
     def of(self, *ids: str) -> list[dict[str, Any]]:
-        """The lines of the tasks with these ids."""
+        """Return the lines of the tasks with these ids."""
         wanted = set(ids)
         return [line for line in self.lines() if line.get("id") in wanted]

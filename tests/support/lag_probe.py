@@ -1,11 +1,10 @@
-"""How late a worker's loop is through its own doing, on a machine that is busy with other things.
+"""Measures the event-loop lag that a worker causes itself, on a machine that is busy with other work.
 
-A green thread sleeps, as a task would, and looks how late it was woken. Subtracted is the time in which the loop's
-thread was ready to run and had no core. The kernel counts it (second figure of /proc/PID/task/TID/schedstat,
-nanoseconds).
+A green thread sleeps, as a task would, and measures how late it wakes up. It subtracts the time that the loop's thread
+spent waiting for a CPU, which the kernel reports in nanoseconds in the second field of /proc/PID/task/TID/schedstat.
 
-A native thread that asks the loop would measure itself: beside a task that computes, it waits 5 ms for the interpreter
-after each of its own system calls.
+Probing from a native thread would measure the probe: next to a CPU-bound task, it waits 5 ms for the GIL after each of
+its own system calls.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from pathlib import Path
 
 from greenworker.green.base import Library
 
-INTERVAL = 0.05  # seconds of one sleep
+INTERVAL = 0.05  # seconds per sleep
 
 
 class LagProbe:
-    """Made in the thread whose loop it watches. ``late`` grows by one figure (seconds) each time."""
+    """Appends each lag, in seconds, to ``late``. Create it in the thread whose loop it should watch."""
 
     def __init__(self, library: Library) -> None:
         self.late: list[float] = []
@@ -36,5 +35,5 @@ class LagProbe:
 
 
 def core_wait(thread: int) -> float:
-    """Seconds that a thread of this process was ready to run and had no core."""
+    """Return the seconds that a thread of this process has spent waiting for a CPU."""
     return int(Path(f"/proc/self/task/{thread}/schedstat").read_text().split()[1]) / 1e9

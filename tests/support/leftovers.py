@@ -1,4 +1,4 @@
-"""What there is on a broker, to see whether something stays there that should not."""
+"""Lists what exists on a broker, to detect leaked queues and keys."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ import redis
 
 
 def leftovers(request: pytest.FixtureRequest, url: str, *, lasting: bool = False) -> Callable[[], set[str]]:
-    """Tells the names of a virtual host's queues, or a Redis database's keys; ``lasting``: those that do not expire."""
-    place = url.rpartition("/")[2]
+    """Return a function that lists a virtual host's queues or a Redis database's keys. ``lasting`` omits keys with a
+    TTL.
+    """
+    vhost = url.rpartition("/")[2]
     if url.startswith("amqp"):
         server = request.getfixturevalue("rabbitmq_session")
-        names = f'[binary_to_list(element(4, amqqueue:get_name(Q))) || Q <- rabbit_amqqueue:list(<<"{place}">>)].'
+        names = f'[binary_to_list(element(4, amqqueue:get_name(Q))) || Q <- rabbit_amqqueue:list(<<"{vhost}">>)].'
         return lambda: set(json.loads(server.evaluate(names)))
     client = redis.Redis.from_url(url)
     return lambda: {key.decode() for key in client.scan_iter() if not lasting or client.ttl(key) == -1}

@@ -1,6 +1,6 @@
-"""The App of the load tests, which measure memory: tasks that do next to nothing, and no import that they do not need.
+"""The App for load tests, which measure memory. Its tasks do almost nothing, and it imports only what they need.
 
-Each leaves a line in the file TASK_JOURNAL, in one write: its place in the file tells when.
+Each task appends a line to the file TASK_JOURNAL in a single write, so the order of the lines is the order in time.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ def leave_mark_limited(text: str) -> None:
 
 @app.task(name="tests.mark_later", ignore_result=True)
 def leave_mark_later(text: str) -> None:
-    """Ends when the loop is back in its wait, where only a wake-up brings it to the ack."""
+    """Finish after the loop has gone back to waiting, so that only a wakeup makes it send the ack."""
     time.sleep(0.002)
     mark(text)
 
 
 @app.task(name="tests.mark_id", ignore_result=True, bind=True)
 def leave_id(self: Any) -> None:
-    """Its id, and the wall clock."""
+    """Record the task id and the wall-clock time."""
     mark(self.request.id, time.time())
 
 
 @app.task(name="tests.mark_latency", ignore_result=True)
 def leave_latency(sent_at: float) -> None:
-    """Seconds since ``sent_at`` of the monotonic clock, which the whole machine shares."""
+    """Record the seconds since ``sent_at`` on the monotonic clock, which all processes share."""
     mark(time.monotonic() - sent_at)
 
 
 @app.task(name="tests.compute", ignore_result=True)
 def compute(number: int, sent_at: float) -> None:
-    """Leaves ``number``, the seconds since ``sent_at``, as above, and the process; then computes for a millisecond."""
+    """Record ``number``, the seconds since ``sent_at`` and the pid, then use the CPU for a millisecond."""
     mark(number, time.monotonic() - sent_at, os.getpid())
     until = time.thread_time() + 0.001
     while time.thread_time() < until:
@@ -61,10 +61,10 @@ def compute(number: int, sent_at: float) -> None:
 
 @app.task(name="tests.sleep_until_released", ignore_result=True)
 def sleep_until_released(number: int) -> None:
-    """Asleep, and not in a wait for the release itself, which would be cheaper or dearer than a sleep."""
+    """Sleep in a loop until released. Waiting on the event would not cost the same as a sleep."""
     mark("begin", number)
     while not released.is_set():
-        time.sleep(3.0)  # each second, 10,000 of them would take a third of a core
+        time.sleep(3.0)  # waking every second, 10,000 of these would use a third of a core
     mark("end", number)
 
 
@@ -81,7 +81,7 @@ def release() -> None:
 
 @app.task(name="tests.fetch", ignore_result=True)
 def fetch(seconds: float) -> None:
-    """What most tasks do: a little work, a wait, a little work."""
+    """Imitate a typical task: a little work, a wait, and a little more work."""
     sum(range(2000))
     time.sleep(seconds)
     sum(range(2000))

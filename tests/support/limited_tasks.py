@@ -1,4 +1,4 @@
-"""The app of the tests of limits that workers share. Each task notes when it begins and ends."""
+"""The App for tests of cluster-wide limits. Each task records when it starts and finishes."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def steady() -> None:
 
 @app.task(name="limits.free", ignore_result=True)
 def free(sent_at: float) -> None:
-    """Notes how long it waited."""
+    """Record how long the task waited."""
     note(waited=time.time() - sent_at)
 
 
 @app.task(name="limits.for_tenant", max_running="2 per header tenant", running_scope="cluster", ignore_result=True)
 def for_tenant(tenant: str, number: int, seconds: float | None, sent_at: float = 0.0) -> None:
-    """Takes ``seconds``; None: until the test releases ``tenant``."""
+    """Sleep for ``seconds`` or, if that is None, until the test releases ``tenant``."""
     note(begins=True, tenant=tenant, number=number, waited=time.time() - sent_at)
     if seconds is None:
         wait_until_released(tenant)
@@ -49,7 +49,7 @@ def for_tenant(tenant: str, number: int, seconds: float | None, sent_at: float =
     ignore_result=True,
 )
 def troubled(self: Any, tenant: str, number: int, trouble: str) -> None:
-    """Is done at the first or the second try."""
+    """Run into ``trouble``, and finish on the first or second try."""
     is_first = not (self.request.retries or self.request.delivery_info["redelivered"])
     runs_again = is_first and trouble in {"retry", "requeue"}
     what = {"tenant": tenant, "number": number, "pid": os.getpid()}
@@ -73,7 +73,7 @@ def here(tenant: str, number: int, seconds: float) -> None:
 
 @app.task(name="limits.endless", max_running=1, time_limit=0.3, ignore_result=True)
 def endless(is_endless: bool) -> None:
-    """Computes on, whatever is thrown into it."""
+    """Spin forever if ``is_endless``, swallowing every exception."""
     note(is_endless=is_endless)
     while is_endless:
         with contextlib.suppress(BaseException):
@@ -89,7 +89,7 @@ def deadly() -> None:
 
 @app.task(name="limits.once", unique="by args for 1h")
 def once(what: str, held: bool = True) -> str:
-    """Ends when the test allows it, if ``held``."""
+    """Block until the test releases ``what``, if ``held``."""
     note(what=what)
     if held:
         wait_until_released(what)
@@ -101,5 +101,5 @@ def wait_until_released(what: str) -> None:
 
 
 def release_file(journal: str | Path, what: str) -> Path:
-    """The file whose coming lets the tasks end that wait for ``what``."""
+    """Return the file whose creation releases the tasks that wait for ``what``."""
     return Path(f"{journal}.{what}")

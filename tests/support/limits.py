@@ -1,4 +1,4 @@
-"""The scene of tests of limits that workers share: the App that has the limits sends, and side queues are looked at."""
+"""The scene for tests of cluster-wide limits. It sends through the App that defines them, and inspects side queues."""
 
 from __future__ import annotations
 
@@ -20,35 +20,35 @@ Line = Mapping[str, Any]
 
 
 class LimitScene(Scene):
-    """``app`` sends to the workers while the scene is open."""
+    """A scene in which ``app`` sends to the workers."""
 
     app = app
 
     def lines(self, **what: Any) -> list[Line]:
-        """What tasks have noted so far, and ``what`` is true of."""
+        """Return the journal lines whose fields match ``what``."""
         return [line for line in self.journal.lines() if all(line.get(key) == value for key, value in what.items())]
 
     def release(self, what: str) -> None:
-        """Let tasks end: ``limits.once`` of this argument, or ``limits.for_tenant`` of this tenant."""
+        """Release the ``limits.once`` tasks with this argument, or the ``limits.for_tenant`` tasks of this tenant."""
         release_file(self.journal.path, what).touch()
 
     def side_queue(self, tenant: str, task: str = "limits.for_tenant") -> str:
-        """Where messages of ``task`` for ``tenant`` wait; the places that they wait for have the same name."""
+        """Return the name of the side queue of ``task`` for ``tenant``, which is also the name of its permits."""
         limit = limits_of(self.app.tasks[task]).max_running
         assert limit is not None
         return SideQueue("celery", task, limit.key.of(task, (), {}, {"tenant": tenant})).name
 
     def waiting_aside(self, tenant: str, task: str = "limits.for_tenant") -> int:
-        """How many messages for ``tenant`` wait in its side queue."""
+        """Return the number of messages in the side queue of ``tenant``."""
         try:
             return self.waiting(self.side_queue(tenant, task))
         except amqp.NotFound:
-            return 0  # it is made when the first message is put aside
+            return 0  # the queue is only created when the first message is deferred
 
     def send_for(
         self, tenant: str, numbers: Sequence[int], seconds: float | None, task: str = "limits.for_tenant"
     ) -> None:
-        """One call of ``task`` for each number, in order."""
+        """Send ``task`` once for each number, in order."""
         headers = {"headers": {"tenant": tenant}}
         self.app.bulk((task, (tenant, number, seconds), {}, headers) for number in numbers)
 
@@ -64,9 +64,9 @@ def open_limit_scene(
     results: str | None = None,
     lease_timeout: str = "60s",
 ) -> Iterator[LimitScene]:
-    """With all workers started. Results are beside SQLite's broker, else in Redis.
+    """Open a scene and start all its workers. Results go to SQLite if that is the broker, and to Redis otherwise.
 
-    ``url`` and ``results`` are those of a test's own servers, where it has some.
+    Pass ``url`` and ``results`` if the test has its own servers.
     """
     scene = LimitScene(
         folder,
@@ -84,9 +84,9 @@ def open_limit_scene(
 
 
 def most_at_once(lines: Sequence[Line]) -> int:
-    """How many ran at the same time, of lines that tell of a begin or an end, in order."""
-    running = most = 0
+    """Return the peak concurrency, given the journal lines of task starts and ends, in order."""
+    running = peak = 0
     for line in lines:
         running += 1 if line["begins"] else -1
-        most = max(most, running)
-    return most
+        peak = max(peak, running)
+    return peak

@@ -1,18 +1,18 @@
-"""Does what a page of the manual says: its blocks of code, in order and as printed, in a folder of their own.
+"""Runs the code blocks of a page of the manual, in order and as printed, in a separate folder.
 
-What becomes of a block depends on its language, and on the file that its first line may name:
+How a block is handled depends on its language, and on whether its first line names a file:
 
 * ``# shop/tasks.py`` or ``# shop.ini`` in the first line: the block is written to that file, or appended to it if
-  ``, continued`` follows the name. Workers that run are started again, as the manual tells its readers.
-* ``python``: a program that must end with exit code 0. ``pycon``: a session whose output is compared.
-* ``sh``: a script that must end with exit code 0. ``console``: commands after ``$``, whose output is compared if
-  any is shown. A worker goes on until the end of the page, or until the next block that starts one.
+  ``, continued`` follows the name. Running workers are restarted, as the manual tells readers to do.
+* ``python``: a program that must exit with 0. ``pycon``: a session whose output is compared.
+* ``sh``: a script that must exit with 0. ``console``: commands after ``$``, whose output is compared if any is
+  shown. A worker keeps running until the end of the page, or until the next block that starts one.
 * ``ini``: settings that ``greenworker check-config`` must accept.
 
-Above a block that cannot be run here stands a comment, which readers don't see: ``<!-- not run: REASON -->``.
+To skip a block that cannot be run here, put a hidden comment above it: ``<!-- not run: REASON -->``.
 
-Where output is compared, ``...`` stands for anything, and white space, times, ids and the host's name may differ. URLs
-of brokers and of ``example.org`` are replaced by those of the test's own servers.
+When output is compared, ``...`` matches anything, and whitespace, times, ids and the host name may differ. URLs of
+brokers and of ``example.org`` are replaced with those of the test's own servers.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ VARYING = {
     rf"\b({re.escape(socket.gethostname())}|HOST|host1)\b": "HOST",
 }
 COMMAND_TIMEOUT = 30.0
-READY = "@HOST ready"  # what a worker prints
+READY = "@HOST ready"  # printed by a worker
 
 
 @dataclass(frozen=True)
 class Block:
-    """One block of code, with the line that it begins in."""
+    """A code block and the number of its first line."""
 
     line: int
     language: str
@@ -66,7 +66,7 @@ class Block:
 
 
 def blocks(page: Path) -> Iterator[Block]:
-    """All blocks of a page, in order."""
+    """Yield the blocks of a page, in order."""
     text = page.read_text()
     for found in BLOCK.finditer(text):
         line = text.count("\n", 0, found.start("text"))
@@ -74,7 +74,7 @@ def blocks(page: Path) -> Iterator[Block]:
 
 
 def same_output(shown: str, printed: str) -> bool:
-    """Whether the output that a page shows is what was printed."""
+    """Return whether the output shown on a page matches the actual output."""
     pattern = ".*".join(re.escape(part.strip()) for part in _comparable(shown).split("..."))
     return re.fullmatch(pattern, _comparable(printed)) is not None
 
@@ -86,7 +86,7 @@ def _comparable(output: str) -> str:
 
 
 class Running:
-    """A command on a terminal of its own, and what it has printed."""
+    """A command that runs in its own pseudo-terminal, and its output."""
 
     def __init__(self, command: str, folder: Path, environ: Mapping[str, str]) -> None:
         self.command = command
@@ -109,13 +109,15 @@ class Running:
         while True:
             try:
                 read = os.read(self._terminal, 65_536)
-            except OSError:  # how Linux says that nobody has the terminal's other end any more
+            except OSError:  # Linux raises EIO once the other end of the terminal is closed
                 break
             self.output += read.decode(errors="replace")
         os.close(self._terminal)
 
     def wait_for(self, shown: str) -> None:
-        """Until it has printed what the page shows. Threads print in any order, so each part between ``...`` counts."""
+        """Wait for the output that the page shows. Threads print in any order, so parts between ``...`` match
+        separately.
+        """
         parts = [_comparable(part) for part in shown.split("...")]
         deadline = time.monotonic() + COMMAND_TIMEOUT
         while not all(part in _comparable(self.output) for part in parts):
@@ -124,7 +126,7 @@ class Running:
             time.sleep(0.02)
 
     def end(self, signal_number: int | None = None) -> int:
-        """Wait until it has ended, after a signal if one is given; returns the exit code. One that hangs is killed."""
+        """Send the signal, if given, wait for the command and return its exit code. Kill it if it hangs."""
         if signal_number and self._process.poll() is None:
             self._process.send_signal(signal_number)
         try:
@@ -141,7 +143,7 @@ class Running:
 
 @dataclass
 class Reader:
-    """Somebody who does what a page says. ``url_of`` gives the URL of a server of that kind: see URLS."""
+    """A reader who follows the instructions on a page. ``url_of`` returns the URL for each kind of server in URLS."""
 
     folder: Path
     url_of: Callable[[str], str]
@@ -157,7 +159,7 @@ class Reader:
         return {**ours, "PATH": binaries, **home, **terminal}
 
     def follow(self, page: Path) -> None:
-        """Do all that the page says."""
+        """Run every block of the page."""
         try:
             for block in blocks(page):
                 try:
@@ -165,7 +167,7 @@ class Reader:
                 except AssertionError as error:
                     raise AssertionError(f"{page}:{block.line}: {error}") from None
         finally:
-            self._end_servers()
+            self._stop_servers()
 
     def _do(self, block: Block) -> None:
         if block.excuse:
@@ -184,7 +186,7 @@ class Reader:
         if block.language == "console":
             self._type_in(text)
             return
-        self._renew_servers()
+        self._restart_servers()
         script = self.folder / "block.txt"
         script.write_text(text)
         commands = {
@@ -201,33 +203,33 @@ class Reader:
             raise run.failure("exit code 0")
 
     def _type_in(self, text: str) -> None:
-        """Each command after a ``$``, whose output is what follows it."""
+        """Run each command after a ``$``, and compare its output with the lines that follow it."""
         commands = re.findall(r"^\$ (.*(?:\\\n.*)*)\n((?:(?!\$ ).*\n)*)", text, re.M)
         assert commands, "expected a command after $"
         if any(SERVER.match(command) for command, _ in commands):
-            self._end_servers()
+            self._stop_servers()
         for command, shown in commands:
             if SERVER.match(command):
                 self._servers.append(Running(command, self.folder, self.environ))
                 self._servers[-1].wait_for(shown or READY)
                 continue
-            self._renew_servers()
+            self._restart_servers()
             run = Running(command, self.folder, self.environ)
             if run.end() != 0 or (shown and not same_output(shown, run.output)):
                 raise run.failure(f"{shown}with exit code 0")
 
-    def _renew_servers(self) -> None:
-        """Start those anew whose files may have changed."""
+    def _restart_servers(self) -> None:
+        """Restart the servers if their files may have changed."""
         if self._stale and self._servers:
             commands = [server.command for server in self._servers]
-            self._end_servers()
+            self._stop_servers()
             self._servers = [Running(command, self.folder, self.environ) for command in commands]
             for server in self._servers:
                 server.wait_for(READY)
         self._stale = False
 
-    def _end_servers(self) -> None:
+    def _stop_servers(self) -> None:
         servers, self._servers, self._stale = self._servers, [], False
         codes = {server.command: server.end(signal.SIGQUIT) for server in servers}
-        in_order = {0, EXIT_PUT_BACK, -signal.SIGQUIT}  # the last one: it was told to reload, and has just begun anew
-        assert {*codes.values()} <= in_order, f"expected workers to end in order, got exit codes {codes}"
+        clean = {0, EXIT_PUT_BACK, -signal.SIGQUIT}  # SIGQUIT kills one that has just re-executed to reload
+        assert {*codes.values()} <= clean, f"expected workers to exit cleanly, got exit codes {codes}"

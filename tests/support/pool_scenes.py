@@ -1,4 +1,4 @@
-"""What scenes in a patched process need to drive a pool: imported there, by ``run_patched`` sources."""
+"""Helpers for the programs that drive a pool in a patched process."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from greenworker.worker.pool import make_pool
 
 
 def started_pool(name: str, size: int, *, reuse: bool = True) -> Pool:
-    """A pool of that name, started."""
+    """Create and start the pool called ``name``."""
     pool = make_pool(name, library(name), size, reuse=reuse, wake=lambda: None)
     pool.start()
     return pool
 
 
 class Gate:
-    """A job body that waits to be let through; knows how many wait in it."""
+    """A job that blocks until the gate is opened. ``inside`` counts the jobs that are blocked."""
 
     def __init__(self) -> None:
         self._open = threading.Event()
@@ -31,5 +31,5 @@ class Gate:
             self.inside -= 1
 
     def open(self) -> None:
-        """Let all through, now and later."""
+        """Release all current and future jobs."""
         self._open.set()

@@ -1,8 +1,7 @@
-"""Plays random schedules against a pool in a patched process.
+"""Runs random schedules against a pool in a patched process: ``python -m tests.support.pool_schedules POOL EXAMPLES``.
 
-``python -m tests.support.pool_schedules POOL EXAMPLES``. Every job knows which exceptions were meant for it. The rules,
-whatever the schedule: a job gets only its own exceptions; every job that began ended; every other one was cancelled; no
-slot is lost.
+These invariants must hold for any schedule: a job receives only the exceptions thrown at it, every job that started has
+finished, every other job was cancelled, and no slot is lost.
 """
 
 from __future__ import annotations
@@ -39,15 +38,15 @@ ACTIONS = st.one_of(
 
 
 class Soft(SoftTimeLimitExceeded):
-    """A soft limit that knows whom it is meant for."""
+    """A soft time limit thrown by the schedule."""
 
 
 class Hard(StopTask):
-    """A hard one."""
+    """A hard time limit thrown by the schedule."""
 
 
 class ScheduledJob:
-    """One job; ``got`` is everything that was raised in it, ``began`` and ``ended`` count."""
+    """A job. ``got`` collects the exceptions raised in it, and ``began`` and ``ended`` are counters."""
 
     def __init__(self, body: str) -> None:
         self.body = body
@@ -59,7 +58,7 @@ class ScheduledJob:
     def __call__(self, run: Run) -> None:
         self.began += 1
         try:
-            time.sleep(0)  # as the executor may, before and after the body: nothing may be raised here
+            time.sleep(0)  # the executor may yield before and after the body, and nothing may be raised there
             self._interruptible(run)
             time.sleep(0)
         except (Soft, Hard) as exc:
@@ -90,13 +89,13 @@ class ScheduledJob:
         elif self.body == "stubborn":
             try:
                 time.sleep(0.01)
-            except Soft as exc:  # catches the soft limit and goes on, as tasks may
+            except Soft as exc:  # catch the soft limit and continue, as tasks may
                 self.got.append(exc)
                 time.sleep(2 * TICK)
 
 
 class StrayRecords(logging.Handler):
-    """Keeps what the pool logs about anything but the jobs that exit on purpose."""
+    """Collects the pool's log records, except those about jobs that exit on purpose."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -111,7 +110,7 @@ STRAY = StrayRecords()
 
 
 class Schedule:
-    """One pool and what is done to it."""
+    """A pool and the actions applied to it."""
 
     def __init__(self, size: int, reuse: bool) -> None:
         pool = started_pool(POOL, size, reuse=reuse)
@@ -168,7 +167,7 @@ class Schedule:
         assert not self.pool._slots
 
     def check_slots(self) -> None:
-        """As many jobs as the pool has slots run at once, and not one more."""
+        """Check that exactly as many jobs run concurrently as the pool has slots."""
         size, together = self.pool.size, []
 
         def job(run: Run) -> None:

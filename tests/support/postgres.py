@@ -1,4 +1,4 @@
-"""A private PostgreSQL for tests: its own port, user and data folder, and a small number of connections."""
+"""A private PostgreSQL for tests, with its own port, user and data folder, and a low connection limit."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ import psycopg2
 
 from tests.support.rabbitmq import free_port
 
-RESERVED = 3  # connections that only the superuser gets: the test looks on through them
+RESERVED = 3  # connections reserved for the superuser, which the test uses to inspect the server
 START_TIMEOUT = 60.0
 USER, DATABASE = "shop", "shop"
 
 
 def _binaries() -> Path | None:
-    """Debian keeps one folder a version, and none of them in the PATH."""
+    """Find the newest binaries. Debian has one folder per version, and none is on the PATH."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     return found[-1].parent if found else None
 
 
 def missing() -> str | None:
-    """Why no PostgreSQL can be started here, or None."""
+    """Return why PostgreSQL cannot be started on this machine, or None."""
     if _binaries() is None:
         return "no postgresql here (apt-get install postgresql)"
     return None
 
 
 class Postgres:
-    """One server, that gives ``connections`` to the user ``shop`` and refuses the next one."""
+    """A server that allows the user ``shop`` at most ``connections`` connections."""
 
     def __init__(self, connections: int) -> None:
         binaries = _binaries()
@@ -41,7 +41,7 @@ class Postgres:
         self._binaries = binaries
         self.connections = connections
         self.port = free_port()
-        # Not below pytest's folder, which only its own user may enter: PostgreSQL refuses to run as root.
+        # PostgreSQL refuses to run as root, and other users cannot enter pytest's folder.
         self._folder = Path(tempfile.mkdtemp(prefix="greenworker-postgres-"))
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -50,11 +50,11 @@ class Postgres:
 
     @property
     def log(self) -> str:
-        """What the server wrote; a refused connection is in it."""
+        """The server's log, which includes refused connections."""
         return (self._folder / "log").read_text(errors="replace")
 
     def execute(self, statement: str, database: str = DATABASE) -> list[tuple[Any, ...]]:
-        """Run one statement as the superuser; returns its rows."""
+        """Run one statement as the superuser and return its rows."""
         connection = psycopg2.connect(host="127.0.0.1", port=self.port, user="postgres", dbname=database)
         connection.autocommit = True
         try:
@@ -92,7 +92,7 @@ class Postgres:
         command = ["postgres", "-D", str(data), "-p", str(self.port), "-k", "", "-h", "127.0.0.1", "-F"]
         command += ["-c", f"max_connections={self.connections + RESERVED}"]
         command += ["-c", f"superuser_reserved_connections={RESERVED}"]
-        # A query whose client is gone ends then, and not when it is done: see docs/connections.md.
+        # Cancel a query as soon as its client disconnects: see docs/connections.md.
         command += ["-c", "client_connection_check_interval=100ms"]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -103,7 +103,7 @@ class Postgres:
         self.execute(f"CREATE DATABASE {DATABASE} OWNER {USER}", "postgres")
 
     def _as_its_user(self, command: list[str]) -> list[str]:
-        """``command``, from our binaries, which must not outlive a test run that was killed."""
+        """Wrap ``command`` so that it runs as a non-root user and dies if the test run is killed."""
         who = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.geteuid() == 0 else []
         return ["setpriv", *who, "--pdeathsig", "KILL", str(self._binaries / command[0]), *command[1:]]
 

@@ -1,4 +1,4 @@
-"""A TCP proxy that stands between a client and a broker and can cut, freeze and resume what goes through it."""
+"""A TCP proxy between a client and a broker, which can cut, freeze and resume connections."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _RESET = struct.pack("ii", 1, 0)  # SO_LINGER on, 0 s: close() sends RST
 
 
 class Proxy:
-    """Listens on ``port`` of 127.0.0.1 (0: a free one) and passes everything on to ``target_port`` there."""
+    """Forwards ``port`` of 127.0.0.1 (0 picks a free one) to ``target_port`` on the same address."""
 
     def __init__(self, target_port: int, port: int = 0) -> None:
-        self.target_port = target_port  # of connections from now on
+        self.target_port = target_port  # a change applies to new connections
         self._listener = socket.create_server(("127.0.0.1", port))
         self.port = int(self._listener.getsockname()[1])
         self._flowing = threading.Event()
@@ -26,7 +26,7 @@ class Proxy:
         self._sockets: set[socket.socket] = set()
         self._refusing = False
         self.accepted = 0  # connections so far
-        # Chunks so far, in both directions; to be compared with an earlier number.
+        # Chunks received and forwarded, in both directions. Compare them with an earlier reading.
         self.taken = 0
         self.passed_on = 0
         self._acceptor = threading.Thread(target=self._accept, daemon=True)
@@ -41,26 +41,26 @@ class Proxy:
         self.close()
 
     def freeze(self) -> None:
-        """Pass nothing on, in neither direction; connections stay open, new ones are taken and frozen too."""
+        """Stop forwarding in both directions. Connections stay open, and new ones are accepted and frozen too."""
         self._flowing.clear()
 
     def resume(self) -> None:
-        """Pass on again, with what came meanwhile first."""
+        """Resume forwarding, starting with the data that arrived while frozen."""
         self._flowing.set()
 
     def cut(self) -> None:
-        """Reset all connections. New ones are taken, unless ``refuse`` was called."""
+        """Reset all connections. New ones are still accepted, unless ``refuse`` was called."""
         with self._lock:
             sockets, self._sockets = self._sockets, set()
         for end in sockets:
             _reset(end)
 
     def refuse(self, refusing: bool = True) -> None:
-        """Reset new connections as soon as they come (True), or take them again (False)."""
+        """Reset new connections immediately (True), or accept them again (False)."""
         self._refusing = refusing
 
     def close(self) -> None:
-        """Stop listening and cut everything. Harmless twice."""
+        """Stop listening and cut all connections. Idempotent."""
         try:
             self._listener.shutdown(socket.SHUT_RDWR)  # close() alone would leave accept() waiting
         except OSError:
@@ -89,9 +89,9 @@ class Proxy:
             with self._lock:
                 self._sockets |= {client, server}
             for source, sink in ((client, server), (server, client)):
-                threading.Thread(target=self._pass_on, args=(source, sink), daemon=True).start()
+                threading.Thread(target=self._forward, args=(source, sink), daemon=True).start()
 
-    def _pass_on(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         try:
             while chunk := source.recv(CHUNK_BYTES):
                 self.taken += 1
@@ -100,7 +100,7 @@ class Proxy:
                 self.passed_on += 1
             sink.shutdown(socket.SHUT_WR)
         except OSError:
-            pass  # cut, or one end hung up: the other direction's thread, or close(), does the rest
+            pass  # cut or disconnected: the other direction's thread, or close(), cleans up
 
 
 def _reset(end: socket.socket) -> None:
@@ -108,5 +108,5 @@ def _reset(end: socket.socket) -> None:
         end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         end.shutdown(socket.SHUT_RD)  # wakes the thread that reads it
     except OSError:
-        pass  # the peer was faster
+        pass  # the peer closed it first
     end.close()

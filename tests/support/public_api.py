@@ -1,7 +1,6 @@
-"""Lists greenworker's public interface, one subject on each line: ``SUBJECT: ITEM ITEM ...``.
+"""Lists greenworker's public interface, one subject per line: ``SUBJECT: ITEM ITEM ...``.
 
-``python -m tests.support.public_api`` adds what is new to the snapshot, and never removes anything from it. Run it for
-each release.
+``python -m tests.support.public_api`` adds new entries to the snapshot and never removes any. Run it for each release.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ Entry = tuple[str, str]  # a subject, and one of its items
 
 
 def entries() -> set[Entry]:
-    """The interface as it is now."""
+    """Return the current interface."""
     return {*_python(), *_app(), *_fixtures(), *_commands(), *_settings(), *_exit_codes(), *_routes(), *_metrics()}
 
 
 def read_snapshot() -> set[Entry]:
-    """The interface of all releases."""
+    """Return the interface of all releases so far."""
     lines = (line.partition(": ") for line in SNAPSHOT.read_text().splitlines())
     return {(subject, item) for subject, _, items in lines for item in items.split()}
 
@@ -51,7 +50,7 @@ def write_snapshot(found: Iterable[Entry]) -> None:
 
 
 def _python() -> Iterator[Entry]:
-    """The public modules, what the manual imports, and what it imported in earlier releases."""
+    """Yield the names in the public modules, and those that the manual imports now or did in earlier releases."""
     paths = {*NOT_SHOWN_AS_IMPORTS}
     for module in (importlib.import_module(f"greenworker{name}") for name in MODULES):
         own = [name for name, value in vars(module).items() if _is_own(name, value, module.__name__)]
@@ -77,7 +76,7 @@ def _is_own(name: str, value: Any, module: str) -> bool:
 
 
 def _details(path: str, value: Any) -> Iterator[Entry]:
-    """The parameters of a function; the members of a class, and their parameters. Positions count from 0."""
+    """Yield a function's parameters, or a class's members and their parameters. Positions start at 0."""
     if inspect.isclass(value):
         own = [base for base in value.__mro__ if base.__module__.startswith("greenworker")]
         if issubclass(value, BaseException):
@@ -99,7 +98,7 @@ def _details(path: str, value: Any) -> Iterator[Entry]:
 
 
 def _app() -> Iterator[Entry]:
-    """What users reach through an App, without importing it."""
+    """Yield the API that users reach through an App rather than by import."""
     yield from (("options of tasks", name) for name in TaskOptions.__annotations__)
     yield from (("options of calls", name) for name in SendOptions.__annotations__)
     with greenworker.App("public", settings=Settings(), set_as_current=False) as app:
@@ -139,7 +138,7 @@ def _exit_codes() -> Iterator[Entry]:
 
 
 def _routes() -> Iterator[Entry]:
-    """The server lists them in its answer to an unknown path."""
+    """Yield the HTTP routes, which the server lists in its response to an unknown path."""
     from greenworker.supervisor.web.routes import Site
     from greenworker.supervisor.web.server import BadRequestError, Request
 

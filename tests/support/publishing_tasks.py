@@ -1,6 +1,6 @@
-"""Tasks that publish, in a Celery project (``celery``) and in greenworker's own App (``app``).
+"""Tasks that publish, for a Celery project (``celery``) and for greenworker's own App (``app``).
 
-Those with a ``gate`` wait for that file to exist before they publish, so that a test can take the broker away first.
+Tasks with a ``gate`` wait for that file before they publish, so that a test can stop the broker first.
 """
 
 import json
@@ -63,7 +63,7 @@ def define(app):
 
     @app.task(name="shop.compute", bind=True)
     def compute(self, gate):
-        """Keeps the event loop busy in pieces of 20 ms until the gate opens."""
+        """Block the event loop for 20 ms at a time until the gate opens."""
         record(self, "computing")
         while not Path(gate).exists():
             end = time.monotonic() + 0.02
@@ -128,7 +128,7 @@ def retry_then_fail(self):
     try:
         raise self.retry(countdown=0)
     finally:
-        time.sleep(0.3)  # long enough for the retry to end first, if it was published already
+        time.sleep(0.3)  # long enough for the retry to finish first, if it was already published
 
 
 @celery.task(name="shop.unsendable_retry", bind=True)

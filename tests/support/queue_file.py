@@ -1,4 +1,4 @@
-"""The embedded broker for tests: envelopes, a source that is pumped until something holds, a file in a folder."""
+"""Helpers for tests of the embedded broker: messages, a manually pumped consumer, and queries on its file."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ QUEUE = QueueSpec("celery")
 
 
 def envelope(body: str | bytes = "[]", headers: dict[str, Any] | None = None, **properties: Any) -> Envelope:
-    """A message as a client would send it."""
+    """Return a message as a client would send it."""
     return Envelope(body, "application/json", "utf-8", headers or {"task": "t"}, {"delivery_mode": 2, **properties})
 
 
 def outgoing(body: str | bytes = "[]", queue: QueueSpec = QUEUE, delay: float = 0.0, **properties: Any) -> Outgoing:
-    """The same on its way to ``queue``."""
+    """Return such a message, addressed to ``queue``."""
     return Outgoing(envelope(body, **properties), queue.name, queue=queue, delay=delay)
 
 
 class Consumer:
-    """A source and what it has delivered, pumped by the test itself."""
+    """A source that the test pumps, and its deliveries."""
 
     def __init__(
         self,
@@ -47,17 +47,17 @@ class Consumer:
         return [delivery.envelope.body for delivery in self.got]
 
     def pump_until(self, condition: Callable[[], bool], timeout: float = 10.0) -> None:
-        """Pump until ``condition`` holds; fails after ``timeout`` seconds."""
+        """Pump until ``condition`` holds. Fail after ``timeout`` seconds."""
         wait_until(condition, timeout, state=lambda: f"{len(self.got)} delivered", step=lambda: self.source.pump(0.2))
 
     def take(self, count: int, timeout: float = 10.0) -> list[Delivery]:
-        """The next ``count`` deliveries."""
+        """Wait for the next ``count`` deliveries, and remove and return them."""
         self.pump_until(lambda: len(self.got) >= count, timeout)
         taken, self.got[:] = self.got[:count], self.got[count:]
         return taken
 
     def settle_down(self) -> None:
-        """Pump as long as there is something to deliver."""
+        """Pump until nothing more is delivered."""
         before = -1
         while before != len(self.got):
             before = len(self.got)
@@ -68,7 +68,7 @@ class Consumer:
 
 
 def publish(path: Path, *messages: Outgoing) -> None:
-    """Publish through a publisher of its own."""
+    """Publish through a temporary publisher."""
     publisher = SqlitePublisher(path)
     try:
         publisher.publish(messages)
@@ -77,7 +77,7 @@ def publish(path: Path, *messages: Outgoing) -> None:
 
 
 def count(path: Path, where: str = "1") -> int:
-    """How many messages are in the file, of those that the SQL condition ``where`` holds for."""
+    """Count the messages in the file that match the SQL condition ``where``."""
     with sqlite3.connect(path) as db:
         found: int = db.execute(f"SELECT count(*) FROM messages WHERE {where}").fetchone()[0]
     db.close()

@@ -1,4 +1,4 @@
-"""A private RabbitMQ for tests: own node name, ports, data folder and cookie, so that tests may kill it."""
+"""A private RabbitMQ with its own node name, ports, data folder and cookie, so that tests can kill it."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ import time
 from functools import cached_property
 from pathlib import Path
 
-# Debian's own wrapper in /usr/sbin insists on /var/lib/rabbitmq. scripts/test-brokers names another release.
+# Debian's wrapper in /usr/sbin insists on /var/lib/rabbitmq. scripts/test-brokers sets this to another release.
 BINARIES = Path(os.environ.get("TEST_RABBITMQ", "/usr/lib/rabbitmq/bin"))
 START_TIMEOUT = 60.0
 STOP_TIMEOUT = 30.0
 CONTROL_TIMEOUT = 60.0
-# Below those that Linux gives to whoever asks for any port: a server that is started later, or again, finds its own
-# still free. In an order of this process's own, since others do the same.
+# These ports are below Linux's ephemeral range, so they are still free when a server starts later or restarts. Each
+# process shuffles them, because other test processes pick from the same range.
 PORTS = itertools.cycle(random.sample(range(10_000, 32_768), k=22_768))
 
 
 def missing() -> str | None:
-    """Why no RabbitMQ can be started here, or None."""
+    """Return why RabbitMQ cannot be started on this machine, or None."""
     if not (BINARIES / "rabbitmq-server").exists():
         return "no rabbitmq-server here (apt-get install rabbitmq-server)"
     return None
 
 
 def free_port() -> int:
-    """A TCP port of 127.0.0.1 that nobody listens on."""
+    """Return an unused TCP port on 127.0.0.1."""
     for port in PORTS:
         with socket.socket() as listener:
             try:
                 listener.bind(("127.0.0.1", port))
             except OSError:
-                continue  # somebody has it
+                continue  # in use
         return port
     raise AssertionError("PORTS never end")
 
 
 class RabbitMQ:
-    """One broker process. ``config`` is added to its rabbitmq.conf; user and password are guest and guest."""
+    """A broker process. ``config`` is appended to its rabbitmq.conf. The user and the password are both guest."""
 
     def __init__(self, folder: Path, config: str = "") -> None:
         self.folder = folder
@@ -74,7 +74,7 @@ class RabbitMQ:
 
     @property
     def pid(self) -> int | None:
-        """The leader of its process group while it runs."""
+        """The leader of its process group, or None if it is not running."""
         return None if self._process is None else self._process.pid
 
     @property
@@ -83,11 +83,11 @@ class RabbitMQ:
         return self.url_of("%2F")
 
     def url_of(self, vhost: str, port: int | None = None) -> str:
-        """The URL of a virtual host; ``port`` where a proxy stands between."""
+        """Return the URL of a virtual host. Pass ``port`` to go through a proxy."""
         return f"amqp://guest:guest@127.0.0.1:{port or self.port}/{vhost}"
 
     def start(self) -> None:
-        """Start it and wait until it takes connections."""
+        """Start the broker and wait until it accepts connections."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._write_files()
         with (self.folder / "output").open("ab") as output:
@@ -103,30 +103,30 @@ class RabbitMQ:
         self._wait_until_ready(time.monotonic() + START_TIMEOUT)
 
     def stop(self) -> None:
-        """Stop it in good order, and what Erlang left running beside it. Harmless twice."""
-        self._end(signal.SIGTERM)
+        """Stop the broker gracefully, and its epmd. Idempotent."""
+        self._terminate(signal.SIGTERM)
         subprocess.run(["epmd", "-kill"], env=self._environment, capture_output=True, timeout=STOP_TIMEOUT, check=False)
 
     def kill(self) -> None:
-        """SIGKILL: nothing is written any more."""
-        self._end(signal.SIGKILL)
+        """Kill the broker with SIGKILL, so that it writes nothing more."""
+        self._terminate(signal.SIGKILL)
 
     def restart(self) -> None:
         """Stop and start on the same port, with the same data."""
-        self._end(signal.SIGTERM)
+        self._terminate(signal.SIGTERM)
         self.start()
 
     def ctl(self, *arguments: str) -> str:
-        """Run ``rabbitmqctl`` (takes two seconds: Elixir starts); returns what it printed."""
+        """Run ``rabbitmqctl`` and return its output. Starting Elixir takes two seconds."""
         return self._run([str(BINARIES / "rabbitmqctl"), "-q", "-n", self._node, *arguments])
 
     def evaluate(self, expression: str) -> str:
-        """Evaluate Erlang (ending in a dot) in the broker; takes milliseconds where ``erl_call`` is installed."""
+        """Evaluate an Erlang expression, ending in a dot, in the broker. With ``erl_call`` this takes milliseconds."""
         erl_call = shutil.which("erl_call")
         if erl_call is None:
             return self.ctl("eval", expression)
         address = f"127.0.0.1:{self._distribution_port}"
-        # Else all have one name, and the broker refuses who comes before it has noticed that the last one is gone.
+        # Use a unique name: the broker refuses a caller if it has not yet noticed that the last one of that name left.
         caller = f"caller-{os.getpid()}-{next(self._callers)}"
         answer = self._run([erl_call, "-address", address, "-h", caller, "-c", self._cookie, "-e"], expression + "\n")
         if not answer.startswith("{ok, "):
@@ -135,11 +135,11 @@ class RabbitMQ:
 
     @cached_property
     def major(self) -> int:
-        """Its version's first number."""
+        """The major version of the broker."""
         return int(self.evaluate("rabbit:product_version().").strip('"').partition(".")[0])
 
     def new_vhost(self, default_queue_type: str | None = None) -> str:
-        """A fresh virtual host; returns its URL."""
+        """Create a virtual host and return its URL."""
         name = f"test{next(self._vhosts)}"
         metadata = "" if default_queue_type is None else f'#{{default_queue_type => <<"{default_queue_type}">>}}, '
         self.evaluate(
@@ -150,7 +150,7 @@ class RabbitMQ:
         return self.url_of(name)
 
     def listen_with_tls(self, certificate: Path, key: Path) -> int:
-        """Open a TLS listener on the running broker; returns its port."""
+        """Open a TLS listener on the running broker and return its port."""
         port = free_port()
         self.evaluate(
             "{ok, _} = application:ensure_all_started(ssl),"
@@ -160,21 +160,21 @@ class RabbitMQ:
         return port
 
     def let_in(self, user: str, password: str) -> None:
-        """Have a user who gets in with this password alone. ``allow`` gives him rights."""
+        """Create the user if necessary, and set the password. Use ``allow`` to grant permissions."""
         self.evaluate(
             f'catch rabbit_auth_backend_internal:add_user(<<"{user}">>, <<"{password}">>, <<"tests">>),'
             f'ok = rabbit_auth_backend_internal:change_password(<<"{user}">>, <<"{password}">>, <<"tests">>).'
         )
 
     def allow(self, user: str, vhost: str, names: str = ".*", *, declares: str | None = None) -> None:
-        """Give a user the rights to what has such a name, a regular expression; ``declares``: another one for these."""
+        """Grant permissions on names matching the regex ``names``. ``declares`` overrides it for "configure"."""
         rights = ", ".join(f'<<"{each}">>' for each in (names if declares is None else declares, names, names))
         self.evaluate(
             f'ok = rabbit_auth_backend_internal:set_permissions(<<"{user}">>, <<"{vhost}">>, {rights}, <<"tests">>).'
         )
 
     def log(self) -> str:
-        """Its log so far, for the message of a failed test."""
+        """Return the broker's log, for failure messages."""
         return "\n".join(path.read_text(errors="replace") for path in sorted((self.folder / "log").glob("*.log")))
 
     def _write_files(self) -> None:
@@ -207,7 +207,7 @@ class RabbitMQ:
         output = (self.folder / "output").read_text(errors="replace")
         raise RuntimeError(f"RabbitMQ did not start; it printed:\n{output}\n{self.log()}")
 
-    def _end(self, how: signal.Signals) -> None:
+    def _terminate(self, how: signal.Signals) -> None:
         process, self._process = self._process, None
         if process is None:
             return

@@ -1,4 +1,4 @@
-"""An App whose messages are recorded in place of being sent, with a clock that stands still."""
+"""An App that records its messages instead of sending them, with a frozen clock."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
 class RecordingPublisher:
-    """Keeps the Publisher protocol; ``sent`` has what was published."""
+    """A Publisher that appends messages to ``sent``."""
 
     can_park = True
 
@@ -37,7 +37,7 @@ class RecordingPublisher:
 
     @property
     def messages(self) -> list[TaskMessage]:
-        """What was published, decoded as a worker does."""
+        """The published messages, decoded as a worker would."""
         return [decode_task(outgoing.envelope, ["json", "yaml", "msgpack"]) for outgoing in self.sent]
 
     @property
@@ -46,7 +46,7 @@ class RecordingPublisher:
 
 
 class FixedClock:
-    """Stands still."""
+    """A clock that never advances."""
 
     def monotonic(self) -> float:
         return 0.0

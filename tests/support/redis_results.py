@@ -1,4 +1,4 @@
-"""What the tests of results in Redis share: stores that are stopped at the end, and records to put there."""
+"""Helpers for tests of the Redis result store."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ Make = Callable[..., RedisResults]
 
 
 def meta(task_id: str, result: Any = None, status: str = SUCCESS, **more: Any) -> ResultMeta:
-    """The record of a task that ended at NOW."""
+    """Return the result record of a task that finished at NOW."""
     return ResultMeta(task_id, status, result, date_done=NOW, **more)
 
 
 @contextlib.contextmanager
 def making(default_url: str) -> Iterator[Make]:
-    """Makes stores, by default on the database at ``default_url``, and stops them."""
+    """Yield a factory of stores, which use ``default_url`` by default. Stop them all on exit."""
     made: list[RedisResults] = []
 
     def make_one(url: str = default_url, tls_ca: str | None = None, **options: Any) -> RedisResults:

@@ -1,4 +1,4 @@
-"""What the Redis tests share: a source that is pumped by the test itself, a publisher, a look at the keys."""
+"""Helpers for Redis tests: a manually pumped consumer, a publisher, and inspection of the keys."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DEADLINE = 20.0
 
 
 class Consumer:
-    """A source and what it has delivered, with plain threads."""
+    """A source that uses native threads, and its deliveries."""
 
     def __init__(
         self,
@@ -50,17 +50,17 @@ class Consumer:
         return [number_of(delivery) for delivery in self.got]
 
     def pump_until(self, condition: Callable[[], object], timeout: float = DEADLINE) -> None:
-        """Pump until ``condition`` holds; fails after ``timeout`` seconds."""
+        """Pump until ``condition`` holds. Fail after ``timeout`` seconds."""
         wait_until(condition, timeout, state=lambda: f"{len(self.got)} delivered", step=lambda: self.source.pump(0.2))
 
     def pump_for(self, seconds: float) -> None:
-        """Pump for a while: nothing more should come, or something must go on meanwhile."""
+        """Pump for ``seconds``, to check that nothing more arrives or to keep the source working."""
         deadline = time.monotonic() + seconds
         while (left := deadline - time.monotonic()) > 0:
             self.source.pump(min(left, 0.1))
 
     def take(self, count: int, timeout: float = DEADLINE) -> list[Delivery]:
-        """The next ``count`` deliveries."""
+        """Wait for the next ``count`` deliveries, and remove and return them."""
         self.pump_until(lambda: len(self.got) >= count, timeout)
         taken, self.got[:] = self.got[:count], self.got[count:]
         return taken
@@ -72,7 +72,7 @@ class Consumer:
         self.source.flush()
 
     def die(self) -> None:
-        """As a killed process: its connections close, and it says no farewell."""
+        """Simulate a killed process: close the connections without any cleanup."""
         self.source._line.close()
         self.source.closed = True
 
@@ -82,7 +82,7 @@ class Consumer:
 
 @contextlib.contextmanager
 def consuming(url: str, *arguments: Any, **options: Any) -> Iterator[Consumer]:
-    """A Consumer that is closed at the end."""
+    """Yield a Consumer, and close it on exit."""
     consumer = Consumer(url, *arguments, **options)
     try:
         yield consumer
@@ -91,12 +91,12 @@ def consuming(url: str, *arguments: Any, **options: Any) -> Iterator[Consumer]:
 
 
 def open_publisher(*urls: str, timeout: float = 10.0, connections: int = 4, **connecting: Any) -> RedisPublisher:
-    """A publisher for Redis URLs."""
+    """Return a publisher for the given Redis URLs."""
     return RedisPublisher(urls, ConnectionOptions(**connecting), PublisherOptions(timeout, connections))
 
 
 def outgoing(number: int, queue: QueueSpec = QUEUE, delay: float = 0.0, **properties: Any) -> Outgoing:
-    """A numbered message to ``queue``."""
+    """Return a numbered message for ``queue``."""
     return Outgoing(
         envelope(number, **properties),
         queue.routing_key or queue.name,
@@ -107,7 +107,7 @@ def outgoing(number: int, queue: QueueSpec = QUEUE, delay: float = 0.0, **proper
 
 
 def publish(url: str, numbers: Sequence[int], queue: QueueSpec = QUEUE, **properties: Any) -> None:
-    """Publish numbered messages through a publisher of its own."""
+    """Publish numbered messages through a temporary publisher."""
     publisher = open_publisher(url)
     try:
         publisher.publish([outgoing(number, queue, **properties) for number in numbers])
@@ -116,24 +116,24 @@ def publish(url: str, numbers: Sequence[int], queue: QueueSpec = QUEUE, **proper
 
 
 class Keys:
-    """A look at a database, with redis-py's own client."""
+    """Inspects a database with a plain redis-py client."""
 
     def __init__(self, url: str) -> None:
         self.redis = client(url)
 
     def waiting(self, queue: str = "q") -> int:
-        """Messages that nobody has."""
+        """Return the number of ready messages."""
         return sum(self.redis.llen(key) for key in queue_keys(queue))
 
     @property
     def unacked(self) -> int:
-        """Messages in hand, and as many in the index, as they are at one moment."""
+        """The number of unacked messages. Atomically checks that the index has the same number."""
         messages, indexed = self.redis.pipeline().hlen(UNACKED).zcard(UNACKED_INDEX).execute()
         assert messages == indexed
         return int(messages)
 
     def messages(self, queue: str = "q") -> list[Envelope]:
-        """Those that wait and those that are in hand, as they are at one moment."""
+        """Return an atomic snapshot of the ready and the unacked messages."""
         with self.redis.pipeline() as pipeline:
             for key in queue_keys(queue):
                 pipeline.lrange(key, 0, -1)
@@ -143,10 +143,10 @@ class Keys:
 
     @property
     def parked(self) -> int:
-        """Messages that wait for their time."""
+        """The number of delayed messages."""
         return int(self.redis.zcard(PARKED))
 
     def left(self) -> set[str]:
-        """Names of all keys but for notes on batches, which expire."""
+        """Return the names of all keys except the markers of published batches, which expire."""
         names = {key.decode() for key in self.redis.keys("*")}
         return {name for name in names if not name.startswith("greenworker:published:")}

@@ -1,4 +1,4 @@
-"""Private Redis servers: their own ports, folders and configuration, so that a test can kill them."""
+"""Private Redis servers with their own ports, folders and configuration, so that tests can kill them."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ MASTER_NAME = "mymaster"
 
 
 def missing() -> str | None:
-    """Why no Redis can be started here, or None."""
+    """Return why Redis cannot be started on this machine, or None."""
     if shutil.which("redis-server") is None:
         return "no redis-server here (apt-get install redis-server)"
     return None
 
 
 class RedisServer:
-    """One server process. Port and folder stay the same over ``restart``; what is kept depends on ``append_only``.
+    """A server process. ``restart`` keeps its port and folder, and its data if ``append_only`` is set.
 
-    ``options`` are lines of its configuration, without their dashes (``{"maxmemory": "5mb"}``).
+    ``options`` are configuration directives without the leading dashes, such as ``{"maxmemory": "5mb"}``.
     """
 
     def __init__(
@@ -44,14 +44,14 @@ class RedisServer:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, timeout: float = 10.0) -> None:
-        """Start, and wait until it answers. Raises RuntimeError, with its log, after ``timeout`` seconds."""
+        """Start the server and wait until it responds. Raise RuntimeError, with its log, after ``timeout`` seconds."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        # setpriv: it must not outlive a test run that was killed.
+        # setpriv kills the server if the test run is killed.
         command = ["setpriv", "--pdeathsig", "KILL", *self._command()]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
         deadline = time.monotonic() + timeout
-        while not self._answers():
+        while not self._responds():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.kill()
                 raise RuntimeError(f"redis-server did not start:\n{self._log.read_text()}")
@@ -61,16 +61,16 @@ class RedisServer:
         return f"redis://127.0.0.1:{self.port}/{database}"
 
     def new_database(self) -> str:
-        """The URL of a database that no test has used. Pub/sub channels are shared by all databases of a server."""
+        """Return the URL of an unused database. Note that all databases of a server share its pub/sub channels."""
         return self.url(next(self._databases))
 
     def stop(self) -> None:
-        """Stop in order, as an operator would. Harmless twice."""
-        self._end(signal.SIGTERM)
+        """Stop the server gracefully. Idempotent."""
+        self._terminate(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Stop at once, as a crash would. Harmless twice."""
-        self._end(signal.SIGKILL)
+        """Kill the server, simulating a crash. Idempotent."""
+        self._terminate(signal.SIGKILL)
 
     def restart(self) -> None:
         """Stop and start on the same port."""
@@ -96,8 +96,8 @@ class RedisServer:
     def _log(self) -> Path:
         return self.folder / "redis.log"
 
-    def _answers(self) -> bool:
-        """Any reply will do: with a password it is one that asks for it."""
+    def _responds(self) -> bool:
+        """Return whether the server responds to PING, even if only to ask for a password."""
         try:
             with socket.create_connection(("127.0.0.1", self.port), timeout=1.0) as connection:
                 connection.sendall(b"PING\r\n")
@@ -105,7 +105,7 @@ class RedisServer:
         except OSError:
             return False
 
-    def _end(self, signum: signal.Signals) -> None:
+    def _terminate(self, signum: signal.Signals) -> None:
         if self._process is None:
             return
         self._process.send_signal(signum)
@@ -118,9 +118,9 @@ class RedisServer:
 
 
 class Sentinel(RedisServer):
-    """One sentinel that watches ``master``, alone: one vote is enough for a failover.
+    """A single sentinel that monitors ``master``, with a quorum of one.
 
-    It logs in with the master's ``requirepass``, and uses its ``tls-port`` if ``options`` have ``tls-replication``.
+    It logs in with the master's ``requirepass``, and uses its ``tls-port`` if ``options`` include ``tls-replication``.
     """
 
     def __init__(
@@ -155,5 +155,5 @@ class Sentinel(RedisServer):
 
 
 def client(url: str) -> Any:
-    """redis-py's own client, to look at what is there and to put other things there."""
+    """Return a plain redis-py client, to inspect or modify a database."""
     return redis.Redis.from_url(url, socket_timeout=5.0)

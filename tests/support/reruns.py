@@ -15,7 +15,7 @@ RERUN = os.EX_TEMPFAIL
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Put the marker on the report: under xdist, the main process gets only that."""
+    """Copy the marker to the report, which is all that the main process receives under xdist."""
     report = yield
     report.may_rerun = report.when == "call" and item.get_closest_marker("timing") is not None
     return report

@@ -1,4 +1,4 @@
-"""The scene of a test: one broker, workers on it, a client that sends to them, and the journal of what their tasks did.
+"""The setup of a test: a broker, its workers, a client, and a journal of what the tasks did.
 
     scene = open_scene("redis", worker={"concurrency": 4}, broker={"lease_timeout": "2s"})
     with scene.worker() as worker:
@@ -6,8 +6,8 @@
         (task_id,) = scene.send("work", 0.5)
         wait_until(lambda: scene.ids("end") == [task_id])
 
-``open_scene`` is a fixture, and so is ``open_module_scene``, whose scenes and workers serve all tests of a file. Tasks
-are those of ``tests.support.tasks``, whose names are given without their ``tests.``.
+``open_scene`` is a fixture. So is ``open_module_scene``, whose scenes and workers serve all tests of a file. The tasks
+come from ``tests.support.tasks``, and are named without their ``tests.`` prefix.
 """
 
 from __future__ import annotations
@@ -46,22 +46,22 @@ TASKS = "tests.support.tasks:app"
 LIGHT = "tests.support.light_tasks:app"  # for tests that measure memory or run tens of thousands of tasks
 PREFIX = "tests."
 QUEUE = "celery"
-ORDERS = "orders"  # the queue of what a worker is told, so that it comes through when others are paused
+ORDERS = "orders"  # a separate queue for calls into the worker, which get through while other queues are paused
 
-# Settings of workers that are to hear of each other soon; their app prints who comes and goes.
+# Settings for workers that should discover each other quickly. Their app prints nodes that join and leave.
 NODES: Mapping[str, Mapping[str, object]] = {
     "worker": {"concurrency": 4, "queues": "celery, ours"},
     "cluster": {"heartbeat_interval": "1s"},
     "log": {"level": "DEBUG", "format": "text", "color": "no"},
 }
-BATCH = 1_000  # messages that are confirmed together
+BATCH = 1_000  # messages per publisher confirm
 BROKERS = ("rabbitmq", "redis", "sqlite")
 Sections = Mapping[str, Mapping[str, object]]
 OpenScene = Callable[..., "Scene"]
 
 
 class Scene:
-    """``sections`` are what the INI files of client and workers say, beside the broker's URL and that of results."""
+    """A broker with workers and a client. ``sections`` go into the INI files of both, along with the URLs."""
 
     def __init__(
         self,
@@ -72,16 +72,16 @@ class Scene:
         results: bool | str = False,
         **sections: Mapping[str, object],
     ) -> None:
-        """``results``: a URL, ``redis`` or ``rpc``, or whether they are stored, in a file."""
+        """``results`` is the URL of a result store, True for an SQLite file, or False for none."""
         self.folder = folder
         self.url = url
         self.journal = Journal(folder / "journal")
         self.results_url = results if isinstance(results, str) else sqlite_url(folder, "results") if results else "none"
         self._app = app
         self._ini = merged({"broker": {"url": url}, "results": {"url": self.results_url}}, sections)
-        self.workers: list[Worker] = []  # that ``start`` has started
+        self.workers: list[Worker] = []  # those started by ``start``
         self._open = ExitStack()
-        if url.startswith("sqlite"):  # as its first worker does, so that it can be filled before
+        if url.startswith("sqlite"):  # create the file now, so that it can be filled before a worker starts
             database_path(url).parent.mkdir(parents=True, exist_ok=True)
             queue_file.Consumer(database_path(url)).close()
         config = write_ini(folder / "client.ini", merged(self._ini, {"broker": {"publish_timeout": "60s"}}))
@@ -95,7 +95,7 @@ class Scene:
         self.close()
 
     def close(self) -> None:
-        """End the workers that ``start`` has started, and close the clients."""
+        """Kill the workers started by ``start``, and close the clients."""
         self._open.close()
 
     # --- workers
@@ -109,7 +109,7 @@ class Scene:
         environ: Mapping[str, str] | None = None,
         **sections: Mapping[str, object],
     ) -> Worker:
-        """A worker that is not started yet; ``sections`` are this one's own."""
+        """Return a worker that is not started yet. ``sections`` override the scene's settings."""
         return Worker(
             self.folder,
             app=app or self._app,
@@ -120,7 +120,7 @@ class Scene:
         )
 
     def start(self, *names: str, **sections: Any) -> list[Worker]:
-        """Start workers side by side. They end with the scene, or before."""
+        """Start workers concurrently. They are killed when the scene closes, at the latest."""
         workers = [self.worker(name, **sections) for name in names]
         for worker in workers:
             worker.launch()
@@ -131,22 +131,22 @@ class Scene:
         return workers
 
     def proxy(self) -> Proxy:
-        """One more way to the broker, to be cut or frozen: see ``through``."""
+        """Return a new proxy to the broker, which can be cut or frozen. See ``through``."""
         return self._open.enter_context(Proxy(port_of(self.url)))
 
     def through(self, *proxies: Proxy) -> str:
-        """The broker's URL by way of each of these."""
+        """Return the broker's URL through each of these proxies, as a failover list."""
         return " ".join(self.url.replace(f":{port_of(self.url)}/", f":{proxy.port}/") for proxy in proxies)
 
-    # --- Celery's side
+    # --- Celery
 
     @cached_property
     def celery(self) -> Celery:
-        """A Celery client on the same broker and results."""
+        """A Celery client for the same broker and result store."""
         return self.new_celery()
 
     def new_celery(self, **settings: object) -> Celery:
-        """One more, that has waited for nothing yet."""
+        """Return a new Celery client, which has not waited for any result yet."""
         settings = {"broker_pool_limit": 3, **either_tasks.celery_settings(), **settings}
         return self._open.enter_context(celery_client(self.url, self._celery_backend, **settings))
 
@@ -159,7 +159,7 @@ class Scene:
         environ: Mapping[str, str] | None = None,
         **settings: object,
     ) -> CeleryWorker:
-        """A Celery worker with the tasks of ``either_tasks``, not started yet; ``settings`` are those of its app."""
+        """Return an unstarted Celery worker with the tasks of ``either_tasks``. ``settings`` configure its app."""
         shared = {
             "BROKER": self.url,
             "BACKEND": self._celery_backend or "disabled://",
@@ -173,30 +173,30 @@ class Scene:
 
     @property
     def _celery_backend(self) -> str | None:
-        """Celery reads no results from our file."""
+        """The result backend for Celery, which cannot read our SQLite store."""
         return None if self.results_url.startswith(("none", "sqlite")) else self.results_url
 
     # --- tasks
 
     def call(self, task: str, *args: Any, **options: Any) -> AsyncResult:
-        """Send one task; ``options`` are those of ``send_task``."""
+        """Send one task, passing ``options`` to ``send_task``."""
         return self.client.send_task(full_name(task), args, options.pop("kwargs", None), **options)
 
     def run(self, task: str, *args: Any, **options: Any) -> Any:
-        """Send one, and wait for what it returns."""
+        """Send one task and return its result."""
         return self.call(task, *args, **options).get(timeout=20)
 
     def send(self, task: str, *args: Any, count: int = 1, **options: Any) -> list[str]:
-        """Send ``count`` of them, confirmed; returns their ids."""
+        """Send a task ``count`` times, wait for the confirms, and return the ids."""
         kwargs = options.pop("kwargs", {})
         return [result.id for result in self.client.bulk([(full_name(task), args, kwargs, options)] * count)]
 
     def send_each(self, task: str, arguments: Iterable[Sequence[Any]], **options: Any) -> list[str]:
-        """Send one for each of these ``arguments``, in order."""
+        """Send a task once for each of ``arguments``, in order."""
         return [result.id for result in self.client.bulk((full_name(task), args, {}, options) for args in arguments)]
 
     def fill(self, task: str, *args: Any, count: int = 1, queue: str = QUEUE, **options: Any) -> list[str]:
-        """As ``send``, but what has a late ETA goes to the worker, as from Celery's clients; it is not parked."""
+        """Like ``send``, but never park: messages with a distant ETA go to the worker, as from a Celery client."""
         messages = [self.client.message(full_name(task), args, {}, cast(SendOptions, options)) for _ in range(count)]
         outgoing = [replace(self.client.outgoing(message, queue=queue), delay=0.0) for message in messages]
         for start in range(0, count, BATCH):
@@ -204,117 +204,117 @@ class Scene:
         return [message.id for message in messages]
 
     def outcome(self, task_id: str) -> Any:
-        """What the task returned or raised, when it has."""
+        """Wait for the task and return its result or exception."""
         return self.client.AsyncResult(task_id).get(timeout=20, propagate=False)
 
     def tell(self, method: str, *args: Any) -> Any:
-        """Have the worker call ``method`` of its own (``worker_parts.tell``); returns what came of it."""
+        """Call ``method`` inside the worker (see ``worker_parts``) and return its result."""
         return self.run("tell", method, *args, queue=ORDERS)
 
     def census(self, queue: str = QUEUE) -> tuple[int, int]:
-        """Greenlets and open files of the only worker."""
+        """Return the number of greenlets and of open files in the only worker."""
         (task_id,) = self.send("census", queue=queue)
         (line,) = self.wait_notes(1, task_id, timeout=60.0)
         return line["greenlets"], line["files"]
 
-    # --- what they noted
+    # --- the journal
 
     def ids(self, event: str) -> list[str]:
-        """The ids of the tasks that noted ``event``, in order, one for each time."""
+        """Return the task id of each journal line for ``event``, in order."""
         return [line["id"] for line in self.journal.lines() if line.get("event") == event]
 
     def notes(self, *tasks: str | AsyncResult) -> list[dict[str, Any]]:
-        """The notes of these tasks."""
+        """Return the journal lines of these tasks."""
         return self.journal.of(*(task if isinstance(task, str) else task.id for task in tasks))
 
     def wait_notes(self, count: int, *tasks: str | AsyncResult, timeout: float = 20.0) -> list[dict[str, Any]]:
-        """The notes of these tasks, once there are ``count``."""
+        """Wait until these tasks have ``count`` journal lines, and return them."""
         wait_until(lambda: len(self.notes(*tasks)) >= count, timeout, f"{count} notes of {tasks}", self.journal.lines)
         return self.notes(*tasks)
 
     def events(self, *tasks: str | AsyncResult) -> list[str]:
-        """Only the events in them."""
+        """Return the events in the journal lines of these tasks."""
         return [line["event"] for line in self.notes(*tasks)]
 
-    # --- what is on the broker
+    # --- the broker
 
     def waiting(self, queue: str = QUEUE) -> int:
-        """How many messages nobody has, not even a worker in advance."""
+        """Return the number of ready messages, which excludes prefetched ones."""
         return waiting_on(self.url, queue)
 
     def parked(self) -> int:
-        """How many messages wait on the broker for their time."""
+        """Return the number of messages that are delayed on the broker."""
         if broker_of(self.url).driver == "amqp":
             names = [level_name(level) for level in range(MAX_LEVEL + 1)]
             with amqp_channel(self.url) as channel:
                 try:
                     return sum(channel.queue_declare(name, passive=True).message_count for name in names)
                 except amqp.NotFound:
-                    return 0  # they are made when the first message is parked
+                    return 0  # the queues are only created when the first message is parked
         if broker_of(self.url).driver == "redis":
             return Keys(self.url).parked
         return _count_rows(self.url, "visible_at IS NOT NULL")
 
     def dead_letters(self) -> list[Letter]:
-        """Take all messages off the dead-letter queue."""
+        """Drain the dead-letter queue and return its messages."""
         return dead_letters(self.url)
 
     def wait_dead_letters(self, count: int) -> list[Letter]:
-        """The next ``count`` dead letters."""
+        """Wait for the next ``count`` dead letters and return them."""
         return wait_dead_letters(self.url, count)
 
 
 class Marks:
-    """What the tasks of ``light_tasks`` left in the journal of a scene: many lines of plain text."""
+    """The plain-text lines that ``light_tasks`` write to a scene's journal."""
 
     def __init__(self, scene: Scene) -> None:
         self._journal = scene.journal.path
 
     def lines(self) -> list[str]:
-        """Those that are there, in order."""
+        """Return all complete lines, in order."""
         text = self._journal.read_text() if self._journal.exists() else ""
         return text[: text.rfind("\n") + 1].splitlines()
 
     @property
     def count(self) -> int:
-        """How many there are, without reading them into a list."""
+        """The number of lines, counted without building a list."""
         return self._journal.read_bytes().count(b"\n") if self._journal.exists() else 0
 
     @property
     def size(self) -> int:
-        """In bytes, for where even counting takes too long."""
+        """The size in bytes, for when even counting is too slow."""
         return self._journal.stat().st_size if self._journal.exists() else 0
 
 
 def node(worker: str) -> str:
-    """The name of a worker's node."""
+    """Return a worker's node name."""
     return f"{worker}@{socket.gethostname()}"
 
 
 def full_name(task: str) -> str:
-    """The name of a task of ``tasks``; those of others have a dot in it."""
+    """Add the prefix of ``tests.support.tasks``, unless the name already contains a dot."""
     return task if "." in task else PREFIX + task
 
 
 def merged(ini: Sections, more: Sections) -> dict[str, dict[str, object]]:
-    """Both; what ``more`` says counts."""
+    """Merge two sets of INI sections. ``more`` overrides ``ini``."""
     return {name: {**ini.get(name, {}), **more.get(name, {})} for name in {**ini, **more}}
 
 
 def sqlite_url(folder: Path, name: str = "broker") -> str:
-    """The embedded broker's file that a worker in ``folder`` uses by itself, or that of its results."""
+    """Return the default SQLite URL of a worker in ``folder``. ``name`` is broker or results."""
     return f"sqlite:////{str(folder).lstrip('/')}/state/{name}.db"
 
 
 def port_of(url: str) -> int:
-    """The port of a broker."""
+    """Return the port in a broker URL."""
     found = re.search(r":(\d+)/", url)
     assert found is not None, url
     return int(found[1])
 
 
 def waiting_on(url: str, queue: str = QUEUE) -> int:
-    """How many messages are ready on the queue: with nobody, not even prefetched."""
+    """Return the number of ready messages on the queue, which excludes prefetched ones."""
     if broker_of(url).driver == "amqp":
         with amqp_channel(url) as channel:
             return int(channel.queue_declare(queue, passive=True).message_count)
@@ -330,10 +330,10 @@ def _count_rows(url: str, condition: str) -> int:
 
 @contextmanager
 def amqp_channel(url: str) -> Iterator[Any]:
-    """A channel of a connection of its own, straight to the broker."""
-    user_part, _, place = url.partition("://")[2].rpartition("@")
+    """Yield a channel on a new, direct connection to the broker."""
+    user_part, _, address = url.partition("://")[2].rpartition("@")
     user, _, password = user_part.partition(":")
-    host, _, vhost = place.partition("/")
+    host, _, vhost = address.partition("/")
     with amqp.Connection(
         host, userid=user, password=password, virtual_host="/" if vhost == "%2F" else vhost, connect_timeout=5
     ) as connection:
@@ -341,5 +341,5 @@ def amqp_channel(url: str) -> Iterator[Any]:
 
 
 def counted(ids: Sequence[str]) -> dict[str, int]:
-    """How often each id is there, those that are there once excepted."""
+    """Return the ids that occur more than once, with their counts."""
     return {each: number for each in set(ids) if (number := ids.count(each)) > 1}

@@ -1,4 +1,4 @@
-"""A valid value that is no default for every row of the table, and what else must be set for it to be valid."""
+"""A valid non-default value for every setting, and the other settings that it requires."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ _TEXTS = {
     "timezone": "Europe/Berlin",
     "listen": "[::1]:9270",
     "token": "correct;horse#battery%staple",
-    "accept": "json, yaml, pickle",  # what `companions` needs of it, for tests that set several rows
+    "accept": "json, yaml, pickle",  # includes what ``prerequisites`` needs, for tests that set several rows
 }
 _URLS = {"broker": "amqp://user:s%40crt@[::1]:5671/shop;x ; amqp://other/", "results": "sqlite:////srv/results.db"}
 
 
 def text_for(row: table.Row, folder: Path) -> str:
-    """A text for ``row``; files it names are made in ``folder``."""
+    """Return a value for ``row`` as text. Files that it names are created in ``folder``."""
     if isinstance(row.kind, kinds.Boolean):
         return "no" if row.default else "yes"
     if isinstance(row.kind, kinds.Choice):
@@ -60,7 +60,7 @@ def text_for(row: table.Row, folder: Path) -> str:
 
 
 def companions(row: table.Row, folder: Path) -> Overrides:
-    """What must be set along with ``row`` for the settings to be valid."""
+    """Return the other settings that the value for ``row`` requires."""
     if row.name == "[http] tls_key":
         return {("http", "tls_cert"): str(folder / "cert.pem")}
     if row.key in ("tls_ca", "tls_cert", "tls_key"):

@@ -1,4 +1,4 @@
-"""A Settler with everything around it, for tests of what becomes of requests: real classes, recording ends."""
+"""A test bench for the Settler, built from real classes and recording fakes."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from tests.support.execution import RecordingEvents, RecordingResults, Recording
 
 
 def _nothing(replacement: Replacement | Addition) -> None:
-    """And it is published."""
+    """Let the message be published."""
 
 
 class InstantReplacer:
-    """Publishes and acks at once, on paper."""
+    """A fake replacer that records each message and acks immediately."""
 
     def __init__(self) -> None:
         self.replacements: list[Replacement | Addition] = []
-        self.before: Callable[[Replacement | Addition], Fate | None] = _nothing  # what happens meanwhile
+        self.before: Callable[[Replacement | Addition], Fate | None] = _nothing  # called before each publish
 
     def put(self, replacement: Replacement | Addition, done: Callable[[Fate], None]) -> None:
         self.replacements.append(replacement)
@@ -42,11 +42,11 @@ class InstantReplacer:
         done(fate)
 
     def wait_for_room(self) -> None:
-        """Nothing is ever queued."""
+        """Return immediately, because nothing is ever queued."""
 
 
 class SettlerBench:
-    """A settler with everything around it; ``replacer`` and ``clock`` may be others."""
+    """A settler and its collaborators. Pass ``replacer`` or ``clock`` to override the fakes."""
 
     def __init__(self, replacer: Any = None, clock: FakeClock | None = None) -> None:
         self.app = make_app()

@@ -1,7 +1,7 @@
-"""The checks of the start/stop contracts: that of steps (greenworker/bootsteps.py), which the test of every step calls,
-and that of threads (greenworker/threads.py).
+"""Checks of the start/stop contracts of boot steps (greenworker/bootsteps) and threads (greenworker/base/threads.py).
 
-Plain assertions, no pytest: steps that need a patched process are stressed in a subprocess, with the same call.
+The test of every step calls them. They use plain assertions rather than pytest, so that they also run in a patched
+subprocess.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import State
 
-CLOSE_TIMEOUT = 0.5  # close does not wait; on two busy cores this is what "at once" takes at most
+CLOSE_TIMEOUT = 0.5  # close must not block; this is the most that "immediately" takes on two busy cores
 
 
 class DeliberateError(Exception):
@@ -24,7 +24,7 @@ class DeliberateError(Exception):
 
 
 class _Failing(Step[Any]):
-    """Comes after the step under stress; fails to start while ``fails`` is set."""
+    """Starts after the step under test, and fails while ``fails`` is set."""
 
     name = "failing"
     fails = True
@@ -43,12 +43,11 @@ def stress_step(
     rounds: int = 5,
     stop_timeout: float = 5.0,
 ) -> None:
-    """Assert that ``step_class`` keeps the start/stop contract.
+    """Assert that ``step_class`` honors the start/stop contract.
 
-    ``make_parent`` returns a new parent with all that the step needs running; ``running`` tells, by looking at the
-    world, not at the step's own word, whether the step's service is there. ``break_start``, where given, is a context
-    manager in which the step's own start fails. Start returns when the service is there: a step whose start
-    blocks is not for this function.
+    ``make_parent`` returns a new parent in which the step's dependencies are running. ``running`` returns whether the
+    step's service is up, by observing its effects rather than asking the step. ``break_start``, if given, is a context
+    manager in which the step's start fails. Steps whose ``start`` blocks cannot be tested this way.
     """
     _stops_before_start(step_class, make_parent(), running)
     _starts_and_stops(step_class, make_parent(), running, rounds, stop_timeout)
@@ -60,7 +59,7 @@ def stress_step(
 
 
 def stress_thread(name: str, start: Callable[[], object], stop: Callable[[], object], *, rounds: int = 20) -> None:
-    """Assert that ``start`` and ``stop`` keep the contract of greenworker/threads.py for the thread ``name``."""
+    """Assert that ``start`` and ``stop`` honor the contract of greenworker/base/threads.py for the thread ``name``."""
 
     def count() -> int:
         return sum(thread.name == name for thread in threading.enumerate())
@@ -102,9 +101,9 @@ def _starts_and_stops(
     step_class: type[Step[Any]], parent: Any, running: Callable[[Any], bool], rounds: int, stop_timeout: float
 ) -> None:
     step = _created(step_class, parent)
-    step.start(parent)  # the first round may fill caches; what is compared is what comes after it
+    step.start(parent)  # the first round may warm up caches, so the baseline is taken after it
     step.stop(parent)
-    before = _held()
+    before = _resource_counts()
     for number in range(rounds):
         step.start(parent)
         assert running(parent), f"{step.name}: not there when start has returned, round {number}"
@@ -116,8 +115,8 @@ def _starts_and_stops(
         step.close(parent)
         step.terminate(parent)
         assert not running(parent), f"{step.name}: runs again after a second stop, close or terminate, round {number}"
-    after = _held()
-    # Fewer is no leak: what a test before this one left to the garbage collector may be gone by now.
+    after = _resource_counts()
+    # A decrease is fine: garbage from an earlier test may have been collected meanwhile.
     leaked = any(now > then for now, then in zip(after, before, strict=True))
     assert not leaked, f"{step.name}: {rounds} rounds left (threads, files) {after}, not {before}"
 
@@ -147,7 +146,7 @@ def _terminates(step_class: type[Step[Any]], parent: Any, running: Callable[[Any
 def _is_undone_when_a_later_step_fails(
     step_class: type[Step[Any]], parent: Any, running: Callable[[Any], bool]
 ) -> None:
-    # Requirements on other steps are the parent's business here: it has them running.
+    # Drop the step's requirements: the parent already has them running.
     alone = type(step_class.__name__, (step_class,), {"requires": ()})
     blueprint: Blueprint[Any] = Blueprint("stress", (alone, _Failing)).apply(parent)
     assert len(blueprint.steps) == 2, f"{step_class.name}: include_if says no for the parent that the test made"
@@ -180,7 +179,7 @@ def _own_failure_leaves_nothing(
         with break_start(parent):
             try:
                 step.start(parent)
-            except Exception:  # whatever it is that the break brings about
+            except Exception:  # break_start may cause any exception
                 pass
             else:
                 raise AssertionError(f"{step.name}: started although its start was broken")
@@ -198,8 +197,8 @@ def _created(step_class: type[Step[Any]], parent: Any) -> Step[Any]:
     return step
 
 
-def _held() -> tuple[int, int]:
-    """What a leak would show in: threads and open files of this process."""
+def _resource_counts() -> tuple[int, int]:
+    """Return the number of threads and of open files in this process, to detect leaks."""
     return threading.active_count(), len(list(Path("/proc/self/fd").iterdir()))
 
 

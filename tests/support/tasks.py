@@ -1,7 +1,7 @@
-"""The App that most tests run: tasks that succeed, fail, retry, wait, publish and log. The journal has what they did.
+"""The App that most tests run. Its tasks succeed, fail, retry, wait, publish and log, and write to the journal.
 
-``hard_tasks`` adds tasks that are hard to end, and ``worker_parts`` what users can plug into a worker. All names begin
-with ``tests.``, but for those of ``either_tasks``, such as ``shop.add``, which Celery's workers have, too.
+``hard_tasks`` adds tasks that are hard to stop, and ``worker_parts`` adds user extensions. All task names start with
+``tests.``, except those of ``either_tasks``, such as ``shop.add``, which Celery workers also have.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ app = App("tests", include=["tests.support.hard_tasks", "tests.support.worker_pa
 either_tasks.define(app, "greenworker", errors)
 either_tasks.listen(signals, lambda: getattr(current_context(), "id", None))
 
-PLACES = 4  # as many slots as ``meets`` needs
+PLACES = 4  # the number of slots that ``meets`` needs
 MEETING = threading.Barrier(PLACES)
 MEETING_TIMEOUT = 10.0
 
 
 class ShopError(Exception):
-    """An exception of the app's own."""
+    """An app-specific exception."""
 
 
 def wait_for_file(path: str) -> None:
-    """Hundreds of tasks may wait at once, so none looks often."""
+    """Wait until ``path`` exists. Poll slowly, because hundreds of tasks may wait at once."""
     while not Path(path).exists():
         time.sleep(0.05)
 
@@ -60,7 +60,7 @@ def size(text: str) -> None:
     note(size=len(text))
 
 
-# --- tasks that take their time ---------------------------------------------------------------------------------------
+# --- long-running tasks -----------------------------------------------------------------------------------------------
 
 
 @app.task(name="tests.work")
@@ -73,7 +73,7 @@ def work(seconds: float = 0.0) -> float:
 
 @app.task(name="tests.carries", ignore_result=True)
 def carries(text: str, seconds: float) -> None:
-    """Has something large in its message."""
+    """Like ``work``, but with a large payload."""
     work.run(seconds)
 
 
@@ -84,7 +84,7 @@ def early(seconds: float) -> None:
 
 @app.task(name="tests.tidy", bind=True)
 def tidy(self: Any, seconds: float = 0.0) -> int:
-    """Notes that it could clean up, however it ended."""
+    """Record that its ``finally`` block ran, however the task ended."""
     note(event="begin")
     try:
         time.sleep(seconds)
@@ -96,7 +96,7 @@ def tidy(self: Any, seconds: float = 0.0) -> int:
 
 @app.task(name="tests.held")
 def held(until: str) -> None:
-    """End when there is a file called ``until``."""
+    """Block until the file ``until`` exists."""
     note(event="begin")
     wait_for_file(until)
     note(event="end")
@@ -109,7 +109,7 @@ def held_early(until: str) -> None:
 
 @app.task(name="tests.meets")
 def meets() -> str:
-    """Returns when as many of these run at once as there are slots."""
+    """Return once every slot is running this task."""
     MEETING.wait(MEETING_TIMEOUT)
     return "met"
 
@@ -123,7 +123,7 @@ def limited() -> None:
 
 
 class Unprintable:
-    """Neither its str nor its repr can be had, and it cannot be encoded."""
+    """An object that cannot be encoded, and whose str and repr raise."""
 
     def __repr__(self) -> str:
         raise RuntimeError("no repr")
@@ -132,7 +132,7 @@ class Unprintable:
 
 
 class UnprintableError(Exception):
-    """The same as an exception."""
+    """An exception whose str and repr raise."""
 
     def __str__(self) -> str:
         raise RuntimeError("no str")
@@ -162,7 +162,7 @@ def unencodable(how: str) -> Any:
     raise ShopError(object())
 
 
-# --- retries, and what else tasks ask for -----------------------------------------------------------------------------
+# --- Retry, Reject and Ignore -----------------------------------------------------------------------------------------
 
 
 @app.task(name="tests.flaky", bind=True, max_retries=3, default_retry_delay=0.05)
@@ -175,7 +175,7 @@ def flaky(self: Any, failures: int) -> int:
 
 @app.task(name="tests.empties", bind=True, autoretry_for=(LookupError,), max_retries=2, default_retry_delay=0)
 def empties(self: Any, how: str, items: list[int], *, more: dict[str, list[int]]) -> list[Any]:
-    """Takes all there is out of its arguments, and runs again; returns what it got at its last try."""
+    """Clear its mutable arguments and retry. Return the arguments that the last try received."""
     got = [items.copy(), more["items"].copy()]
     items.clear()
     more["items"].clear()
@@ -242,7 +242,7 @@ def rejects() -> None:
 
 @app.task(name="tests.picky", bind=True)
 def picky(self: Any) -> str:
-    """Gives its message back the first time it sees it."""
+    """Requeue the message on its first delivery."""
     redelivered = self.request.delivery_info["redelivered"]
     note(redelivered=redelivered)
     if not redelivered:
@@ -302,7 +302,7 @@ async def async_exits(kind: str) -> None:
 
 @app.task(name="tests.async_child_exits")
 async def async_child_exits() -> str:
-    """What asyncio's own tasks let out of the loop."""
+    """Catch a SystemExit from a child task, which plain asyncio would propagate out of the loop."""
     child = asyncio.create_task(async_exits.run("SystemExit"))
     try:
         await child
@@ -330,7 +330,7 @@ def inner(self: Any, x: int) -> list[Any]:
 
 @app.task(name="tests.calls", bind=True)
 def calls(self: Any) -> Any:
-    """Calls another task as a function: no message, no request of its own, and its own one stays."""
+    """Call another task directly, which must not send a message or change the current request."""
     before = self.request.id
     result = inner(5)
     return [result, before == self.request.id, self.request.called_directly]
@@ -353,7 +353,7 @@ def linked(of: float, which: str) -> None:
 
 @app.task(name="tests.says", bind=True, max_retries=1, default_retry_delay=0)
 def says(self: Any, what: str) -> str:
-    """Notes ``what``; after a retry if it ends so, and not at all if that is "reject"."""
+    """Record ``what``. Retry first if it ends in "retry", and reject the message instead if it is "reject"."""
     if what.endswith("retry") and self.request.retries == 0:
         raise self.retry()
     if what == "reject":
@@ -362,7 +362,7 @@ def says(self: Any, what: str) -> str:
     return what
 
 
-# --- tasks that note all that their message said ----------------------------------------------------------------------
+# --- tasks that record their whole request ----------------------------------------------------------------------------
 
 
 def iso(moment: datetime | None) -> str | None:
@@ -370,7 +370,7 @@ def iso(moment: datetime | None) -> str | None:
 
 
 def note_request(request: Any) -> None:
-    """Everything that the message said, as the task sees it."""
+    """Record all fields of the message, as the task sees them."""
     note(
         args=plain(request.args),
         kwargs=plain(request.kwargs),
@@ -391,7 +391,7 @@ def note_request(request: Any) -> None:
 
 
 def plain(value: Any) -> Any:
-    """``value`` as JSON can tell it, with a name for each type that JSON has no word for."""
+    """Convert ``value`` for JSON. Types that JSON lacks become strings that include the type's name."""
     if isinstance(value, dict):
         return {key: plain(inner) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
@@ -420,7 +420,7 @@ def told_and_fails(self: Any, text: str) -> None:
 
 @app.task(name="tests.told_and_retries", bind=True, max_retries=10, default_retry_delay=0.02)
 def told_and_retries(self: Any, failures: int, **kwargs: Any) -> int:
-    """Tries again until ``failures`` retries are behind it, the client's own included."""
+    """Retry until the retry count, including the client's initial value, reaches ``failures``."""
     note_request(self.request)
     if self.request.retries < failures:
         raise self.retry(exc=LookupError(f"try {self.request.retries}"))
@@ -429,7 +429,7 @@ def told_and_retries(self: Any, failures: int, **kwargs: Any) -> int:
 
 @app.task(name="tests.told_and_stuck", bind=True)
 def told_and_stuck(self: Any, catch: bool = False) -> str:
-    """Ends by its limits alone."""
+    """Sleep until a time limit interrupts the task."""
     note_request(self.request)
     try:
         time.sleep(30)
@@ -439,16 +439,16 @@ def told_and_stuck(self: Any, catch: bool = False) -> str:
     return "cleaned up"
 
 
-# --- tasks that log in every way there is -----------------------------------------------------------------------------
+# --- tasks that log from every kind of thread -------------------------------------------------------------------------
 
 logger = logging.getLogger("tests")
-if "TASKS_LOG" in os.environ:  # a handler of the app's own
+if "TASKS_LOG" in os.environ:  # a handler installed by the app
     logger.addHandler(logging.FileHandler(os.environ["TASKS_LOG"]))
 
 
 @app.task(name="tests.logs")
 def logs() -> None:
-    """A line from the task, and one from each kind of green thread that it can start."""
+    """Log from the task, and from each kind of green thread that it can start."""
     logger.warning("from the task")
     child = threading.Thread(target=logger.warning, args=("from a thread",))
     child.start()
@@ -459,7 +459,7 @@ def logs() -> None:
 
 
 def _ways_to_spawn() -> list[Callable[[], object]]:
-    """Ways to log from a green thread of the library that the worker is patched with, and to wait for it."""
+    """Return functions that each log from a new greenlet of the worker's backend, and wait for it."""
     if getattr(time.sleep, "__module__", "").startswith("gevent"):
         import gevent
         import gevent.pool

@@ -1,4 +1,4 @@
-"""Run in a patched process: many calls of ``asyncio.to_thread`` at once, from several event loops."""
+"""A scenario for a patched process: many concurrent ``asyncio.to_thread`` calls from several event loops."""
 
 from __future__ import annotations
 

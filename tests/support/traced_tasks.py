@@ -1,6 +1,6 @@
-"""An App that OpenTelemetry and Sentry watch, set up as their documentation says.
+"""An App instrumented with OpenTelemetry and Sentry, as their documentation describes.
 
-What they would send is noted in the journal.
+The data that they would send is recorded in the journal.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def retries(self: Any) -> None:
 
 @app.task(name="tests.fails", throws=(KeyError,))
 def fails(number: int) -> None:
-    """Beside others that do the same."""
+    """Fail concurrently with other instances of this task."""
     sentry_sdk.set_tag("own", number)
     time.sleep(0.05)
     raise KeyError(number) if number < 0 else ValueError(number)

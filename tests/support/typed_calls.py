@@ -1,6 +1,6 @@
 """Right and wrong calls of tasks, for type checkers: they must report the lines that end with "# wrong", and no others.
 
-Nobody runs this file.
+This file is never executed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ app = App("typed")
 
 
 class Counted(Task):
-    """A task class as in released code, without types in brackets."""
+    """A task class without type parameters, as in existing user code."""
 
     max_retries = 5
 

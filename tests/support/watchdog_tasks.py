@@ -36,7 +36,7 @@ def descend(depth: int) -> None:
 
 @app.task(name="watchdog.litter")
 def litter(seconds: float) -> str:
-    """Makes deep calls that leave cyclic garbage, with a low threshold for collections."""
+    """Make deep calls that leave cyclic garbage, with a low GC threshold."""
     note(event="begin")
     before = gc.get_threshold()
     gc.set_threshold(50)

@@ -27,7 +27,7 @@ Ini = Mapping[str, Mapping[str, object]]
 
 
 def write_ini(path: Path, ini: Ini) -> Path:
-    """Write ``{section: {key: value}}`` as an INI file; returns its path."""
+    """Write ``{section: {key: value}}`` as an INI file and return its path."""
     lines = []
     for section, values in ini.items():
         lines += [f"[{section}]", *(f"{key} = {value}" for key, value in values.items()), ""]
@@ -36,7 +36,7 @@ def write_ini(path: Path, ini: Ini) -> Path:
 
 
 def environment(folder: Path, extra: Mapping[str, str]) -> dict[str, str]:
-    """What a command under test runs in: modules of ``folder``, state beside them, none of the machine's settings."""
+    """Return the environment of a command: modules and state in ``folder``, and none of the machine's settings."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("GREENWORKER_")}
     return {
         **inherited,
@@ -49,7 +49,7 @@ def environment(folder: Path, extra: Mapping[str, str]) -> dict[str, str]:
 
 
 def run(folder: Path, *arguments: str, timeout: float = 30.0) -> subprocess.CompletedProcess[str]:
-    """Run one ``greenworker`` command that ends by itself, in ``folder``; returns its exit code and output."""
+    """Run a ``greenworker`` command to completion in ``folder``, and return its exit code and output."""
     return subprocess.run(
         [sys.executable, "-m", "greenworker", *arguments],
         cwd=folder,
@@ -63,7 +63,7 @@ def run(folder: Path, *arguments: str, timeout: float = 30.0) -> subprocess.Comp
 
 
 def imported_ini(folder: Path, app: str, environ: Mapping[str, str]) -> Path:
-    """The file that ``print-config --import`` makes of a Celery project's settings."""
+    """Convert a Celery project's settings with ``print-config --import``, and return the path of the INI file."""
     file = folder / "imported.ini"
     with file.open("w") as output:
         command = [sys.executable, "-m", "greenworker", "print-config", "--import", "-A", app]
@@ -73,11 +73,11 @@ def imported_ini(folder: Path, app: str, environ: Mapping[str, str]) -> Path:
 
 
 class Worker:
-    """One worker in a process group of its own; ``folder`` is its working folder, its state folder is in it.
+    """A worker in its own process group. ``folder`` is its working directory and contains its state folder.
 
-    ``files`` (relative path: source) are written there first, so that an app's modules can be imported. Several workers
-    may share a folder, and with it the embedded broker, if each has its own ``name``. If not ``named``, only its INI
-    file is called so, and the worker names itself.
+    ``files`` maps relative paths to sources, which are written there so that the app can be imported. Workers with
+    different names can share a folder, and with it the embedded broker. If ``named`` is false, ``name`` only names the
+    INI file and the worker picks its own node name.
     """
 
     def __init__(
@@ -109,12 +109,12 @@ class Worker:
         self._reader: threading.Thread | None = None
         self._lines: list[str] = []  # written by the reader thread, under _changed
         self._changed = threading.Condition()
-        self._ended = False  # the reader has seen the end of the output
+        self._ended = False  # the reader has reached the end of the output
 
-    # -- its life
+    # -- lifecycle
 
     def launch(self) -> None:
-        """Start the process and do not wait for it to be ready."""
+        """Start the process without waiting for it to be ready."""
         self._lines, self._ended = [], False
         self._process = subprocess.Popen(
             self._command,
@@ -131,7 +131,7 @@ class Worker:
         self._reader.start()
 
     def start(self) -> Self:
-        """Start, and wait for the line that says it is ready."""
+        """Start the process and wait for its ``ready`` line."""
         self.launch()
         try:
             self.wait_for_line(READY, self._start_timeout)
@@ -141,39 +141,39 @@ class Worker:
         return self
 
     def send(self, signum: signal.Signals) -> None:
-        """Send a signal to the worker's process alone."""
+        """Send a signal to the worker's process, not to its group."""
         self._running().send_signal(signum)
 
     def stop(self, signum: signal.Signals = signal.SIGTERM, timeout: float = 30.0) -> int:
-        """Signal it and wait; returns its exit code (negative: the signal it died of)."""
+        """Send the signal, wait, and return the exit code, which is negative if a signal killed the process."""
         self.send(signum)
         return self.wait(timeout)
 
     def wait(self, timeout: float = 30.0) -> int:
-        """Wait until it has ended by itself; returns its exit code."""
+        """Wait for the process to exit, and return its exit code."""
         process = self._running()
         try:
             code = process.wait(timeout)
         except subprocess.TimeoutExpired:
-            process.send_signal(signal.SIGABRT)  # faulthandler, where it is on, prints where it hangs
+            process.send_signal(signal.SIGABRT)  # makes faulthandler print where it hangs
             self._join(5.0)
             self.kill()
-            raise self._failure(f"did not end within {timeout:g} s") from None
+            raise self._failure(f"did not exit within {timeout:g} s") from None
         self._join(5.0)
         return code
 
     def kill(self) -> None:
-        """SIGKILL to it and whatever it started. Harmless when it has ended."""
+        """Send SIGKILL to the whole process group. Idempotent."""
         if self._process is None:
             return
         try:
             os.killpg(self._process.pid, signal.SIGKILL)
         except ProcessLookupError:
-            pass  # the whole group has ended
+            pass  # the whole group has exited
         self._process.wait(10.0)
         self._join(5.0)
 
-    # -- what it shows
+    # -- inspection
 
     @property
     def pid(self) -> int:
@@ -185,7 +185,7 @@ class Worker:
 
     @property
     def output(self) -> str:
-        """All it printed so far, standard output and error together."""
+        """Standard output and standard error so far, interleaved."""
         with self._changed:
             return "".join(self._lines)
 
@@ -196,11 +196,11 @@ class Worker:
 
     @property
     def peak_rss_bytes(self) -> int:
-        """The most that it has had so far."""
+        """Peak resident memory of the process."""
         return self._memory("VmHWM")
 
     def wait_for_line(self, pattern: str, timeout: float = 10.0, *, count: int = 1) -> str:
-        """Wait until ``count`` lines match the regular expression; returns the last of them."""
+        """Wait until ``count`` lines match the regular expression, and return the last of them."""
         deadline = time.monotonic() + timeout
         expression = re.compile(pattern)
         with self._changed:
@@ -225,7 +225,7 @@ class Worker:
         elif self.alive:
             self.stop()
 
-    # -- within
+    # -- internals
 
     def _running(self) -> subprocess.Popen[str]:
         if self._process is None:

@@ -1,6 +1,6 @@
-"""What users can plug into a worker: boot steps, an agent, strategies, commands, receivers. And a way into the worker.
+"""User extensions of a worker: boot steps, an agent, strategies, commands and signal receivers.
 
-``tests.tell`` calls the worker's own objects from a task, so that a test can have it do anything while it runs.
+The task ``tests.tell`` calls the worker's internal objects, so that a test can control a running worker.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from tests.support.journal import note
 from tests.support.lag_probe import LagProbe
 from tests.support.tasks import app
 
-WATCH = "WATCH_FILE"  # names the file that the worker writes its state to, twenty times a second
+WATCH = "WATCH_FILE"  # names the file to which the worker writes its state, 20 times per second
 
 workers: list[Any] = []
-done: list[float] = []  # when each of the tasks that are counted ended (monotonic)
+done: list[float] = []  # the monotonic time at which each counted task finished
 pressures: list[float] = []
 
 
@@ -62,14 +62,15 @@ def lost(sender: str, **kwargs: object) -> None:
     print("lost:", sender, flush=True)
 
 
-# --- into the worker --------------------------------------------------------------------------------------------------
+# --- calls into the worker --------------------------------------------------------------------------------------------
 
 
 @app.task(name="tests.tell")
 def tell(method: str, *args: Any) -> Any:
-    """Call ``method``, such as dispatcher.revoke, of the worker; returns what it returned, as text if it must be.
+    """Call ``method`` of the worker, such as dispatcher.revoke. Return its result, or the repr if JSON cannot encode
+    it.
 
-    For consumer.add_queue the arguments are those of QueueSpec.
+    For consumer.add_queue, the arguments are those of QueueSpec.
     """
     if method == "consumer.add_queue":
         args = (QueueSpec(*args),)
@@ -82,7 +83,7 @@ def tell(method: str, *args: Any) -> Any:
 
 @app.task(name="tests.change_queues")
 def change_queues(queue: str, times: int) -> int:
-    """Add and cancel ``queue`` so many times, as fast as the worker does it."""
+    """Add and cancel ``queue`` repeatedly, as fast as the worker can."""
     consumer = workers[0].consumer
     for _ in range(times):
         consumer.add_queue(QueueSpec(queue)).result(10)
@@ -92,7 +93,7 @@ def change_queues(queue: str, times: int) -> int:
 
 @app.task(name="tests.lose_connection")
 def lose_connection() -> None:
-    """What the loop does when the broker hangs up."""
+    """Raise a connection error in the consumer loop, as if the broker had disconnected."""
 
     def lose() -> None:
         raise ConnectionLostError("as the test wants it")
@@ -102,7 +103,7 @@ def lose_connection() -> None:
 
 @app.task(name="tests.load")
 def load() -> dict[str, Any]:
-    """What the worker knows of its load."""
+    """Return the worker's view of its load."""
     worker = workers[0]
     requests = worker.ledger.at(Stage.RUNNING)
     return {
@@ -113,11 +114,11 @@ def load() -> dict[str, Any]:
     }
 
 
-# --- a worker that is watched at its work -----------------------------------------------------------------------------
+# --- observing a busy worker ------------------------------------------------------------------------------------------
 
 
 def write_states(worker: Any, path: Path) -> None:
-    """Write a line every 50 ms. ``late`` has what the probe has measured since the last one."""
+    """Write a line every 50 ms. ``late`` holds the lags measured since the previous line."""
     probe = LagProbe(worker.library)
     with path.open("w", buffering=1) as file:
         while True:
@@ -136,7 +137,7 @@ def write_states(worker: Any, path: Path) -> None:
 
 
 class QuickBacklog(Backlog):
-    """As the shipped agent, for tests that cannot wait."""
+    """The built-in backlog agent, with a short interval."""
 
     interval = 0.2
 
@@ -152,7 +153,7 @@ def counted(seconds: float) -> None:
 
 @app.task(name="tests.mix", ignore_result=True)
 def mix() -> None:
-    """Of ten tasks, nine wait and one computes for 20 ms."""
+    """Sleep in nine calls out of ten, and use the CPU for 20 ms in the tenth."""
     if random.random() < 0.1:
         until = time.monotonic() + 0.02
         while time.monotonic() < until:
@@ -162,11 +163,11 @@ def mix() -> None:
     done.append(time.monotonic())
 
 
-# --- a strategy and a request of the user's own -----------------------------------------------------------------------
+# --- custom strategies and requests -----------------------------------------------------------------------------------
 
 
 class CountingStrategy(DefaultStrategy):
-    """Notes each message, and sends those that say so to the dead-letter queue by raising."""
+    """Records each message, and raises for those with ``refuse``, which dead-letters them."""
 
     def __call__(self, message: TaskMessage, delivery: Delivery) -> None:
         note(event="strategy", message=message.id)
@@ -187,7 +188,7 @@ class MarkedRequest(Request):
 
 
 def make_strategy(task: Any, services: TaskServices) -> CountingStrategy:
-    """What the task below names."""
+    """The strategy factory of the task below."""
     print("a strategy for", task.name, flush=True)
     return CountingStrategy(task, services)
 
@@ -203,7 +204,7 @@ def special(self: Any, refuse: bool = False) -> Any:
 
 
 class SeenRequest(Request):
-    """Notes all that a request is told, with super() as in Celery's documentation."""
+    """Records every hook of a request, calling super() as in Celery's documentation."""
 
     __slots__ = ()
 
@@ -230,7 +231,7 @@ class SeenRequest(Request):
 
 
 def without_demos(task: Any, app: Any, consumer: Any, **options: Any) -> Any:
-    """A strategy in Celery's form."""
+    """A Celery-style strategy."""
     handle = default(task, app, consumer, **options)
 
     def handler(message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **more: Any) -> None:
@@ -267,8 +268,8 @@ def seen(self: Any, how: str) -> str:
 # --- boot steps -------------------------------------------------------------------------------------------------------
 
 
-class _Noting:
-    """Notes when it starts and stops, and what was there before it."""
+class _Recording:
+    """Records when a step starts and stops."""
 
     def start(self, parent: Any) -> None:
         note(event="start", step=self.name, restarts=parent.blueprint.restart_count)
@@ -277,22 +278,22 @@ class _Noting:
         note(event="stop", step=self.name)
 
 
-class BeforePool(_Noting, Step[Any]):
+class BeforePool(_Recording, Step[Any]):
     """In the Worker blueprint, before the pool."""
 
     name = "before_pool"
     before = "pool"
 
 
-class AfterTasks(_Noting, ConsumerStep[Any]):
-    """In the Consumer blueprint, after the step that begins to consume; starts again at every connection."""
+class AfterTasks(_Recording, ConsumerStep[Any]):
+    """In the Consumer blueprint, after the step that starts consuming. It restarts with every connection."""
 
     name = "after_tasks"
     after = "tasks"
 
 
-class Last(_Noting, ConsumerStep[Any]):
-    """With no place of its own: at the end."""
+class Last(_Recording, ConsumerStep[Any]):
+    """Has no ordering constraints, so it comes last."""
 
     name = "last"
 
@@ -312,7 +313,7 @@ def louder(node: Node, n: int = 1) -> dict[str, str]:
 
 @app.inspect_command
 def hang(node: Node, path: str) -> str:
-    """Answer when ``path`` is there."""
+    """Reply once ``path`` exists."""
     deadline = time.monotonic() + 30
     while not Path(path).exists() and time.monotonic() < deadline:
         time.sleep(0.01)

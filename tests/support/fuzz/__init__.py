@@ -1,1 +1,1 @@
-"""What greenworker reads from others, as targets for fuzzing; see targets.py."""
+"""Fuzzing of the code that parses untrusted input. See targets.py."""

@@ -1,7 +1,7 @@
-"""Fuzz one target with atheris, which looks for inputs that reach new code: python -m tests.support.fuzz TARGET SECONDS
+"""Fuzz one target with atheris, a coverage-guided fuzzer: python -m tests.support.fuzz TARGET SECONDS
 
-Ends with 0 when nothing was found. What was found is printed, and stands in a file of the current folder: crash-...,
-timeout-..., oom-... Inputs that reached new code are kept in the system's folder for temporary files, for the next run.
+The exit code is 0 if nothing was found. A finding is printed and saved in the current folder as crash-..., timeout-...
+or oom-... Inputs that reached new code are kept in the system's temporary folder for the next run.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ with atheris.instrument_imports(include=["greenworker"]):
     from tests.support.fuzz.guard import run_guarded
     from tests.support.fuzz.targets import TARGETS
 
-LONGEST_RUN = 10  # seconds for one input
-MOST_MEMORY_MB = 1_000
+INPUT_TIMEOUT = 10  # seconds for one input
+MAX_MEMORY_MB = 1_000
 
 
 def main() -> None:
-    """Does not return: atheris ends the process."""
+    """Run the fuzzer. This never returns, because atheris exits the process."""
     parser = argparse.ArgumentParser(prog="python -m tests.support.fuzz", description=__doc__)
     parser.add_argument("target", choices=TARGETS)
     parser.add_argument("seconds", type=int)
@@ -40,8 +40,8 @@ def main() -> None:
     options = [
         f"-dict={words}",
         f"-max_total_time={arguments.seconds}",
-        f"-timeout={LONGEST_RUN}",
-        f"-rss_limit_mb={MOST_MEMORY_MB}",
+        f"-timeout={INPUT_TIMEOUT}",
+        f"-rss_limit_mb={MAX_MEMORY_MB}",
         "-max_len=20000",
     ]
     atheris.Setup([sys.argv[0], str(folder), *options], functools.partial(run_guarded, target))
@@ -49,7 +49,7 @@ def main() -> None:
 
 
 def _quoted(word: bytes) -> str:
-    """As it stands in a dictionary of libFuzzer."""
+    """Quote ``word`` for a libFuzzer dictionary."""
     return '"' + "".join(rf"\x{byte:02x}" for byte in word) + '"'
 
 

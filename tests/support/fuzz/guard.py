@@ -1,4 +1,4 @@
-"""Runs a target, and sees to it that what it reads makes it run nothing: no program, no class that a pickle names."""
+"""Runs a fuzz target and checks that its input executes nothing: no program, and no class named in a pickle."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.support.fuzz.targets import Target
 _RUNS_SOMETHING = frozenset(
     {"os.exec", "os.fork", "os.posix_spawn", "os.system", "pickle.find_class", "socket.connect", "subprocess.Popen"}
 )
-_seen: list[str] = []  # written by the hook, while a target runs
+_seen: list[str] = []  # written by the audit hook while a target runs
 _running = False
 
 
 def run_guarded(target: Target, data: bytes) -> None:
-    """Raises whatever the target raises, and AssertionError where the input had it run something."""
+    """Run the target and propagate its exceptions. Raise AssertionError if the input made it execute something."""
     global _running
     _seen.clear()
     _running = True
@@ -28,7 +28,7 @@ def run_guarded(target: Target, data: bytes) -> None:
 
 def _watch(event: str, arguments: object) -> None:
     if _running and event in _RUNS_SOMETHING:
-        _seen.append(event)  # the target may catch what is raised here
+        _seen.append(event)  # because the target may swallow the exception
         raise RuntimeError(f"{event} {arguments!r}")
 
 

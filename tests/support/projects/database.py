@@ -1,4 +1,4 @@
-"""Tasks that use a database as Django's and SQLAlchemy's users do: they open nothing, and close nothing."""
+"""Tasks that use a database the way Django and SQLAlchemy users do, without opening or closing connections."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ AsyncSession = async_scoped_session(async_sessionmaker(async_engine), scopefunc=
 
 
 class Base(orm.DeclarativeBase):
-    """Of the mapped classes."""
+    """The base of the mapped classes."""
 
 
 class MappedOrder(Base):
-    """The same table."""
+    """The ``orders`` table, mapped by SQLAlchemy."""
 
     __tablename__ = "orders"
 
@@ -78,7 +78,7 @@ app = App("database")
 
 @app.task(name="database.django")
 def with_django(number: int) -> int:
-    MEETING.wait(MEETING_TIMEOUT)  # as many run at once as there are
+    MEETING.wait(MEETING_TIMEOUT)  # make all tasks run concurrently
     Order.objects.create(number=number)
     return Order.objects.filter(number=number).count()
 
@@ -109,13 +109,13 @@ async def with_async_sqlalchemy(number: int) -> int:
 
 @app.task(name="database.sync_session")
 async def with_sync_session(number: int) -> int:
-    """In a coroutine, what is made for threads."""
+    """Use the synchronous session from a coroutine."""
     return with_sqlalchemy.run(number)
 
 
 @app.task(name="database.async_ends", bind=True, max_retries=0)
 async def async_ends(self: Any, kind: str, how: str) -> None:
-    """As ``ends``."""
+    """The async version of ``ends``."""
     if kind == "async_django":
         await Order.objects.acount()
     elif kind == "async_sqlalchemy":
@@ -133,10 +133,10 @@ async def async_ends(self: Any, kind: str, how: str) -> None:
 
 @app.task(name="database.ends", bind=True, max_retries=0)
 def ends(self: Any, kind: str, how: str) -> None:
-    """Uses a connection, then ends in one of the ways there are; within a transaction."""
+    """Use a connection inside a transaction, then finish in the way that ``how`` names."""
     if kind == "django":
         Order.objects.count()
-        transaction.atomic().__enter__()  # as a generator does that is not exhausted
+        transaction.atomic().__enter__()  # like a generator that is never exhausted
         Order.objects.create(number=-1)
     elif kind == "sqlalchemy":
         Session.add(MappedOrder(number=-1))

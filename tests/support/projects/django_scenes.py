@@ -1,6 +1,6 @@
-"""Green threads that share two places for connections to the databases of ``with_django``.
+"""Scenarios in which green threads share two permits for connections to the databases of ``with_django``.
 
-Run as a program, it plays every scene and prints, as JSON, what went wrong in each (null: nothing).
+Run as a program, it plays every scenario and prints a JSON object with the traceback of each, or null if it passed.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from greenworker.bridge import databases
 from greenworker.bridge.databases import share_connections
 from tests.support.polling import wait_until
 
-PLACES = 2
-TIMEOUT = 20.0  # seconds for anything that must happen
-REFUSED = 0.3  # seconds that a green thread waits for a place where it must not get one
+PERMITS = 2
+TIMEOUT = 20.0  # seconds to wait for anything that must happen
+REFUSED = 0.3  # seconds to wait for a permit that must not be granted
 
 
 class Thread(threading.Thread):
-    """One whose exception counts. It closes nothing, as those that tasks start."""
+    """A thread that keeps its exception. Like the threads that tasks start, it does not close its connections."""
 
     def __init__(self, body: Callable[[], object]) -> None:
         super().__init__(daemon=True)
@@ -58,7 +58,7 @@ class Thread(threading.Thread):
             self.error = exc
 
     def finish(self) -> None:
-        """Wait until it has ended. Raises what it has raised."""
+        """Join the thread, and re-raise its exception."""
         self.join(TIMEOUT)
         assert not self.is_alive()
         if self.error is not None:
@@ -67,18 +67,18 @@ class Thread(threading.Thread):
 
 @contextmanager
 def others(body: Callable[[Callable[[], None]], object]) -> Iterator[None]:
-    """All places are taken by green threads that are in the middle of ``body``, where it calls its argument.
+    """Hold all permits with green threads that are paused in ``body``, at the point where it calls its argument.
 
-    They go on when the block ends, and must succeed.
+    They resume when the block exits, and must succeed.
     """
     go_on = threading.Event()
-    arrived = threading.Barrier(PLACES + 1)
+    arrived = threading.Barrier(PERMITS + 1)
 
     def pause() -> None:
         arrived.wait(TIMEOUT)
         assert go_on.wait(TIMEOUT)
 
-    threads = [Thread(lambda: body(pause)) for _ in range(PLACES)]
+    threads = [Thread(lambda: body(pause)) for _ in range(PERMITS)]
     arrived.wait(TIMEOUT)
     try:
         yield
@@ -89,7 +89,7 @@ def others(body: Callable[[Callable[[], None]], object]) -> Iterator[None]:
 
 
 def is_refused() -> bool:
-    """Whether one more green thread gets no connection."""
+    """Return whether another green thread fails to get a connection."""
     try:
         Thread(Order.objects.count).finish()
     except OperationalError as exc:
@@ -146,22 +146,22 @@ def with_an_iterator(pause: Callable[[], None]) -> None:
 
 
 def idle_connections_are_taken_back() -> None:
-    share_connections(PLACES, TIMEOUT)
+    share_connections(PERMITS, TIMEOUT)
     for body in (between_queries, after_a_transaction):
         with others(body):
             assert not is_refused(), body
 
 
 def connections_in_use_are_not() -> None:
-    share_connections(PLACES, REFUSED)
+    share_connections(PERMITS, REFUSED)
     for body in (in_a_transaction, in_a_transaction_by_hand, with_a_setting, with_an_iterator):
         with others(body):
             assert is_refused(), body
-            Order.objects.using("archive").count()  # the thread that has called share_connections needs no place
+            Order.objects.using("archive").count()  # the thread that called share_connections needs no permit
 
 
 def two_databases_crosswise() -> None:
-    """Each green thread needs both at once; half of them begin with the one, half with the other."""
+    """Each green thread needs both databases at once, and half of them open the two in the opposite order."""
 
     def body(first: str, second: str) -> None:
         with transaction.atomic(using=first):
@@ -170,27 +170,27 @@ def two_databases_crosswise() -> None:
             with transaction.atomic(using=second):
                 Order.objects.using(second).create()
 
-    share_connections(PLACES, TIMEOUT)
+    share_connections(PERMITS, TIMEOUT)
     pairs = [("default", "archive"), ("archive", "default")] * 5
     for thread in [Thread(lambda pair=pair: body(*pair)) for pair in pairs]:  # type: ignore[misc]
         thread.finish()
 
 
 def green_threads_that_end_without_closing() -> None:
-    """As those that a task starts itself. Nobody needs their transactions and settings any more."""
+    """Threads that a task starts do this. Their transactions and settings are no longer needed."""
 
     def body() -> None:
         transaction.atomic().__enter__()
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
 
-    share_connections(PLACES, TIMEOUT)
-    for thread in [Thread(body) for _ in range(3 * PLACES)]:
+    share_connections(PERMITS, TIMEOUT)
+    for thread in [Thread(body) for _ in range(3 * PERMITS)]:
         thread.finish()
 
 
 def an_error_within_a_query() -> None:
-    """What Django keeps of an exception must not keep the place."""
+    """The state that Django keeps after an exception must not hold on to the permit."""
 
     def body(pause: Callable[[], None]) -> None:
         order = Order.objects.create()
@@ -200,13 +200,13 @@ def an_error_within_a_query() -> None:
         except django.db.IntegrityError:
             pause()
 
-    share_connections(PLACES, TIMEOUT)
+    share_connections(PERMITS, TIMEOUT)
     with others(body):
         assert not is_refused()
 
 
 def a_transaction_that_a_task_leaves_open() -> None:
-    """It is rolled back, and the next task in the same thread knows nothing of it."""
+    """It is rolled back, and does not affect the next task in the same thread."""
 
     def run(task: Any, number: int) -> Any:
         tracer = build_tracer(task.name, task, app=task.app)
@@ -217,12 +217,12 @@ def a_transaction_that_a_task_leaves_open() -> None:
         assert run(place_order, -2) == -2
         assert [order.number for order in Order.objects.filter(number__lt=0)] == [-2]
 
-    share_connections(PLACES, TIMEOUT)
+    share_connections(PERMITS, TIMEOUT)
     Thread(body).finish()
 
 
 class DatabaseHandler(logging.Handler):
-    """Writes a row for each record, with the ORM and with raw SQL, and keeps the messages."""
+    """Writes a row for each record, with the ORM and with raw SQL, and collects the messages."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -238,8 +238,8 @@ class DatabaseHandler(logging.Handler):
 
 @mock.patch.object(databases, "STALL_TIMEOUT", REFUSED)
 def a_logging_handler_that_writes_to_the_database() -> None:
-    """Tasks in transactions wait for the handler's lock. Its owner waits for a place, behind more such tasks."""
-    handler, tasks = DatabaseHandler(), 6 * PLACES
+    """Tasks in transactions wait for the handler's lock, whose owner queues for a permit behind more such tasks."""
+    handler, tasks = DatabaseHandler(), 6 * PERMITS
 
     def logs_in_a_transaction(pause: Callable[[], None] = lambda: None) -> None:
         with transaction.atomic():
@@ -252,19 +252,19 @@ def a_logging_handler_that_writes_to_the_database() -> None:
         logging.warning("again")
         logs_in_a_transaction()
 
-    share_connections(PLACES, TIMEOUT)
+    share_connections(PERMITS, TIMEOUT)
     with mock.patch.object(logging.root, "handlers", [handler]):
         with others(logs_in_a_transaction):
             threads = [Thread(body) for body in (logs_in_a_transaction, logs_first) for _ in range(tasks)]
         for thread in threads:
             thread.finish()
         wait_until(lambda: any("None of the 2 database connections was released" in each for each in handler.messages))
-    assert handler.messages.count("in a transaction") == PLACES + 2 * tasks
+    assert handler.messages.count("in a transaction") == PERMITS + 2 * tasks
 
 
 @mock.patch.object(databases, "STALL_TIMEOUT", REFUSED / 3)
 def the_overflow_is_bounded() -> None:
-    """Tasks in transactions wait for threads of their own, which need connections, too."""
+    """Tasks in transactions wait for threads that they started, which also need connections."""
 
     def nested(depth: int) -> None:
         with transaction.atomic():
@@ -272,10 +272,10 @@ def the_overflow_is_bounded() -> None:
             if depth > 1:
                 Thread(lambda: nested(depth - 1)).finish()
 
-    share_connections(PLACES, 5 * REFUSED)
-    Thread(lambda: nested(PLACES + 1)).finish()
+    share_connections(PERMITS, 5 * REFUSED)
+    Thread(lambda: nested(PERMITS + 1)).finish()
     with pytest.raises(OperationalError, match="expected a database connection"):
-        Thread(lambda: nested(PLACES + 2)).finish()
+        Thread(lambda: nested(PERMITS + 2)).finish()
 
 
 SCENES = (

@@ -1,8 +1,7 @@
-"""A Celery project with all that a task can do: hooks, retries, canvases, errors of every kind. It only knows Celery.
+"""A pure Celery project that uses every task feature: hooks, retries, canvases and all kinds of errors.
 
-Its settings, tasks and receivers are those that projects have. Whatever happens to a task is noted in the file that
-PROJECT_JOURNAL names: a line for each signal, hook and errback, in the process where it is called. If PROJECT_HOOKS is
-"no", most tasks have no hooks.
+Its settings, tasks and receivers are typical of real projects. Each signal, hook and errback appends a line to the file
+named by PROJECT_JOURNAL, from the process that calls it. If PROJECT_HOOKS is "no", most tasks have no hooks.
 """
 
 # ruff: noqa: PLR0917 - hooks and receivers have as many arguments as Celery gives them
@@ -31,7 +30,7 @@ def note(task_id, what, *details, root=None):
 
 
 def shown(value):
-    """A text in which equal values of equal types look the same in every process."""
+    """Return a repr that is identical in every process for equal values of equal types."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key!r}: {shown(value[key])}" for key in sorted(value, key=str)) + "}"
     if isinstance(value, (list, tuple)) and type(value) in {list, tuple}:
@@ -40,7 +39,7 @@ def shown(value):
 
 
 class Noted(Task):
-    """The class of all tasks that name no other: it notes every hook."""
+    """The default task class, which records every hook."""
 
     abstract = True
 
@@ -136,7 +135,7 @@ def on_internal_error(sender, task_id, args, kwargs, request, exception, traceba
 
 @app.task(bind=True, max_retries=1)
 def request(self, *args, retry=False, **kwargs):
-    """All that self.request has, each value as text, with its type."""
+    """Return the repr of every attribute of ``self.request``."""
     if retry and not self.request.retries:
         raise self.retry(countdown=0.1)
     names = {name for name in dir(self.request) if not name.startswith("_")}
@@ -145,7 +144,7 @@ def request(self, *args, retry=False, **kwargs):
 
 @app.task(bind=True, base=Task)
 def outer(self, number):
-    """What is not as it should be while it sleeps and calls others. Empty, if all is well."""
+    """Sleep and call other tasks, then return the names of the checks on the task context that failed."""
     me = self.request.id
     wrong = []
 
@@ -197,7 +196,7 @@ def quiet(*args):
 
 @app.task(bind=True, max_retries=2)
 def retries(self, how, number=0):
-    """Run again in the way that is asked for, and then tell with what it was."""
+    """Retry in the way that ``how`` names, and return the arguments of the last run."""
     times = self.request.retries
     if times == 0 or how in {"for ever", "for ever with exc", "with exc raised"}:
         soon = {"countdown": 0.1}
@@ -220,7 +219,7 @@ def retries(self, how, number=0):
             case "max_retries":
                 raise self.retry(max_retries=0, **soon)
             case "goes on":
-                later = {"countdown": 1.0}  # the first run has to store its result before the second one does
+                later = {"countdown": 1.0}  # the first run must store its result before the second one does
                 return [type(self.retry(throw=False, **later)).__name__]
             case "options":
                 raise self.retry(priority=3, headers={"more": 1}, **soon)
@@ -253,21 +252,21 @@ def replaced(self, how):
 
 @app.task(bind=True)
 def grows(self, *numbers):
-    """Add a task to the chord that it is in."""
+    """Add a task to the chord that this task belongs to."""
     self.add_to_chord(add.s(*numbers))
     return sum(numbers)
 
 
 @app.task(bind=True)
 def reports(self):
-    """Store a state of its own, and read it."""
+    """Store a custom state and read it back."""
     self.update_state(state="PROGRESS", meta={"done": 1})
     found = self.AsyncResult(self.request.id)
     return [found.state, found.info]
 
 
 class UnpicklableError(Exception):
-    """Cannot be made from its args."""
+    """An exception that cannot be reconstructed from its args."""
 
     def __init__(self, one, two):
         super().__init__(f"{one} and {two}")
@@ -275,7 +274,7 @@ class UnpicklableError(Exception):
 
 @app.task(bind=True, throws=(LookupError,))
 def fails(self, how, *_):  # noqa: PLR0912
-    """Fail in the way that is asked for."""
+    """Fail in the way that ``how`` names."""
     match how:
         case "expected":
             raise KeyError("expected")
@@ -305,7 +304,7 @@ def fails(self, how, *_):  # noqa: PLR0912
             return object()
         case "returns too deep a list":
             deep = []
-            for _ in range(5_000 if sys.version_info < (3, 14) else 300_000):  # up to its stack
+            for _ in range(5_000 if sys.version_info < (3, 14) else 300_000):  # deep enough to exhaust the stack
                 deep = [deep]
             return deep
     raise ValueError(how)
@@ -325,7 +324,7 @@ def fails_unacked(self, how, *_):
     bind=True, acks_late=True, acks_on_failure_or_timeout=False, reject_on_worker_lost=True, time_limit=0.4,
 )  # fmt: skip
 def comes_again(self, how):
-    """End so that its options put the message back; succeed then."""
+    """Fail so that the task's options requeue the message, then succeed on redelivery."""
     if self.request.delivery_info["redelivered"]:
         return "came again"
     if how == "exits":
@@ -335,7 +334,7 @@ def comes_again(self, how):
 
 @app.task(bind=True, retry_on_worker_lost=True, default_retry_delay=0.1)
 def retried_if_lost(self):
-    """An option of Celery 5.7."""
+    """Use an option that is new in Celery 5.7."""
     if self.request.retries == 0:
         sys.exit(3)
     return "retried"
@@ -345,7 +344,7 @@ def retried_if_lost(self):
 
 
 class Counting(Noted):
-    """Has state of its own, and runs its tasks through ``__call__``."""
+    """A stateful task class that overrides ``__call__``."""
 
     abstract = True
 
@@ -360,7 +359,7 @@ class Counting(Noted):
 
 @app.task(base=Counting, bind=True)
 def counted(self, number):
-    """``self`` is one object for all calls."""
+    """Check that all calls share the same ``self``."""
     return [self.calls > 0, self is app.tasks[self.name], self.request.called_directly, number]
 
 
@@ -450,7 +449,7 @@ def makes_chord(self, *numbers):
 
 @app.task
 def waits_for(number):
-    """Wait for another task, which only those do whose pool is large enough."""
+    """Wait for another task, which is only safe if the pool is large enough."""
     return add.delay(number, 1).get(timeout=10, disable_sync_subtasks=False)
 
 
@@ -481,12 +480,12 @@ def bound_errback(self, task_id):
     note(task_id, "bound errback")
 
 
-# --- what is decided outside of the body --------------------------------------------------------------------------
+# --- outcomes decided outside the task body -----------------------------------------------------------------------
 
 
 @app.task(bind=True, track_started=True)
 def sleeps(self, seconds):
-    """Sleep, and note how that ended."""
+    """Sleep, and record a soft time limit."""
     try:
         time.sleep(seconds)
     except SoftTimeLimitExceeded as exc:
@@ -515,7 +514,7 @@ def soft_limit(*_):
 
 @app.task(time_limit=0.4)
 def swallows(*_):
-    """Go on after the limit for as long as it is let."""
+    """Swallow the time limit and keep running for as long as possible."""
     for _ in range(20):
         try:
             time.sleep(0.1)
@@ -531,7 +530,7 @@ def computes(*_):
 
 
 class OwnRequest(Request):
-    """The example of Celery's documentation."""
+    """The example from Celery's documentation."""
 
     def on_timeout(self, soft, timeout):
         super().on_timeout(soft, timeout)
@@ -558,7 +557,7 @@ def has_own_request(how):
 
 
 def own_strategy(task, app, consumer, **options):
-    """Notes each message, and what the default strategy is told to call with its request."""
+    """Record each message, then pass it to the default strategy."""
     handle = default_strategy(task, app, consumer, **options)
 
     def handler(message, body, ack, reject, callbacks, **more):

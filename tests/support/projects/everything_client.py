@@ -1,10 +1,10 @@
-"""A client of ``everything``: it calls the tasks in all ways of CHECKS, and prints as JSON what came of each.
+"""A client of ``everything``, which runs all CHECKS and prints their outcomes as JSON.
 
-    PROJECT_BROKER=... PROJECT_BACKEND=... PROJECT_JOURNAL=... python celery_project_client.py [PATTERN...]
+    PROJECT_BROKER=... PROJECT_BACKEND=... PROJECT_JOURNAL=... python everything_client.py [PATTERN...]
 
-The checks whose names match a PATTERN are left out.
+Checks whose names match a PATTERN are skipped.
 
-Everything is sent first, and collected then, so that the whole takes little longer than its slowest part.
+It sends everything before it collects any result, so that the run takes little longer than its slowest check.
 """
 
 import json
@@ -24,8 +24,8 @@ from tests.support.projects import everything as project
 from tests.support.projects.everything import add, app, fails, request, retries, shown, total
 
 BEGIN = time.monotonic()
-DEADLINE = BEGIN + 40.0  # for all answers together
-SOON = 3.0  # seconds until a task that is revoked before: remote control may be late on a busy machine
+DEADLINE = BEGIN + 40.0  # for all results together
+SOON = 3.0  # countdown of tasks that get revoked first: remote control can be slow on a busy machine
 
 
 def soon():
@@ -40,7 +40,7 @@ def journal_has(task_id, event, run=None):
 
 
 def left():
-    """Seconds that a wait may take."""
+    """Return the seconds left until the deadline."""
     return max(0.1, DEADLINE - time.monotonic())
 
 
@@ -53,7 +53,7 @@ def wait_for(condition, what):
 
 
 class Noted:
-    """The answer of a task that leaves no final result: the journal tells that it has ended."""
+    """The result of a task that stores no final state. The journal shows when it has finished."""
 
     def __init__(self, result, line="postrun"):
         self.result = result
@@ -61,20 +61,20 @@ class Noted:
 
     def collect(self):
         wait_for(lambda: journal_has(self.result.id, self.line), f"{self.line} of {self.result.id}")
-        return told(self.result, wait=False)
+        return describe(self.result, wait=False)
 
 
-def told(result, wait=True):
-    """What a client sees of a result."""
+def describe(result, wait=True):
+    """Describe a result as a client sees it."""
     if isinstance(result, Noted):
         return result.collect()
     if isinstance(result, ResultSet):
-        answer = {"results": [told(each) for each in result.results]}
+        answer = {"results": [describe(each) for each in result.results]}
         if isinstance(result, GroupResult):
-            answer |= {"id": result.id, "parent": result.parent and told(result.parent)}
+            answer |= {"id": result.id, "parent": result.parent and describe(result.parent)}
         return answer
     if isinstance(result, (list, tuple)):
-        return [told(each) for each in result]
+        return [describe(each) for each in result]
     if not isinstance(result, AsyncResult):
         return result
     if wait:
@@ -88,7 +88,7 @@ def told(result, wait=True):
     if children := result.children:
         answer["children"] = [[type(child).__name__, child.id] for child in children]
     if result.parent is not None:
-        answer["parent"] = told(result.parent)
+        answer["parent"] = describe(result.parent)
     return answer
 
 
@@ -109,14 +109,14 @@ def stamped(signature):
 
 
 def revoked(signature, **how):
-    """Revoke it before its time comes."""
+    """Send the task with a countdown, and revoke it before it is due."""
     result = signature.apply_async(countdown=SOON)
     result.revoke(**how)
     return result
 
 
 def revoked_unwatched():
-    """Its state is stored by who hears of the revoke, and not when its message comes."""
+    """Its state is stored when the worker receives the revoke, not when it receives the message."""
     result = revoked(project.quiet.si(1))
 
     def end():
@@ -127,23 +127,23 @@ def revoked_unwatched():
 
 
 def terminated(signature):
-    """End it while it runs."""
+    """Terminate the task while it runs."""
     result = signature.apply_async()
 
     def end():
         wait_for(lambda: result.state == "STARTED", f"{result.id} to be started")
         result.revoke(terminate=True)
-        return told(result)
+        return describe(result)
 
     return end
 
 
 def followed(signature, line="old errback", run=None):
-    """Wait also for what is sent when it has ended: the worker is stopped when all answers are there."""
+    """Also wait for the tasks that follow it, because the worker is stopped once all results are in."""
     result = signature.apply_async()
 
     def end():
-        answer = told(result)
+        answer = describe(result)
         wait_for(lambda: journal_has(result.id, line, run), f"{line} of {result.id}")
         return answer
 
@@ -172,7 +172,7 @@ def saved():
 
     def restore():
         found = GroupResult.restore(result.id)
-        answer = told(found)
+        answer = describe(found)
         result.delete()
         return [answer, found == result, GroupResult.restore(result.id)]
 
@@ -185,7 +185,7 @@ def interleaved():
 
 
 def ended_outside(name, task):
-    """A task that is ended, or does not begin, so that its own code has no say."""
+    """Return checks for a task that is interrupted or never starts, so that its own code has no influence."""
     return {
         f"{name}, linked": task.clone().set(
             link=add.si(1), link_error=[project.new_errback.s(), project.old_errback.s()]
@@ -194,10 +194,10 @@ def ended_outside(name, task):
     }
 
 
-# What a client does, by a name for it: a signature to send, or a function that returns what is to be told of it, or a
-# function that returns that later.
+# The checks, by name. Each is a signature to send, a function that returns a result, or a function that returns a
+# callable that produces the result later.
 CHECKS = {
-    # What is decided outside of the body. First, for RabbitMQ drops what expires in a queue.
+    # Outcomes decided outside the task body. They come first because RabbitMQ drops messages that expire in a queue.
     **ended_outside("hard limit", project.hard_limit.si()),
     **ended_outside("soft limit", project.soft_limit.si()),
     **ended_outside("expired", add.si(1).set(countdown=0.9, expires=0.6)),
@@ -246,7 +246,7 @@ CHECKS = {
     "retry: by itself": project.retries_by_itself.s("OSError", 2),
     "retry: by itself, too often": project.retries_by_itself.s("OSError", 9),
     "retry: by itself, not for this": project.retries_by_itself.s("FileNotFoundError", 1),
-    # what becomes of a task
+    # task outcomes
     **{f"replaced by a {how}": project.replaced.s(how) for how in ("task", "chain", "group", "chord", "failing task")},
     "replaced in a chain": chain(project.replaced.si("chain"), add.s(10)),
     "replaced in a chord": chord([project.replaced.si("task"), project.replaced.si("chain")], total.s()),
@@ -260,7 +260,7 @@ CHECKS = {
         )
     },
     "fails: ignored": lambda: Noted(fails.delay("ignored")),
-    "fails: requeued": lambda: Noted(fails.delay("requeued")),  # and is lost, since it was acked when it started
+    "fails: requeued": lambda: Noted(fails.delay("requeued")),  # it is lost, because it was acked when it started
     **{f"fails late: {how}": project.fails_late.s(how) for how in ("expected", "exits", "rejected", "requeued")},
     "fails, comes again": lambda: Noted(project.comes_again.delay("exits"), "success"),
     "hard limit, comes again": lambda: Noted(project.comes_again.delay("times out"), "success"),
@@ -330,7 +330,7 @@ def main():
     print(f"{time.monotonic() - BEGIN:6.2f} s  all sent", file=sys.stderr)
     answers = {}
     for name, result in sent.items():
-        answers[name] = told(result() if callable(result) else result)
+        answers[name] = describe(result() if callable(result) else result)
         print(f"{time.monotonic() - BEGIN:6.2f} s  {name}", file=sys.stderr)
     json.dump(answers, sys.stdout, default=shown)
 

@@ -1,6 +1,6 @@
-"""A Celery project that Sentry and OpenTelemetry watch, set up as their documentation says.
+"""A Celery project instrumented with Sentry and OpenTelemetry, as their documentation describes.
 
-What they would send is noted in the file that PROJECT_JOURNAL names.
+The data that they would send is recorded in the file named by PROJECT_JOURNAL.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ app = Celery("instrumented", broker=os.environ["PROJECT_BROKER"], backend=os.env
 
 
 def note(**what: Any) -> None:
-    """One line, in one write."""
+    """Append one line in a single write."""
     journal = os.open(os.environ["PROJECT_JOURNAL"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     os.write(journal, (json.dumps(what) + "\n").encode())
     os.close(journal)
 
 
 class Events(Transport):
-    """Notes the errors that Sentry would send."""
+    """Records the errors that Sentry would send."""
 
     def capture_envelope(self, envelope: Any) -> None:
         event = envelope.get_event()
@@ -42,7 +42,7 @@ class Events(Transport):
 
 
 class Spans(SpanExporter):
-    """Notes the spans that OpenTelemetry would send."""
+    """Records the spans that OpenTelemetry would send."""
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         for span in spans:
@@ -66,7 +66,7 @@ def watch_calls(**kwargs: Any) -> None:
 
 @app.task(name="fails")  # type: ignore[untyped-decorator]
 def fails(number: int) -> None:
-    """Fail beside others that do the same."""
+    """Fail concurrently with other instances of this task."""
     sentry_sdk.set_tag(f"own-{number}", "set")
     time.sleep(0.05)
     raise ValueError(number)

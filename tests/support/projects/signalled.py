@@ -1,6 +1,6 @@
-"""A Celery project that notes each signal about the worker, and what it finds at the sender. It only knows Celery.
+"""A pure Celery project that records each worker signal and inspects its sender.
 
-Each line of the file that PROJECT_JOURNAL names is a signal: its name, its arguments' names, and what the receiver saw.
+Each line of the file named by PROJECT_JOURNAL holds a signal's name, its argument names and what the receiver saw.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ app.conf.update(task_default_queue=os.environ["PROJECT_QUEUE"], broker_connectio
 
 
 def note(what: str, **more: Any) -> None:
-    """One line, in one write."""
+    """Append one line in a single write."""
     journal = os.open(os.environ["PROJECT_JOURNAL"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     os.write(journal, (json.dumps({"what": what, **more}, default=repr) + "\n").encode())
     os.close(journal)
 
 
 class Noting:
-    """Receives one signal."""
+    """A receiver that records one signal."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -66,9 +66,9 @@ class Noting:
         )
 
     def _found(self, sender: Any, arguments: dict[str, Any]) -> dict[str, Any]:
-        """What receivers in real projects look at."""
-        look = LOOKS.get(self.name)
-        return {} if look is None else look(sender, **arguments)
+        """Return the attributes that receivers in real projects use."""
+        inspector = INSPECTORS.get(self.name)
+        return {} if inspector is None else inspector(sender, **arguments)
 
 
 def _at_celeryd_init(sender: str, instance: Any, conf: Any, options: Any) -> dict[str, Any]:
@@ -91,7 +91,7 @@ def _at_after_setup(sender: str, instance: Any, conf: Any) -> dict[str, Any]:
 
 
 def _at_ready(sender: Any) -> dict[str, Any]:
-    signals.task_received.connect(Noting("task_received"), weak=False)  # late, and heard all the same
+    signals.task_received.connect(Noting("task_received"), weak=False)  # connected late, but must still be called
     with sender.app.connection() as connection:
         sender.app.send_task(whoami.name, ["from worker_ready"], connection=connection)
     queues = sorted(queue.name for queue in sender.task_consumer.queues)
@@ -106,7 +106,7 @@ def _at_bad_message(sender: Any, message: Any, **others: Any) -> dict[str, Any]:
     return {"type": message.content_type, "payload": message.payload}
 
 
-LOOKS: dict[str, Callable[..., dict[str, Any]]] = {
+INSPECTORS: dict[str, Callable[..., dict[str, Any]]] = {
     "celeryd_init": _at_celeryd_init,
     "worker_init": _at_worker_init,
     "after_setup_logger": _at_logger,
@@ -132,7 +132,7 @@ def whoami(text: str) -> None:
 
 @app.task  # type: ignore[untyped-decorator]
 def catches_signals() -> None:
-    """As tasks do that want to clean up when their process is ended."""
+    """Install signal handlers, like a task that wants to clean up when its process is terminated."""
     for _ in range(2):
         old = signal.signal(signal.SIGTERM, lambda signum, frame: None)
         signal.signal(signal.SIGTERM, old)
@@ -151,7 +151,7 @@ def count_threads(state: Any) -> dict[str, Any]:
 
 
 class SignOfLife(bootsteps.StartStopStep):  # type: ignore[misc]
-    """As many projects have it, with a file that they touch."""
+    """A liveness step. Many projects have one that touches a file."""
 
     requires = ("celery.worker.components:Timer",)
 
@@ -164,7 +164,7 @@ class SignOfLife(bootsteps.StartStopStep):  # type: ignore[misc]
 
 
 class OwnPrefetch(bootsteps.StartStopStep):  # type: ignore[misc]
-    """A known remedy for Celery's worker on quorum queues, and a call that is made by the event loop."""
+    """A known workaround for Celery's worker on quorum queues. It also schedules a call on the event loop."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -175,7 +175,7 @@ class OwnPrefetch(bootsteps.StartStopStep):  # type: ignore[misc]
 
 
 class Receives(bootsteps.Step):  # type: ignore[misc]
-    """Is never started, and only has a receiver, as django-structlog's."""
+    """A step that is never started and only connects a receiver, like django-structlog's."""
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
@@ -186,7 +186,7 @@ class Receives(bootsteps.Step):  # type: ignore[misc]
 
 
 class OtherMessages(bootsteps.ConsumerStep):  # type: ignore[misc]
-    """Consumes messages that are no tasks, as in Celery's documentation."""
+    """Consumes non-task messages, as in Celery's documentation."""
 
     def get_consumers(self, channel: Any) -> list[Consumer]:
         queue = Queue(f"{os.environ['PROJECT_QUEUE']}.events")  # type: ignore[no-untyped-call]
@@ -198,7 +198,7 @@ class OtherMessages(bootsteps.ConsumerStep):  # type: ignore[misc]
 
 
 class NeedsCelery(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Uses what only Celery's own worker has."""
+    """Uses an attribute that only Celery's own worker has."""
 
     def start(self, worker: Any) -> None:
         worker.autoscaler.scale_up(1)

@@ -1,4 +1,4 @@
-"""Boot steps as they are written for Celery. STEPS_FOR says whose App and base classes they get; all else is equal."""
+"""Boot steps written for Celery. STEPS_FOR selects Celery's or greenworker's App and base classes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ else:
 
     app = App("steps")
 
-FAILS_AT = {1, 3}  # the starts at which ``Shaky`` finds its server away
+FAILS_AT = {1, 3}  # the starts at which ``Shaky`` finds its server unavailable
 starts = {"shaky": 0}
 
 
@@ -31,7 +31,7 @@ def add(a: int, b: int) -> None:
 
 
 class Alive(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Gives a sign of life as long as the worker runs."""
+    """Records a heartbeat while the worker runs."""
 
     requires = {"celery.worker.components:Timer"}  # noqa: RUF012 - as in Celery's documentation
 
@@ -51,7 +51,7 @@ class Alive(bootsteps.StartStopStep):  # type: ignore[misc]
 
 
 class Parcels(bootsteps.ConsumerStep):  # type: ignore[misc]
-    """Takes messages that are no tasks."""
+    """Consumes non-task messages."""
 
     def get_consumers(self, channel: Any) -> list[Any]:
         return [Consumer(channel, queues=[Queue("parcels")], callbacks=[self.take], accept=["json"])]  # type: ignore[no-untyped-call]
@@ -65,7 +65,7 @@ class Parcels(bootsteps.ConsumerStep):  # type: ignore[misc]
 
 
 class Letters(bootsteps.StartStopStep):  # type: ignore[misc]
-    """The same by hand, as some libraries have it."""
+    """Consumes non-task messages without ConsumerStep, as some libraries do."""
 
     requires = ("celery.worker.consumer:Connection",)
 
@@ -87,7 +87,7 @@ class Letters(bootsteps.StartStopStep):  # type: ignore[misc]
 
 
 class Shaky(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Needs a server that is away now and then when it starts."""
+    """Depends on a server that is sometimes unavailable when the step starts."""
 
     requires = (Letters,)
 
@@ -99,7 +99,7 @@ class Shaky(bootsteps.StartStopStep):  # type: ignore[misc]
 
 
 class Patient(bootsteps.ConsumerStep):  # type: ignore[misc]
-    """Uses the broker's connection until it is cut, or the file STEPS_CUT is gone."""
+    """Uses the broker connection until it is cut or the file STEPS_CUT is removed."""
 
     requires = (Shaky,)
 
@@ -108,7 +108,7 @@ class Patient(bootsteps.ConsumerStep):  # type: ignore[misc]
         if wanted.exists():
             note(event="cut me")
         until = time.monotonic() + 20
-        while wanted.exists():  # the driver for Redis connects again by itself, and raises nothing
+        while wanted.exists():  # the Redis driver reconnects without raising
             assert time.monotonic() < until, "nobody has cut the connection"
             Queue("patience", channel=channel).declare()  # type: ignore[no-untyped-call]
             time.sleep(0.01)

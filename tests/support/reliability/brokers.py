@@ -1,4 +1,4 @@
-"""Promises about what happens on the broker: one function a row of the table, named as the row."""
+"""Guarantees about faults of the broker. Each function tests the row of the same name in the reliability table."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.redis_server import client
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
 from tests.support.scene import amqp_channel
 
-MAIL = "mail"  # the other queue
-LAZY = 5  # connections and greenlets that come when they are first needed; of ten kills a leak would show ten times
+MAIL = "mail"  # a second queue
+LAZY = 5  # allowance for lazily created connections and greenlets; over ten kills, a leak would add at least ten
 USER, PASSWORD = "shop", "secret"
 
 
@@ -23,7 +23,7 @@ def killed_broker(trial: Trial) -> Figures:
     scene = trial.begin(worker={"concurrency": slots, "queues": f"celery, {MAIL}"}, **{f"queue {MAIL}": trial.queue})
     ids = trial.send(0.02, count)
     if isinstance(server, RabbitMQ):
-        # RabbitMQ 3.10 forgets a queue, and all that is in it, that it declared a moment before it was killed.
+        # RabbitMQ 3.10 loses a queue and its messages if it is killed just after declaring it.
         server.evaluate("mnesia:dump_log().")
     with trial.worker() as worker:
         faults: list[tuple[float, float]] = []
@@ -38,7 +38,7 @@ def killed_broker(trial: Trial) -> Figures:
             back_at = now()
             worker.wait_for_line(AGAIN, 30.0, count=number)
             faults.append((back_at, now()))
-            ids += trial.send(0.0, 1)  # should the load be over
+            ids += trial.send(0.0, 1)  # in case all other tasks have finished
             sizes.append(worker.rss_bytes)
         trial.wait_for_ends(ids, 120.0)
         leftovers.append(scene.census(queue=MAIL))
@@ -47,7 +47,7 @@ def killed_broker(trial: Trial) -> Figures:
     greenlets, files = (last - first for first, last in zip(leftovers[0], leftovers[-1], strict=True))
     assert max(greenlets, files) < LAZY, f"greenlets and open files after each kill: {leftovers}"
     waits = [resumed_after(trial.tally, *fault) for fault in faults]
-    grown = sizes[-1] - sizes[kills // 5]  # the first ones fill caches
+    grown = sizes[-1] - sizes[kills // 5]  # the first kills warm up caches
     assert max(waits) < trial.promised(5.0), f"new tasks started {waits} s after the broker's return"
     assert grown < 8 * 1024 * 1024, f"resident memory after each kill: {sizes}"
     return {
@@ -65,20 +65,20 @@ def killed_broker(trial: Trial) -> Figures:
 def refused_logins(trial: Trial) -> Figures:
     trial.begin(worker={"concurrency": 20})
     proxy = trial.proxy()
-    _let_in(trial, PASSWORD)
+    _set_password(trial, PASSWORD)
     with trial.worker(broker={"url": _as_user(trial.scene.through(proxy)), "reconnect_delay_max": "1s"}) as worker:
         ids = trial.send(2.0, 5) + trial.send(0.05, trial.pick(400, 4_000))
         trial.wait_for_count("ended", 100)
-        _let_in(trial, "another one")
+        _set_password(trial, "another one")
         proxy.cut()
         worker.wait_for_line(LOST)
         refused = proxy.accepted
         wait_until(lambda: proxy.accepted >= refused + trial.pick(3, 20), 40.0, "it keeps trying")
-        _let_in(trial, PASSWORD)
+        _set_password(trial, PASSWORD)
         back_at = now()
         worker.wait_for_line(AGAIN)
         again_at = now()
-        ids += trial.send(0.0, 1)  # should the load be over
+        ids += trial.send(0.0, 1)  # in case all other tasks have finished
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
     trial.nothing_left()
@@ -111,10 +111,10 @@ def deleted_queue(trial: Trial) -> Figures:
 def refused_queue(trial: Trial) -> Figures:
     count = trial.pick(200, 2_000)
     trial.begin(worker={"concurrency": 20, "queues": f"celery, {MAIL}"}, **{f"queue {MAIL}": trial.queue})
-    _let_in(trial, PASSWORD)
+    _set_password(trial, PASSWORD)
     worker = trial.worker(broker={"url": _as_user(trial.scene.url)})
-    # RabbitMQ lets a consumer have a classic queue to itself alone.
-    with _taken(trial) if trial.broker == "classic" else _forbidden(trial):
+    # RabbitMQ supports exclusive consumers on classic queues.
+    with _exclusive_consumer(trial) if trial.broker == "classic" else _forbidden(trial):
         worker.start()
         refusal = f"Cannot consume queue {MAIL}.*ACCESS_REFUSED"
         worker.wait_for_line(refusal)
@@ -138,7 +138,7 @@ def closed_channel(trial: Trial) -> Figures:
     scene = trial.begin(worker={"concurrency": 20, "queues": f"celery, {MAIL}"}, **{f"queue {MAIL}": trial.queue})
     assert isinstance(trial.server, RabbitMQ)
     ids: list[str] = []
-    with _impatient(trial.server), trial.worker() as worker:
+    with _short_consumer_timeout(trial.server), trial.worker() as worker:
         (slow,) = scene.send("work", trial.pick(4.0, 20.0))
         while slow not in trial.tally.look().ended:
             ids += trial.send(0.02, 20, MAIL)
@@ -159,7 +159,7 @@ def memory_alarm(trial: Trial) -> Figures:
     assert isinstance(server, RabbitMQ)
     with trial.worker() as worker:
         released = scene.folder / "released"
-        plain = scene.send("held", str(released), count=20)  # in all slots, so that no retry comes before the alarm
+        plain = scene.send("held", str(released), count=20)  # fill all slots, so that no retry precedes the alarm
         trial.wait_for_count("begun", 20)
         plain += trial.send(0.05, count)
         retried = scene.send("once_more", count=count)
@@ -177,14 +177,14 @@ def memory_alarm(trial: Trial) -> Figures:
 
 
 def _as_user(url: str) -> str:
-    """``url`` with USER and PASSWORD."""
+    """Return ``url`` with USER and PASSWORD as its credentials."""
     scheme, _, rest = url.partition("://")
     return f"{scheme}://{USER}:{PASSWORD}@{rest.rpartition('@')[2]}"
 
 
 @contextmanager
-def _taken(trial: Trial) -> Iterator[None]:
-    """Another consumer has MAIL to itself."""
+def _exclusive_consumer(trial: Trial) -> Iterator[None]:
+    """Hold an exclusive consumer on MAIL."""
     with amqp_channel(trial.scene.url) as other:
         other.queue_declare(MAIL, durable=True, auto_delete=False)
         other.basic_consume(MAIL, exclusive=True)
@@ -193,20 +193,20 @@ def _taken(trial: Trial) -> Iterator[None]:
 
 @contextmanager
 def _forbidden(trial: Trial) -> Iterator[None]:
-    """USER has no rights to MAIL."""
+    """Temporarily revoke USER's permissions on MAIL."""
     _allow(trial, f"^(?!{MAIL}).*")
     yield
     _allow(trial, ".*")
 
 
 def _allow(trial: Trial, names: str) -> None:
-    """Give USER the rights to what has such a name on RabbitMQ, and to nothing else."""
+    """Restrict USER's permissions on RabbitMQ to names that match ``names``."""
     assert isinstance(trial.server, RabbitMQ)
     trial.server.allow(USER, trial.scene.url.rpartition("/")[2], names)
 
 
-def _let_in(trial: Trial, password: str) -> None:
-    """Let USER in with this password alone."""
+def _set_password(trial: Trial, password: str) -> None:
+    """Create USER if necessary, and make this its only password."""
     if isinstance(trial.server, RabbitMQ):
         trial.server.let_in(USER, password)
         _allow(trial, ".*")
@@ -226,7 +226,7 @@ def _delete(trial: Trial, queue: str) -> None:
 
 @contextmanager
 def _alarm(server: RabbitMQ) -> Iterator[None]:
-    """RabbitMQ has no memory left, so that it stops reading from who publishes."""
+    """Raise RabbitMQ's memory alarm, which blocks publishing connections."""
     alarm = "{{resource_limit, memory, node()}, []}"
     server.evaluate(f"rabbit_alarm:set_alarm({alarm}).")
     try:
@@ -236,17 +236,17 @@ def _alarm(server: RabbitMQ) -> Iterator[None]:
 
 
 @contextmanager
-def _impatient(server: RabbitMQ) -> Iterator[None]:
-    """On channels opened meanwhile RabbitMQ waits for an ack for a second, not for half an hour."""
-    _set_patience(server, 1_000, 300)
+def _short_consumer_timeout(server: RabbitMQ) -> Iterator[None]:
+    """Lower RabbitMQ's consumer timeout from 30 minutes to one second for channels opened in the block."""
+    _set_consumer_timeout(server, 1_000, 300)
     try:
         yield
     finally:
-        _set_patience(server, 1_800_000, 60_000)
+        _set_consumer_timeout(server, 1_800_000, 60_000)
 
 
-def _set_patience(server: RabbitMQ, consumer_timeout_ms: int, look_every_ms: int) -> None:
+def _set_consumer_timeout(server: RabbitMQ, consumer_timeout_ms: int, tick_interval_ms: int) -> None:
     server.evaluate(
         f"application:set_env(rabbit, consumer_timeout, {consumer_timeout_ms}),"
-        f"application:set_env(rabbit, channel_tick_interval, {look_every_ms})."
+        f"application:set_env(rabbit, channel_tick_interval, {tick_interval_ms})."
     )

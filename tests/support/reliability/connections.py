@@ -1,4 +1,4 @@
-"""Promises about connections: one function a row of the table, named as the row. Each returns what it measured."""
+"""Guarantees about connections. Each function tests the row of the same name and returns its measurements."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.polling import wait_until
 from tests.support.rabbitmq import free_port
 from tests.support.reliability.trial import AGAIN, LOST, Figures, Trial, now, resumed_after
 
-# Seconds until a task that has just been given the start notes that it has begun: threads have to wait for their turn.
+# Seconds that a task may need to record its start, because its thread has to be scheduled first.
 STARTING = 0.02
 
 
@@ -26,7 +26,7 @@ def cut_connection(trial: Trial) -> Figures:
             proxy.cut()
             worker.wait_for_line(AGAIN, count=number)
             faults.append((cut_at, now()))
-            ids += trial.send(0.0, 1)  # should the load be over
+            ids += trial.send(0.0, 1)  # in case all other tasks have finished
             wait_until(lambda at=next_cut: time.monotonic() >= at)  # type: ignore[misc]
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
@@ -41,7 +41,7 @@ def cut_connection_of_one(trial: Trial) -> Figures:
     count, slots, cuts = trial.pick((600, 20, 2), (6_000, 50, 5))
     trial.begin(worker={"concurrency": slots})
     proxy = trial.proxy()
-    in_hand: set[str] = set()
+    in_flight: set[str] = set()
     with trial.worker("one", proxy) as one, trial.worker("two"):
         ids = trial.send(0.1, count)
         for number in range(1, cuts + 1):
@@ -51,12 +51,12 @@ def cut_connection_of_one(trial: Trial) -> Figures:
             one.wait_for_line(LOST, count=number)
             noticed_at = now() + STARTING
             one.wait_for_line(AGAIN, count=number)
-            in_hand |= trial.tally.look().in_flight(cut_at, one.pid, noticed_at)
+            in_flight |= trial.tally.look().in_flight(cut_at, one.pid, noticed_at)
         trial.wait_for_ends(ids)
     trial.nothing_left()
     twice = trial.extra_runs
-    assert twice.keys() <= in_hand, f"{len(twice.keys() - in_hand)} ran twice that were not in hand at a cut"
-    return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": len(twice), "held at the cuts": len(in_hand)}
+    assert twice.keys() <= in_flight, f"{len(twice.keys() - in_flight)} ran twice that were not in flight at a cut"
+    return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": len(twice), "held at the cuts": len(in_flight)}
 
 
 def frozen_connection(trial: Trial) -> Figures:

@@ -1,4 +1,4 @@
-"""Promises about workers that are told to end, and about their memory: one function a row, named as the row."""
+"""Guarantees about shutdown and memory. Each function tests the row of the same name in the reliability table."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.reliability.trial import Figures, Trial, now
 from tests.support.scene import LIGHT, Marks
 
 MEGABYTE = 1_000_000
-FAR = 540.0  # seconds: such an ETA never comes in a trial, and is near enough to be held in the worker
+FAR = 540.0  # seconds: never due during a trial, but near enough to be held in the worker
 
 
 def ended_worker(trial: Trial) -> Figures:
@@ -60,7 +60,7 @@ def ended_without_broker(trial: Trial) -> Figures:
         took = now() - asked_at
     assert trial.tally.look().ended.keys() == set(ids), "running tasks end"
     assert took < trial.promised(30.0)
-    proxy.cut()  # with what is still in it
+    proxy.cut()  # discards the data buffered in the proxy
     with trial.worker("next") as following:
         wait_until(lambda: trial.extra_runs == dict.fromkeys(ids, 2), 30.0, "each has begun again")
         assert following.stop() == EXIT_OK
@@ -93,13 +93,13 @@ def many_etas(trial: Trial) -> Figures:
         run = 0
 
         def run_marks(number: int) -> None:
-            """Tasks without an ETA go on starting while the others pour in."""
+            """Run tasks without an ETA, which must keep starting while the others arrive."""
             nonlocal run
             run += number
             scene.send("mark", "now", count=number)
             wait_until(lambda: marks.count == run, 60.0, f"{run} tasks have run")
 
-        run_marks(1_000)  # until it has imported and allocated what any task needs
+        run_marks(1_000)  # warm up imports and allocations
         idle = worker.rss_bytes
         for _ in range(0, count, step):
             scene.fill("mark", "far", count=step, countdown=FAR)

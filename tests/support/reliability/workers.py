@@ -1,4 +1,4 @@
-"""Promises about workers that die, and tasks that outlast a lease: one function a row, named as the row."""
+"""Guarantees about killed workers and tasks that outlast a lease. Each function tests the row of the same name."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.support.reliability.trial import Figures, Trial, now
 
 def killed_worker(trial: Trial) -> Figures:
     count, kills, slots = trial.pick((500, 1, 20), (5_000, 5, 50))
-    # Some tasks run at several of the kills, and are not to be taken for the cause.
+    # Some tasks are running at several of the kills, and must not be treated as poison messages.
     trial.begin(worker={"concurrency": slots}, broker={"lease_timeout": "2s"}, task={"max_crashes": 5})
     ids: list[str] = []
     in_flight: set[str] = set()
     for number in range(1, kills + 1):
         with trial.worker(f"worker{number}") as worker:
-            ids = ids or trial.send(0.1, count)  # SQLite's file is there when a worker has started
+            ids = ids or trial.send(0.1, count)  # the SQLite file exists only once a worker has started
             trial.wait_for_count("ended", number * count // (kills + 1))
             pid = worker.pid
             worker.kill()

@@ -1,4 +1,4 @@
-"""What the web side of the project does: sends tasks, and prints what came of them."""
+"""The web side of the project, which sends tasks and prints their results."""
 
 from proj.tasks import add, fetch, mul, send_mail, xsum
 

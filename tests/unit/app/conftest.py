@@ -1,4 +1,4 @@
-"""Fixtures for the tests of apps: one whose messages are recorded."""
+"""Fixtures for an app whose messages are recorded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An embedded broker in a folder of the test's own, found by the settings as a service's would be."""
+"""An embedded broker in a temporary state folder, which the settings find as they would under systemd."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from greenworker.protocol.message import TaskMessage, decode_task
 
 
 class EmbeddedBroker:
-    """The file that a worker would have made, and what is on its queues."""
+    """A broker file like the one a worker creates, with access to its queues."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "broker.db"
@@ -36,7 +36,7 @@ class EmbeddedBroker:
         return int(self._connection.default_channel.queue_declare(queue, passive=True).message_count)
 
     def messages(self, queue: str = "celery") -> Sequence[TaskMessage]:
-        """All messages of a queue, taken off it, decoded as a worker does."""
+        """Drain a queue and return its messages, decoded as a worker would."""
         found = []
         simple = self._connection.SimpleQueue(queue)
         while simple.qsize():
@@ -54,7 +54,7 @@ class EmbeddedBroker:
 
 @pytest.fixture
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The state folder that the settings find; the current folder is the test's own too."""
+    """The state folder that the settings find. The test also runs in its own working directory."""
     for name in [name for name in os.environ if name.startswith("GREENWORKER_")]:
         monkeypatch.delenv(name)
     folder = tmp_path / "state"

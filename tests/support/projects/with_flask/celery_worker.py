@@ -1,4 +1,4 @@
-"""What ``-A`` names in many older projects: one application context is pushed for all tasks."""
+"""The ``-A`` target of many older projects, which pushes one application context for all tasks."""
 
 from store import create_app
 

@@ -1,4 +1,4 @@
-"""What ``-A`` names, as in Flask's documentation."""
+"""The ``-A`` target, as in Flask's documentation."""
 
 from store import create_app
 

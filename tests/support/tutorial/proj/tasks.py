@@ -1,4 +1,4 @@
-"""Tasks of the project: sums, and a mail that is tried again when the server is busy."""
+"""The project's tasks: arithmetic, and a mail that is retried while the server is busy."""
 
 import os
 from pathlib import Path
@@ -13,7 +13,7 @@ logger = get_task_logger(__name__)
 
 
 class Noted(Task):
-    """Notes how each of its tasks ended."""
+    """Records the outcome of each of its tasks."""
 
     def after_return(self, status, retval, task_id, args, kwargs, einfo):
         with Path(os.environ["NOTES"]).open("a") as notes:

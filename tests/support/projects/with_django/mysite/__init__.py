@@ -1,4 +1,4 @@
-"""A Django project with Celery, as Celery's documentation describes it; nothing in it knows of greenworker."""
+"""A Django project with Celery, set up as in Celery's documentation. It has no reference to greenworker."""
 
 from .celery import app as celery_app
 

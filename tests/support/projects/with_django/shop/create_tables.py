@@ -1,4 +1,4 @@
-"""Creates the tables of all databases, in a process of its own."""
+"""Creates the tables of all databases. Run it in a separate process."""
 
 import django
 from django.core.management import call_command

@@ -1,9 +1,9 @@
-"""What the shop sells."""
+"""The shop's models."""
 
 from django.db import models
 
 
 class Order(models.Model):
-    """Its number counts how often it was looked at."""
+    """An order, identified by its number."""
 
     number = models.IntegerField(default=0)

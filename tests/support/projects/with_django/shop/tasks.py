@@ -1,4 +1,4 @@
-"""Tasks as Django projects have them."""
+"""Typical tasks of a Django project."""
 
 import time
 
@@ -19,7 +19,7 @@ def place_order(number, page=0.0):
 
 @shared_task
 def move_order(number):
-    """A transaction in each of two databases, one within the other."""
+    """Open nested transactions on two databases."""
     names = ("default", "archive") if number % 2 else ("archive", "default")
     with transaction.atomic(using=names[0]):
         Order.objects.using(names[0]).create(number=number)
@@ -30,7 +30,7 @@ def move_order(number):
 
 @shared_task
 def forget_transaction(number):
-    """Begin a transaction and never end it, as a generator does that nobody exhausts."""
+    """Begin a transaction and leave it open, like a generator that is never exhausted."""
     transaction.atomic().__enter__()
     Order.objects.create(number=number)
     return Order.objects.filter(number=number).count()
@@ -38,7 +38,7 @@ def forget_transaction(number):
 
 @shared_task
 def count_slowly():
-    """Use the ORM after a time limit has ended a query, in a transaction and without one."""
+    """Use the ORM after a soft time limit has interrupted a query inside a transaction."""
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SELECT pg_sleep(60)")

@@ -1,4 +1,4 @@
-"""A Flask project with Celery and Flask-SQLAlchemy; nothing in it knows of greenworker."""
+"""A Flask project with Celery and Flask-SQLAlchemy. It has no reference to greenworker."""
 
 import os
 
@@ -10,7 +10,7 @@ db = SQLAlchemy()
 
 
 def create_app(own_contexts=True):
-    """The application. ``own_contexts``: each task runs in an application context that it makes itself."""
+    """Create the application. With ``own_contexts``, each task pushes its own application context."""
     app = Flask(__name__)
     app.config.update(
         SQLALCHEMY_DATABASE_URI=os.environ["DATABASE_URL"],
@@ -27,7 +27,7 @@ def create_app(own_contexts=True):
 
 
 def make_celery(app, own_contexts):
-    """The Celery app that belongs to the Flask app."""
+    """Create the Celery app for a Flask app."""
 
     class FlaskTask(Task):
         def __call__(self, *args, **kwargs):

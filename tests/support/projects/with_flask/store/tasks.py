@@ -1,4 +1,4 @@
-"""Tasks as Flask projects have them."""
+"""Typical tasks of a Flask project."""
 
 import time
 
@@ -17,14 +17,14 @@ class Item(db.Model):
 
 @shared_task
 def create_tables():
-    """Returns the name of the Flask application."""
+    """Create the tables and return the name of the Flask application."""
     db.create_all()
     return current_app.name
 
 
 @shared_task
 def add_item(number):
-    """Every second task forgets to commit. Returns what its session sees."""
+    """Add an item, committing only odd numbers, and return the matching items that the session sees."""
     db.session.add(Item(number=number))
     db.session.flush()
     time.sleep(0.01)
