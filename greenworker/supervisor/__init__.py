@@ -1,1 +1,1 @@
-"""Runs several worker processes by one command. Never patched, and never imports the app."""
+"""The supervisor, which runs several worker processes. It is never monkey-patched and never imports the app."""

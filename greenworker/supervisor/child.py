@@ -1,4 +1,4 @@
-"""One worker process, as its supervisor sees it. ``service/ipc.py`` says what the two tell each other."""
+"""The supervisor's handle on one worker process. ``service/ipc.py`` defines the protocol between them."""
 
 from __future__ import annotations
 
@@ -23,33 +23,37 @@ from greenworker.service.ipc import REPORT_INTERVAL, Place, Report
 
 logger = logging.getLogger(__name__)
 
-MOST_UNREAD = 256 * 1024  # bytes of questions that wait for a worker that does not read
-COMPUTING = 0.1  # share of a processor that a silent process uses if it computes, and does not hang
-_REPORTED = {field.name for field in fields(Report)}  # after an update and a reload, a worker may tell more than this
+MOST_UNREAD = 256 * 1024  # bytes of requests buffered for a worker that is not reading
+BUSY_CPU_FRACTION = 0.1  # a silent process that uses this fraction of a CPU is CPU-bound, not hung
+_REPORT_FIELDS = {
+    field.name for field in fields(Report)
+}  # after an upgrade and a reload, a worker may report more fields
 _TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
-# Starts a worker process with this addition to its environment, which inherits these descriptors.
+# Starts a worker process, given extra environment variables and the file descriptors to inherit.
 Begin = Callable[[Mapping[str, str], Sequence[int]], "subprocess.Popen[bytes]"]
 
 
 class Child:
-    """``report`` is its last one. ``measured``: the last it has told of itself besides, if the supervisor answers over
-    HTTP. ``blocked``: what keeps it from telling more, if it knows. ``told``: it was told to end, or retired.
-    ``suspected``: it was asked for its stacks, since it seems to hang. Times are monotonic.
+    """A worker process.
 
-    The supervisor's loop writes all these; any thread may read them, and ``ask``.
+    ``report`` is its latest report, and ``measured`` its latest metrics (only with the HTTP server). ``blocked``
+    describes the task that blocks its event loop, if known. ``stopping`` is set once it has been told to stop or has
+    been retired. ``suspected`` is set once it seems hung and has been asked to dump its stacks. Times are monotonic.
+
+    Only the supervisor's loop writes these attributes. Any thread may read them and call ``ask``.
     """
 
     def __init__(
         self,
         number: int,
         count: int,
-        begin: Begin,
+        spawn: Begin,
         environ: Mapping[str, str],
         on_measures: Callable[[Mapping[str, Any]], None] = lambda measures: None,
     ) -> None:
-        """Start it. Raises OSError."""
+        """Start the process. Raise OSError if that fails."""
         self.number = number
         self.report = Report()
         self.measured: Mapping[str, Any] = {}
@@ -57,88 +61,90 @@ class Child:
         self.told = self.suspected = False
         self.retired_at = math.inf
         self._on_measures = on_measures
-        self._asked: dict[int, Future[Any]] = {}  # by number
-        self._numbers = itertools.count()
-        self._writing = threading.Lock()  # for the socket's life, and for the next one
+        self._pending: dict[int, Future[Any]] = {}  # by request id
+        self._request_ids = itertools.count()
+        self._write_lock = threading.Lock()  # guards closing the socket, and ``_unsent``
         self._unsent = b""
-        self.socket, theirs = socket.socketpair()
+        self.socket, child_socket = socket.socketpair()
         self.socket.setblocking(False)
-        with theirs:
-            self._process = begin({**environ, **Place(number, count, theirs.fileno()).environ()}, (theirs.fileno(),))
+        with child_socket:
+            self._process = spawn(
+                {**environ, **Place(number, count, child_socket.fileno()).environ()}, (child_socket.fileno(),)
+            )
         self.pid = self._process.pid
         self.started_at = self.busy_at = self.reported_at = time.monotonic()
-        self._used = 0.0  # processor time until the last look
-        self._looked_at = self.started_at
-        self._text = b""
+        self._cpu_time = 0.0  # CPU time at the last sample
+        self._sampled_at = self.started_at
+        self._buffer = b""
 
     def __str__(self) -> str:
         return f"worker process {self.pid}"
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs; negative: the signal that ended it."""
+        """The exit code, or None while the process runs. A negative code is the signal that killed it."""
         return self._process.poll()
 
     def read(self) -> None:
-        """Take in what it has reported."""
-        with contextlib.suppress(OSError):  # nothing there, or it has just ended
-            while more := self.socket.recv(65_536):
-                self._text += more
-        *lines, self._text = self._text.split(b"\n")
+        """Read the worker's pending messages, and flush pending requests."""
+        with contextlib.suppress(OSError):  # no more data, or the worker has just exited
+            while data := self.socket.recv(65_536):
+                self._buffer += data
+        *lines, self._buffer = self._buffer.split(b"\n")
         for line in filter(None, lines):
             try:
-                self._hear(json.loads(line))
-            except (ValueError, TypeError, KeyError) as exc:  # torn by one that came from a blocked worker
-                logger.debug("What %s has written cannot be read: %r", self, exc)
-        with contextlib.suppress(OSError):  # it has just ended
-            self._send_rest()
+                self._handle(json.loads(line))
+            except (ValueError, TypeError, KeyError) as exc:  # a partial line, interrupted by a blocked worker's report
+                logger.debug("Cannot parse a message from %s: %r", self, exc)
+        with contextlib.suppress(OSError):  # the worker has just exited
+            self._flush()
 
-    def _hear(self, line: dict[str, Any]) -> None:
-        if "answer" in line:
-            number, answer = line["answer"]
-            if (future := self._asked.pop(number, None)) is not None:
-                with contextlib.suppress(InvalidStateError):  # whoever has asked waits no longer
+    def _handle(self, message: dict[str, Any]) -> None:
+        if "answer" in message:
+            number, answer = message["answer"]
+            if (future := self._pending.pop(number, None)) is not None:
+                with contextlib.suppress(InvalidStateError):  # the caller has stopped waiting
                     future.set_result(answer)
-        elif "blocked" in line:
-            self.blocked = line["blocked"]
-        elif "measures" in line:
-            self.measured = line["measures"]
+        elif "blocked" in message:
+            self.blocked = message["blocked"]
+        elif "measures" in message:
+            self.measured = message["measures"]
             self._on_measures(self.measured)
         else:
-            told = {name: value for name, value in line.items() if name in _REPORTED}
-            self.report, self.blocked = Report(**told), None
+            known = {name: value for name, value in message.items() if name in _REPORT_FIELDS}
+            self.report, self.blocked = Report(**known), None
             self.busy_at = self.reported_at = time.monotonic()
 
     def ask(self, question: str, **arguments: Any) -> Future[Any]:
-        """Send the worker a request (see worker/process/inspector.py) without waiting for the reply.
+        """Send the worker a request (see worker/process/inspector.py) and return a future for the reply.
 
-        Raises OSError if it has ended, or reads nothing any more.
+        The caller must wait with a timeout. Raise OSError if the worker has exited or has stopped reading.
         """
-        number, future = next(self._numbers), Future[Any]()
-        with self._writing:
+        number, future = next(self._request_ids), Future[Any]()
+        with self._write_lock:
             if len(self._unsent) > MOST_UNREAD:
-                raise OSError(f"the {self} does not read what it is asked")
-            self._asked[number] = future
-            future.add_done_callback(lambda _: self._asked.pop(number, None))
+                raise OSError(f"{self} is not reading requests")
+            self._pending[number] = future
+            future.add_done_callback(lambda _: self._pending.pop(number, None))
             self._unsent += json.dumps([number, question, arguments]).encode() + b"\n"
         try:
-            self._send_rest()
+            self._flush()
         except OSError:
             future.cancel()
             raise
         return future
 
-    def _send_rest(self) -> None:
-        with self._writing, contextlib.suppress(BlockingIOError):  # it reads the rest later
+    def _flush(self) -> None:
+        with self._write_lock, contextlib.suppress(BlockingIOError):  # the next ``read`` sends the rest
             while self._unsent:
                 self._unsent = self._unsent[self.socket.send(self._unsent) :]
 
     def send(self, signum: signal.Signals) -> None:
-        """Send it a signal; harmless if it has ended."""
+        """Send the process a signal. Do nothing if it has exited."""
         self._process.send_signal(signum)
 
     def retire(self) -> None:
-        """Have it finish its tasks, however long they take, and take no more."""
+        """Tell the worker to stop consuming and to finish its running tasks, however long they take."""
         self.told, self.retired_at = True, time.monotonic()
         self.send(signal.SIGTSTP)
 
@@ -149,41 +155,41 @@ class Child:
 
     @property
     def done(self) -> bool:
-        """Whether no task has run for a second since it was retired."""
+        """Whether it is retired and has since reported, at least a second later, that no task is running."""
         return self.reported_at > self.retired_at + REPORT_INTERVAL and not self.report.running
 
     def end(self) -> None:
-        """Have it end; its tasks have [worker] shutdown_timeout for that."""
+        """Start a warm shutdown: running tasks get [worker] shutdown_timeout to finish."""
         self.told, self.retired_at = True, math.inf
         self.send(signal.SIGTERM)
 
     def silent_for(self, now: float) -> float:
-        """Seconds for which it has neither reported nor computed. Ask again and again."""
-        if now - self.busy_at > 5.0 and now - self._looked_at >= 1.0:
-            used, self._used = self._used, self.processor_time()
-            if self._used - used > COMPUTING * (now - self._looked_at) or self._stopped():
+        """Return the seconds since the worker last reported or used the CPU. Call regularly: this samples CPU time."""
+        if now - self.busy_at > 5.0 and now - self._sampled_at >= 1.0:
+            previous, self._cpu_time = self._cpu_time, self.processor_time()
+            if self._cpu_time - previous > BUSY_CPU_FRACTION * (now - self._sampled_at) or self._is_suspended():
                 self.busy_at = now
-            self._looked_at = now
+            self._sampled_at = now
         return now - self.busy_at
 
     def memory(self) -> int:
-        """Resident bytes; 0 if it has ended."""
+        """Return the resident memory in bytes, or 0 if the process has exited."""
         try:
             return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * _PAGE_BYTES
         except (OSError, IndexError):
             return 0
 
     def close(self) -> None:
-        """To be called when it has ended."""
+        """Read the last messages and fail pending requests. Call after the process has exited."""
         self.read()
-        with self._writing:
+        with self._write_lock:
             self.socket.close()
-        for future in list(self._asked.values()):
-            with contextlib.suppress(InvalidStateError):  # whoever has asked waits no longer
-                future.set_exception(OSError(f"the {self} has ended"))
+        for future in list(self._pending.values()):
+            with contextlib.suppress(InvalidStateError):  # the caller has stopped waiting
+                future.set_exception(OSError(f"{self} has exited"))
 
     def processor_time(self) -> float:
-        """Seconds that it has computed; 0 if it has ended."""
+        """Return the CPU time used in seconds, or 0 if the process has exited."""
         fields = self._stat()
         return (int(fields[11]) + int(fields[12])) / _TICKS if fields else 0.0
 
@@ -193,6 +199,6 @@ class Child:
         except OSError:
             return []
 
-    def _stopped(self) -> bool:
-        """By a SIGSTOP, and so it does not hang."""
+    def _is_suspended(self) -> bool:
+        """Return whether the process is suspended by SIGSTOP, which does not count as a hang."""
         return self._stat()[:1] == ["T"]

@@ -1,11 +1,11 @@
-"""Looks after the worker processes: starts them, replaces those that end, renews them, and ends them all.
+"""The supervisor: starts worker processes, restarts those that exit, recycles them, and shuts them down.
 
-The rules this file keeps:
+The rules of this file:
 
-* A worker is only told to end when another one consumes in its place, and its tasks are done. So none of them notices a
+* A worker is stopped only after its replacement is consuming and its own tasks have finished, so no task notices a
   reload.
-* A new worker that does not start changes nothing: the old ones go on.
-* Nothing here waits for a worker. Whatever its tasks do, the supervisor answers.
+* If a replacement fails to start, nothing changes: the old workers keep running.
+* Nothing here waits for a worker, so the supervisor stays responsive whatever tasks do.
 """
 
 from __future__ import annotations
@@ -34,36 +34,38 @@ from greenworker.supervisor.child import Begin, Child
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL = 0.5  # seconds
-START_TIMEOUT = 120.0  # seconds that a successor may take until it consumes
-STEADY_AFTER = 60.0  # seconds; a worker that ends sooner may be one of many that do so
-LONGEST_DELAY = 30.0  # seconds before such a one is replaced
-MARGIN = 30.0  # seconds that a worker has to notice by itself that it hangs, or does not end
-LAST_WORDS = 5.0  # seconds between asking a hanging worker for its stacks, and its end
+POLL_INTERVAL = 0.5  # seconds
+START_TIMEOUT = 120.0  # seconds for a replacement to start consuming
+STABLE_AFTER = 60.0  # seconds; a worker that exits sooner may be in a crash loop
+MAX_RESTART_DELAY = 30.0  # seconds of backoff in a crash loop
+HANG_MARGIN = 30.0  # seconds for a worker to detect by itself that it, or its shutdown, is hung
+STACK_DUMP_DELAY = 5.0  # seconds between asking a hung worker for its stacks and killing it
 MEMORY_HEADROOM = 4 * 1024 * 1024  # bytes by which a fresh worker may grow even while it is idle
-PASSED_ON = (signal.SIGTSTP, signal.SIGCONT, signal.SIGUSR1)
+FORWARDED_SIGNALS = (signal.SIGTSTP, signal.SIGCONT, signal.SIGUSR1)
 
 
 @dataclass
-class Seat:
-    """A place for a worker. ``successor`` is to take it over. ``failures``: how many in a row have not lived long.
+class WorkerRecord:
+    """The state kept for one worker index, across the processes that have had it.
 
-    ``ends``: how many of its workers have ended, and ``last_end`` how the last of them did.
+    ``successor`` is the process that is starting to replace ``child``. ``failures`` counts consecutive short-lived
+    processes. ``exits`` counts all that have exited, and ``last_exit`` describes the latest exit.
     """
 
     child: Child | None = None
     successor: Child | None = None
     failures: int = 0
     start_at: float = 0.0
-    ends: int = 0
-    last_end: str = ""
+    exits: int = 0
+    last_exit: str = ""
 
 
 @dataclass
 class Supervisor:
-    """``begin`` starts a worker process. ``read_settings`` reads them anew, and raises SettingsError.
+    """The supervisor's loop and state.
 
-    ``later`` is what the environment of all workers has but the very first one's.
+    ``spawn`` starts a worker process. ``read_settings`` reloads the settings, or raises SettingsError.
+    ``later_environ`` is added to the environment of every worker except the very first.
     """
 
     settings: Settings
@@ -73,90 +75,90 @@ class Supervisor:
     later: dict[str, str]
     service: Service
     on_measures: Callable[[Mapping[str, Any]], None] = lambda measures: None  # see Child
-    told: Report = field(default_factory=Report)  # the last one; this and the next two are for any thread
+    told: Report = field(default_factory=Report)  # this and the next two may be read by any thread
     turned_at: float = 0.0
-    ends: int = 0  # workers that have ended
-    _renewal_wanted: bool = False
-    _alone: bool = field(init=False)
+    exits: int = 0  # worker processes that have exited
+    _reload_requested: bool = False
+    _single_worker: bool = field(init=False)
     _family: str = field(default_factory=lambda: uuid4().hex)
-    _seats: list[Seat] = field(init=False)
-    _children: list[Child] = field(default_factory=list)  # all that have not ended yet
-    _renewals: deque[int] = field(default_factory=deque)  # the seats whose workers are to be replaced
-    _ready: bool = False  # all workers have consumed once
-    _ending: bool = False
-    _quiet: bool = False  # nobody is to take tasks
+    _records: list[WorkerRecord] = field(init=False)
+    _children: list[Child] = field(default_factory=list)  # all that have not exited yet
+    _recycle_queue: deque[int] = field(default_factory=deque)  # indexes of the workers to recycle
+    _ready: bool = False  # every worker has started consuming at least once
+    _stopping: bool = False
+    _paused: bool = False  # consuming is paused by SIGTSTP
     _exit_code: int = EXIT_OK
-    _done: int = 0  # tasks that were started by workers which have ended
-    _started: int = 0  # by all
-    _tell_at: float = 0.0  # monotonic, as are all points in time here
-    _reload_at: float = -math.inf  # when somebody asked for the last one
-    _outdated: tuple[Child, ...] = ()  # workers from before it
-    _hangup_ends: bool = False  # a HUP tells that the terminal is gone
-    _told_at: float = 0.0  # when the workers were told to end
+    _started_by_exited: int = 0  # tasks started by workers that have exited
+    _started: int = 0  # tasks started by all workers
+    _report_at: float = 0.0  # monotonic, like all times here
+    _reload_at: float = -math.inf  # when the last reload was requested
+    _outdated: tuple[Child, ...] = ()  # workers started before that reload
+    _stop_on_hangup: bool = False  # SIGHUP means that the terminal was closed
+    _stopping_since: float = 0.0  # when the shutdown began
     _postponed: bool = False  # the next recycle waits for a draining worker, and this was logged
     _ignored_max_memory: int | None = None  # the limit that was logged as too low
 
     def run(self) -> int:
-        """Work until a signal ends it; returns the exit code."""
-        self._hangup_ends = on_terminal()  # now, for later it may be gone
-        with _signals() as heard:
-            while self._children or not self._ending:
-                self.turn(heard)
+        """Run until shutdown, and return the exit code."""
+        self._stop_on_hangup = on_terminal()  # check now: the terminal may be gone later
+        with _signals() as signal_fd:
+            while self._children or not self._stopping:
+                self.turn(signal_fd)
         return self._exit_code
 
-    def turn(self, heard: int) -> None:
-        """Do what there is to do, after a wait of at most LOOK_INTERVAL. The numbers of signals come from ``heard``."""
+    def turn(self, signal_fd: int) -> None:
+        """Run one loop iteration, waiting at most POLL_INTERVAL. Signal numbers are read from ``signal_fd``."""
         self.turned_at = time.monotonic()
-        self._look_after(self.turned_at)
-        self._tell()
-        if self._renewal_wanted:
-            self._renewal_wanted = False
+        self._maintain(self.turned_at)
+        self._notify_systemd()
+        if self._reload_requested:
+            self._reload_requested = False
             self._reload()
-        readers: list[Any] = [heard, *(child.socket for child in self._children)]
-        if heard in select.select(readers, [], [], LOOK_INTERVAL)[0]:
-            for number in os.read(heard, 64):
+        readers: list[Any] = [signal_fd, *(child.socket for child in self._children)]
+        if signal_fd in select.select(readers, [], [], POLL_INTERVAL)[0]:
+            for number in os.read(signal_fd, 64):
                 self.act(signal.Signals(number))
         for child in tuple(self._children):
             was_ready = child.report.ready
             child.read()
-            if self._quiet and child.report.ready and not was_ready:
+            if self._paused and child.report.ready and not was_ready:
                 child.send(signal.SIGTSTP)
             if child.exit_code is not None:
-                self._ended(child, child.exit_code)
+                self._on_exit(child, child.exit_code)
 
     def __post_init__(self) -> None:
-        # A single worker, with a supervisor only so that this process answers over HTTP, behaves as if there were none:
-        # it keeps its name, starts anew in its own process, and its exit code is this one's. But if it dies, another
-        # one takes its place. A reload does not change this.
-        self._alone = self.settings.worker.processes is None
-        self._seats = [Seat() for _ in range(self._count)]
+        # Without [worker] processes, the supervisor exists only to serve HTTP, and its single worker behaves as if it
+        # were unsupervised: it keeps its name, restarts in its own process, and its exit code becomes ours. It is still
+        # replaced if it dies. A reload does not change this mode.
+        self._single_worker = self.settings.worker.processes is None
+        self._records = [WorkerRecord() for _ in range(self._count)]
 
     @property
     def _count(self) -> int:
-        return 1 if self._alone else self.settings.worker.processes or 1
+        return 1 if self._single_worker else self.settings.worker.processes or 1
 
-    def _tell(self) -> None:
+    def _notify_systemd(self) -> None:
         now = time.monotonic()
-        if now >= self._tell_at:
-            self._tell_at = now + REPORT_INTERVAL
+        if now >= self._report_at:
+            self._report_at = now + REPORT_INTERVAL
             self.told = self.report()
             self.service.tell(self.told)
 
     @property
-    def _reloads(self) -> bool:
-        """Whether a reload goes on that somebody has asked for. Workers that are used up are no reload."""
+    def _reloading(self) -> bool:
+        """Whether a requested reload is in progress. Recycling because of a limit does not count."""
         since = time.monotonic() - self._reload_at
-        return since < SHORTEST_RELOAD or any(seat.child in self._outdated for seat in self._seats)
+        return since < SHORTEST_RELOAD or any(record.child in self._outdated for record in self._records)
 
     def report(self) -> Report:
-        """All workers taken together."""
+        """Return the combined report of all workers."""
         reports = [child.report for child in self._children]
-        self._started = max(self._started, self._done + sum(each.started for each in reports))
+        self._started = max(self._started, self._started_by_exited + sum(each.started for each in reports))
         ready = self._ready and any(each.ready for each in reports)
         return Report(
             ready=ready,
-            ending=self._ending,
-            reloading=self._reloads or (self._alone and self._ready and (not ready or reports[0].reloading)),
+            ending=self._stopping,
+            reloading=self._reloading or (self._single_worker and self._ready and (not ready or reports[0].reloading)),
             running=sum(each.running for each in reports),
             started=self._started,
             late=max((each.late for each in reports), default=0.0),
@@ -164,187 +166,201 @@ class Supervisor:
 
     @property
     def workers(self) -> tuple[Child, ...]:
-        """All that have not ended yet. Any thread may ask, as with the next two."""
+        """The workers that have not exited. Thread-safe, like the next two methods."""
         return tuple(self._children)
 
     def history(self, child: Child) -> tuple[int, str]:
-        """How many workers have ended in its place, and how the last one did."""
-        seat = next((seat for seat in tuple(self._seats) if child in (seat.child, seat.successor)), Seat())
-        return seat.ends, seat.last_end
+        """Return how many processes with this worker's index have exited, and how the last one did."""
+        record = next(
+            (record for record in tuple(self._records) if child in (record.child, record.successor)), WorkerRecord()
+        )
+        return record.exits, record.last_exit
 
     def renew(self) -> None:
-        """Have all workers replaced soon, as after a HUP."""
-        self._renewal_wanted = True
+        """Schedule a reload, as SIGHUP does."""
+        self._reload_requested = True
 
     # --- signals --------------------------------------------------------------------------------------------------
 
     def act(self, signum: signal.Signals) -> None:
-        """Do what a signal asks for."""
-        if signum in PASSED_ON:
-            self._tell_all(signum)
-            self._quiet = signum is signal.SIGTSTP or (self._quiet and signum is not signal.SIGCONT)
-        elif signum is signal.SIGHUP and not self._hangup_ends:
+        """Handle a signal."""
+        if signum in FORWARDED_SIGNALS:
+            self._signal_all(signum)
+            self._paused = signum is signal.SIGTSTP or (self._paused and signum is not signal.SIGCONT)
+        elif signum is signal.SIGHUP and not self._stop_on_hangup:
             self._reload()
         elif signum in (*END_SIGNALS, signal.SIGHUP):
-            if not self._alone:  # else that one says so itself
-                logger.info("Received %s: the workers end", signum.name)
-            self._end(signal.SIGTERM if signum is signal.SIGHUP else signum)
+            if not self._single_worker:  # a single worker logs this itself
+                logger.info("Received %s: stopping the workers", signum.name)
+            self._stop(signal.SIGTERM if signum is signal.SIGHUP else signum)
 
-    def _tell_all(self, signum: signal.Signals) -> None:
+    def _signal_all(self, signum: signal.Signals) -> None:
         for child in self._children:
-            if signum is not signal.SIGCONT or not child.told:  # a retired one is to take no more tasks
+            if signum is not signal.SIGCONT or not child.told:  # a retired worker must not resume consuming
                 child.send(signum)
 
-    def _end(self, signum: signal.Signals) -> None:
-        self._ending = True
-        self._told_at = self._told_at or time.monotonic()
-        self._tell_all(signum)
+    def _stop(self, signum: signal.Signals) -> None:
+        self._stopping = True
+        self._stopping_since = self._stopping_since or time.monotonic()
+        self._signal_all(signum)
 
     def _reload(self) -> None:
         self._reload_at = time.monotonic()
         try:
             settings = self.read_settings()
         except SettingsError as exc:
-            logger.error("No reload, for the present settings cannot be used:\n%s", exc)
+            logger.error("Reload cancelled, because the new settings are invalid:\n%s", exc)
             return
-        if self._alone and settings.worker.processes is not None:
-            logger.warning("[worker] processes, which is new, has no effect before the next start")
+        if self._single_worker and settings.worker.processes is not None:
+            logger.warning("[worker] processes was added, but takes effect only after a restart")
         self.settings = settings
-        if self._alone:
-            self._tell_all(signal.SIGHUP)
+        if self._single_worker:
+            self._signal_all(signal.SIGHUP)
             return
-        logger.warning("Reload: the workers are replaced, one after the other")
-        self._seats += [Seat() for _ in range(self._count - len(self._seats))]
-        self._renewals = deque(number for number, seat in enumerate(self._seats) if seat.child is not None)
+        logger.warning("Reloading: replacing the workers one at a time")
+        self._records += [WorkerRecord() for _ in range(self._count - len(self._records))]
+        self._recycle_queue = deque(number for number, record in enumerate(self._records) if record.child is not None)
         self._outdated = tuple(self._children)
 
-    # --- workers that end -----------------------------------------------------------------------------------------
+    # --- worker exits ---------------------------------------------------------------------------------------------
 
-    def _ended(self, child: Child, code: int) -> None:
+    def _on_exit(self, child: Child, code: int) -> None:
         child.close()
         self._children.remove(child)
         for other in self._children:
-            with contextlib.suppress(OSError):  # it has exited too, or hangs; each new worker looks by itself
+            with contextlib.suppress(OSError):  # it has exited too, or is hung; each new worker checks at start-up
                 other.ask(WORKER_EXITED)
-        self.ends += 1
-        self._done += child.report.started
-        seat = self._seats[child.number] if child.number < len(self._seats) else Seat()
-        seat.ends, seat.last_end = seat.ends + 1, f"{_how(code)}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
-        if child is seat.successor and not self._ending:
-            seat.successor = None
-            seat.failures += 1
-            seat.start_at = time.monotonic() + min(LONGEST_DELAY, 2.0**seat.failures)  # of the next, if one is due
-            self._renewals.clear()
+        self.exits += 1
+        self._started_by_exited += child.report.started
+        record = self._records[child.number] if child.number < len(self._records) else WorkerRecord()
+        record.exits, record.last_exit = (
+            record.exits + 1,
+            f"{_describe_exit(code)}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC",
+        )
+        if child is record.successor and not self._stopping:
+            record.successor = None
+            record.failures += 1
+            record.start_at = time.monotonic() + min(
+                MAX_RESTART_DELAY, 2.0**record.failures
+            )  # delays the next attempt, if any
+            self._recycle_queue.clear()
             self._outdated = ()
-            logger.error("The new %s ended before it consumed (%s): the old ones go on", child, _how(code))
-        elif self._ending or child.told:
-            if code == EXIT_PUT_BACK or (self._alone and code > 0):
+            logger.error("The new %s exited during start-up (%s); keeping the old workers", child, _describe_exit(code))
+        elif self._stopping or child.told:
+            if code == EXIT_PUT_BACK or (self._single_worker and code > 0):
                 self._exit_code = code
         elif child.report.remote_shutdown and code in (EXIT_OK, EXIT_PUT_BACK):
-            if not self._alone:
-                logger.warning("The %s was shut down by remote control: the others end, too", child)
+            if not self._single_worker:
+                logger.warning("The %s was shut down by remote control; stopping the others", child)
             self._exit_code = code
-            self._end(signal.SIGTERM)
+            self._stop(signal.SIGTERM)
         elif not self._ready and not child.report.ready and code > 0:
-            if not self._alone:
-                logger.error("The %s cannot start (%s): all end", child, _how(code))
+            if not self._single_worker:
+                logger.error("The %s failed to start (%s); stopping all workers", child, _describe_exit(code))
             self._exit_code = code
-            self._end(signal.SIGTERM)
+            self._stop(signal.SIGTERM)
         else:
-            self._replace(seat, child, code)
+            self._replace(record, child, code)
 
-    def _replace(self, seat: Seat, child: Child, code: int) -> None:
+    def _replace(self, record: WorkerRecord, child: Child, code: int) -> None:
         now = time.monotonic()
-        seat.child, seat.successor = seat.successor, None
-        seat.failures = 0 if now - child.started_at > STEADY_AFTER else seat.failures + 1
-        delay = 0.0 if seat.failures < 2 else min(LONGEST_DELAY, 2.0 ** (seat.failures - 2))
-        seat.start_at = now + delay
-        when = f"in {format_duration(delay)}, for it is number {seat.failures} in a row" if delay else "now"
-        logger.error("The %s has ended (%s). Another one starts %s", child, _how(code), when)
+        record.child, record.successor = record.successor, None
+        record.failures = 0 if now - child.started_at > STABLE_AFTER else record.failures + 1
+        delay = 0.0 if record.failures < 2 else min(MAX_RESTART_DELAY, 2.0 ** (record.failures - 2))
+        record.start_at = now + delay
+        when = f"in {format_duration(delay)} ({record.failures} consecutive crashes)" if delay else "now"
+        logger.error("The %s exited (%s). Restarting %s", child, _describe_exit(code), when)
 
-    # --- all others -----------------------------------------------------------------------------------------------
+    # --- starting and recycling workers ---------------------------------------------------------------------------
 
-    def _look_after(self, now: float) -> None:
+    def _maintain(self, now: float) -> None:
         for child in self._children:
-            self._look_for_hang(child, now)
-        if self._ending:
+            self._check_for_hang(child, now)
+        if self._stopping:
             return
         for child in self._children:
             if child.done:
                 child.end()
-        for number, seat in enumerate(self._seats):
-            if seat.child is None and now >= seat.start_at:
-                seat.child = self._start(number, seat)
-            elif seat.successor is not None:
-                self._hand_over(seat, seat.successor, now)
+        for number, record in enumerate(self._records):
+            if record.child is None and now >= record.start_at:
+                record.child = self._start(number, record)
+            elif record.successor is not None:
+                self._hand_over(record, record.successor, now)
             elif (
-                seat.child is not None
-                and number not in self._renewals
-                and now >= seat.start_at
-                and (why := self._over(seat.child, now))
+                record.child is not None
+                and number not in self._recycle_queue
+                and now >= record.start_at
+                and (reason := self._recycle_reason(record.child, now))
             ):
-                logger.info("The %s %s: another one takes its place", seat.child, why)
-                self._renewals.append(number)
-        if not self._ready and all(seat.child is not None and seat.child.report.ready for seat in self._seats):
+                logger.info("The %s %s; recycling it", record.child, reason)
+                self._recycle_queue.append(number)
+        if not self._ready and all(record.child is not None and record.child.report.ready for record in self._records):
             self._ready = True
-            self._tell_at = now  # somebody may wait for it
+            self._report_at = now  # systemd may be waiting for readiness
             self.on_ready()
-        if self._renewals and self._ready and not any(seat.successor for seat in self._seats) and self._may_recycle():
-            self._renew(self._renewals.popleft())
+        if (
+            self._recycle_queue
+            and self._ready
+            and not any(record.successor for record in self._records)
+            and self._may_recycle()
+        ):
+            self._recycle(self._recycle_queue.popleft())
 
     def _may_recycle(self) -> bool:
         """Whether the next worker may be replaced now. Draining workers use memory, so their number is limited."""
         draining = [child for child in self._children if child.draining]
-        if len(draining) < self._count or self._renewals[0] >= self._count:  # removing a worker starts no process
+        if len(draining) < self._count or self._recycle_queue[0] >= self._count:  # removing a worker starts no process
             self._postponed = False
             return True
         if not self._postponed:
             self._postponed = True
             logger.log(
-                logging.WARNING if self._reloads else logging.INFO,
+                logging.WARNING if self._reloading else logging.INFO,
                 "Replacing the next worker process is postponed until an older one has finished its tasks: %s",
                 ", ".join(f"{child} ({child.report.running} running)" for child in draining),
             )
         return False
 
-    def _start(self, number: int, seat: Seat) -> Child | None:
+    def _start(self, number: int, record: WorkerRecord) -> Child | None:
         try:
             later = self.later if self._children or self._ready else {}
-            count = 0 if self._alone else self._count
+            count = 0 if self._single_worker else self._count
             child = Child(number, count, self.begin, {FAMILY: self._family, **later}, self.on_measures)
         except OSError as exc:
-            seat.failures += 1
-            seat.start_at = time.monotonic() + LONGEST_DELAY
-            logger.error("No worker process can be started: %s. Next try in %s", exc, format_duration(LONGEST_DELAY))
+            record.failures += 1
+            record.start_at = time.monotonic() + MAX_RESTART_DELAY
+            logger.error("Cannot start a worker process: %s. Retrying in %s", exc, format_duration(MAX_RESTART_DELAY))
             return None
         self._children.append(child)
         return child
 
-    def _renew(self, number: int) -> None:
-        seat = self._seats[number]
+    def _recycle(self, number: int) -> None:
+        record = self._records[number]
         if number < self._count:
-            seat.successor = self._start(number, seat)
+            record.successor = self._start(number, record)
             return
-        for surplus in self._seats[self._count :]:  # since the reload there are fewer
+        for surplus in self._records[self._count :]:  # the reload lowered the number of processes
             if surplus.child is not None:
                 surplus.child.retire()
-        del self._seats[self._count :]
-        self._renewals.clear()  # these came last
+        del self._records[self._count :]
+        self._recycle_queue.clear()  # the surplus indexes were last in the queue
 
-    def _hand_over(self, seat: Seat, successor: Child, now: float) -> None:
+    def _hand_over(self, record: WorkerRecord, successor: Child, now: float) -> None:
         if successor.report.ready:
-            if seat.child is not None:
-                logger.info("The %s has taken the place of the %s, which ends after its tasks", successor, seat.child)
-                seat.child.retire()
-            seat.child, seat.successor, seat.failures = successor, None, 0
+            if record.child is not None:
+                logger.info("The %s has replaced %s, which will exit when its tasks finish", successor, record.child)
+                record.child.retire()
+            record.child, record.successor, record.failures = successor, None, 0
         elif now - successor.started_at > START_TIMEOUT:
-            logger.error("The new %s does not consume after %s", successor, format_duration(START_TIMEOUT))
+            logger.error(
+                "The new %s is still not consuming after %s; killing it", successor, format_duration(START_TIMEOUT)
+            )
             successor.send(signal.SIGKILL)
 
-    def _over(self, child: Child, now: float) -> str:
-        """Why it is to be replaced; empty if it is not."""
+    def _recycle_reason(self, child: Child, now: float) -> str:
+        """Return why the worker must be recycled, or an empty string."""
         worker, age = self.settings.worker, now - child.started_at
-        if self._alone:
+        if self._single_worker:
             return ""
         if worker.max_tasks is not None and child.report.started >= worker.max_tasks:
             return f"has run {child.report.started:,} tasks"
@@ -355,7 +371,7 @@ class Supervisor:
         return ""
 
     def _has_outgrown(self, child: Child, max_memory: int) -> bool:
-        """Whether it uses more than ``max_memory``, and a fresh process would not."""
+        """Return whether the worker exceeds ``max_memory`` and a fresh process would not."""
         fresh = child.report.fresh_memory
         if fresh + MEMORY_HEADROOM <= max_memory:
             return child.memory() > max_memory
@@ -368,30 +384,33 @@ class Supervisor:
             )
         return False
 
-    def _look_for_hang(self, child: Child, now: float) -> None:
-        """End a worker that hangs so badly that it cannot even notice it."""
+    def _check_for_hang(self, child: Child, now: float) -> None:
+        """Kill a worker that is so hung that its own watchdog cannot react."""
         silent = child.silent_for(now)
-        limit = self.settings.guardian.hang_after + MARGIN
-        if self._ending:
-            limit = min(limit, max(MARGIN, self.settings.worker.shutdown_timeout + MARGIN - (now - self._told_at)))
-        if silent > limit + LAST_WORDS:
+        limit = self.settings.guardian.hang_after + HANG_MARGIN
+        if self._stopping:
+            limit = min(
+                limit,
+                max(HANG_MARGIN, self.settings.worker.shutdown_timeout + HANG_MARGIN - (now - self._stopping_since)),
+            )
+        if silent > limit + STACK_DUMP_DELAY:
             blocked = child.blocked or {}
             because = f" because of task {blocked['name']}[{blocked['id']}]" if blocked.get("id") else ""
-            logger.error("The %s hangs%s, and is killed. Its late-acked tasks run again", child, because)
+            logger.error("The %s is hung%s; killing it. Its late-acked tasks will be redelivered", child, because)
             child.send(signal.SIGKILL)
         elif silent <= limit:
             child.suspected = False
         elif not child.suspected:
             child.suspected = True
             logger.error(
-                "The %s has neither reported nor computed for %s. It is asked for its stacks, and killed if it goes on "
-                "like this",
+                "The %s has neither reported nor used the CPU for %s. Asking it to dump its stacks; it will be killed "
+                "unless it recovers",
                 *(child, format_duration(round(silent))),
             )
             child.send(signal.SIGUSR1)
 
 
-def _how(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code >= 0:
         return f"exit code {code}"
     with contextlib.suppress(ValueError):
@@ -401,24 +420,24 @@ def _how(code: int) -> str:
 
 @contextlib.contextmanager
 def _signals() -> Iterator[int]:
-    """Yields a descriptor from which the numbers of signals can be read while the block runs."""
+    """Install signal handlers, and yield a file descriptor from which the signal numbers can be read."""
     reader, writer = os.pipe()
     for end in reader, writer:
         os.set_blocking(end, False)
-    before = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-    came: set[int] = set()
-    for signum in (*END_SIGNALS, *PASSED_ON, signal.SIGHUP, signal.SIGCHLD, *HARMLESS):
+    previous_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    pending: set[int] = set()
+    for signum in (*END_SIGNALS, *FORWARDED_SIGNALS, signal.SIGHUP, signal.SIGCHLD, *HARMLESS):
         old = signal.getsignal(signum)
         if old is signal.SIG_IGN:
-            continue  # as ``nohup`` has it
-        came |= old.came & {signum} if isinstance(old, EarlySignals) else set()
+            continue  # for example under ``nohup``
+        pending |= old.came & {signum} if isinstance(old, EarlySignals) else set()
         signal.signal(signum, _ignore)
-    os.write(writer, bytes(came))
+    os.write(writer, bytes(pending))
     try:
         yield reader
     finally:
-        signal.set_wakeup_fd(before)
+        signal.set_wakeup_fd(previous_fd)
 
 
 def _ignore(signum: int, frame: object) -> None:
-    """The interpreter has written the number to the descriptor already."""
+    """Do nothing: the interpreter has already written the signal number to the wakeup descriptor."""

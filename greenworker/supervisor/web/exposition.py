@@ -1,7 +1,7 @@
-"""Writes the metrics in the format that Prometheus asks for.
+"""Rendering of the metrics in Prometheus' exposition formats.
 
-The official client chooses the format, and writes each metric once, with marks in place of labels and numbers. Each
-scrape fills these forms in. Road not taken: to have it write every scrape, which took 90 ms for 200 tasks.
+The official client negotiates the format and renders each metric once, with placeholders for labels and numbers. Each
+scrape then fills in these templates. Letting the client render every scrape took 90 ms for 200 tasks.
 """
 
 from __future__ import annotations
@@ -22,18 +22,20 @@ from greenworker.supervisor.web.metrics import METRICS, OF_TASKS, TOLD_BOUNDS, L
 from greenworker.supervisor.web.overview import Overview
 
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
-END = b"# EOF\n"  # of a text in that format
-KNOWN_FORMATS = 8  # values of the header Accept
-KNOWN_SERIES = 4_096  # whose labels are kept as they are written
-_MARK = re.compile(rb'(?<=")@(\d+)@(?=")|(?<= )(\d+)(?:\.0)?$', re.MULTILINE)  # of a label's value, or of a number
+END = b"# EOF\n"  # the last line in that format
+FORMAT_CACHE_SIZE = 8  # distinct Accept headers
+LABEL_CACHE_SIZE = 4_096  # series whose escaped labels are cached
+_PLACEHOLDER = re.compile(rb'(?<=")@(\d+)@(?=")|(?<= )(\d+)(?:\.0)?$', re.MULTILINE)  # placeholder of a label or number
 
 Encode = Callable[[Any], bytes]
 
 
 @record
-class Form:
-    """``head`` describes a metric. ``lines``, those of one time series, are filled in by ``%`` with what ``pick`` takes
-    out of the values of its labels and its numbers.
+class MetricTemplate:
+    """The template of one metric.
+
+    ``head`` has its HELP and TYPE lines. ``lines`` is the ``%`` format of one time series, and ``pick`` selects the
+    arguments for it from the series' label values and numbers.
     """
 
     row: Row
@@ -43,74 +45,74 @@ class Form:
 
 
 @record
-class Format:
-    """The forms of all metrics, and what follows them."""
+class ExpositionFormat:
+    """The templates of all metrics in one exposition format, and its trailer."""
 
     content_type: str
-    of_tasks: Sequence[Form]
-    others: Sequence[Form]
+    per_task: Sequence[MetricTemplate]
+    others: Sequence[MetricTemplate]
     end: bytes
 
 
 class Exposition:
-    """The metrics of tasks are most of all, so their text is kept until another task has ended."""
+    """Renders the metrics. Per-task metrics are most of the text, so they are cached until another task finishes."""
 
     def __init__(self, overview: Overview) -> None:
         self._overview = overview
-        self._kept: tuple[str, int, bytes] = ("", -1, b"")  # content type, version of the totals, text
+        self._cached: tuple[str, int, bytes] = ("", -1, b"")  # content type, version of the totals, text
 
     def text(self, accept: str) -> tuple[bytes, str]:
-        """The metrics in the best of the formats that ``accept`` names, and its content type."""
+        """Return the metrics in the best format that ``accept`` allows, and its content type."""
         chosen, version = _format(accept), self._overview.totals.version
-        if self._kept[:2] != (chosen.content_type, version):
-            self._kept = chosen.content_type, version, self._filled(chosen.of_tasks)
-        return self._kept[2] + (self._filled(chosen.others) + chosen.end), chosen.content_type
+        if self._cached[:2] != (chosen.content_type, version):
+            self._cached = chosen.content_type, version, self._fill(chosen.per_task)
+        return self._cached[2] + (self._fill(chosen.others) + chosen.end), chosen.content_type
 
-    def _filled(self, forms: Sequence[Form]) -> bytes:
+    def _fill(self, templates: Sequence[MetricTemplate]) -> bytes:
         parts = []
-        for form in forms:
-            lines, pick, series = form.lines, form.pick, form.row.read(self._overview)
-            parts.append(form.head)
+        for template in templates:
+            lines, pick, series = template.lines, template.pick, template.row.read(self._overview)
+            parts.append(template.head)
             parts += [lines % pick((*_escaped(each[0]), *each[1:-1], float(each[-1]))) for each in series]
         return b"".join(parts)
 
 
-@lru_cache(KNOWN_SERIES)
+@lru_cache(LABEL_CACHE_SIZE)
 def _escaped(labels: Labels) -> tuple[bytes, ...]:
-    """The values of labels, as all formats write them."""
+    """Escape label values. All formats do this the same way."""
     escaped = (each.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"") for each in labels)
     return tuple(each.encode(errors="replace") for each in escaped)
 
 
-@lru_cache(KNOWN_FORMATS)
-def _format(accept: str) -> Format:
+@lru_cache(FORMAT_CACHE_SIZE)
+def _format(accept: str) -> ExpositionFormat:
     encode, content_type = choose_encoder(accept)
     try:
-        of_tasks = [_form(row, encode) for row in METRICS if row.name.startswith(OF_TASKS)]
-        others = [_form(row, encode) for row in METRICS if not row.name.startswith(OF_TASKS)]
-        return Format(content_type, of_tasks, others, _written(encode))
-    except NotImplementedError:  # a version of OpenMetrics that the client agrees to, and cannot write yet
+        per_task = [_template(row, encode) for row in METRICS if row.name.startswith(OF_TASKS)]
+        others = [_template(row, encode) for row in METRICS if not row.name.startswith(OF_TASKS)]
+        return ExpositionFormat(content_type, per_task, others, _render(encode))
+    except NotImplementedError:  # the client negotiated an OpenMetrics version that it cannot render yet
         return _format(OPENMETRICS)
 
 
-def _form(row: Row, encode: Encode) -> Form:
-    lines = _written(encode, _marked(row)).removesuffix(END).splitlines(keepends=True)
+def _template(row: Row, encode: Encode) -> MetricTemplate:
+    lines = _render(encode, _with_placeholders(row)).removesuffix(END).splitlines(keepends=True)
     head = b"".join(line for line in lines if line.startswith(b"#"))
     samples = b"".join(line for line in lines if not line.startswith(b"#"))
-    places = [int(label or number) for label, number in _MARK.findall(samples)]
+    indexes = [int(label or number) for label, number in _PLACEHOLDER.findall(samples)]
 
-    def blank(mark: re.Match[bytes]) -> bytes:
-        """All numbers but the last are whole, and those are written in a third of the time."""
-        return b"%b" if mark[1] else b"%a" if int(mark[2]) == max(places) else b"%d.0"
+    def specifier(placeholder: re.Match[bytes]) -> bytes:
+        """Return the ``%`` specifier. All numbers but the last are integers, which format three times faster."""
+        return b"%b" if placeholder[1] else b"%a" if int(placeholder[2]) == max(indexes) else b"%d.0"
 
-    return Form(row, head, _MARK.sub(blank, samples), itemgetter(*places))
+    return MetricTemplate(row, head, _PLACEHOLDER.sub(specifier, samples), itemgetter(*indexes))
 
 
-def _marked(row: Row) -> Metric:
-    """The metric with one time series, each of whose labels and numbers is its own place among these."""
-    labels, first = [f"@{place}@" for place in range(len(row.labels))], len(row.labels)
+def _with_placeholders(row: Row) -> Metric:
+    """Return the metric with one time series, in which each label and number is its own index."""
+    labels, first = [f"@{index}@" for index in range(len(row.labels))], len(row.labels)
     if row.kind == "histogram":
-        buckets = [(bound, place) for place, bound in enumerate([*map(str, TOLD_BOUNDS), "+Inf"], first)]
+        buckets = [(bound, index) for index, bound in enumerate([*map(str, TOLD_BOUNDS), "+Inf"], first)]
         histogram = HistogramMetricFamily(row.name, row.help, labels=row.labels)
         histogram.add_metric(labels, buckets, first + len(buckets))
         return histogram
@@ -121,5 +123,5 @@ def _marked(row: Row) -> Metric:
     return family
 
 
-def _written(encode: Encode, *metrics: Metric) -> bytes:
+def _render(encode: Encode, *metrics: Metric) -> bytes:
     return encode(SimpleNamespace(collect=lambda: metrics))

@@ -1,6 +1,6 @@
-"""The table of all metrics: what each means, and where its numbers come from. ``exposition`` writes them.
+"""The table of metrics: what each means and where its value comes from. ``exposition`` renders them.
 
-The number of time series is bounded, whatever names there are: see MOST_SERIES in protocol/metrics.
+The number of time series is bounded however many task names there are: see MAX_SERIES in protocol/metrics.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from greenworker.base.records import record
 from greenworker.protocol.metrics import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_SUM, TaskNumbers
 from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
 
-# Not all bounds, since each is a time series for every task.
+# A subset of the buckets, because each one is a time series for every task.
 TOLD_BOUNDS = (0.01, 0.05, 0.2, 1.0, 5.0, 20.0, 100.0, 1_000.0)
-_told = itemgetter(*map(BOUNDS.index, TOLD_BOUNDS), -1)
-OF_TASKS = "greenworker_task_"  # the names of metrics begin so whose numbers are in Totals.tasks and Totals.failures
+_exported = itemgetter(*map(BOUNDS.index, TOLD_BOUNDS), -1)
+OF_TASKS = "greenworker_task_"  # prefix of the metrics that come from Totals.tasks and Totals.failures
 
 Labels = tuple[str, ...]
-# For each time series, the values of its labels, and its number. For a histogram the numbers are how many took at most
-# so long, for each of TOLD_BOUNDS and for all, and their sum.
+# One tuple for each time series: its label values, then its value. A histogram has the cumulative count for each of
+# EXPORTED_BOUNDS and for +Inf, then the sum.
 Values = Iterable[tuple[Any, ...]]
 
 
@@ -39,15 +39,15 @@ class Row:
 
 
 def _histogram(start: int, sum_at: int) -> Callable[[Overview], Values]:
-    """The one that begins at ``start`` in the numbers of each task."""
+    """Return a reader for the histogram that begins at index ``start`` of each task's numbers."""
     return lambda overview: [
-        ((task,), *_told(list(accumulate(numbers[start : start + SIZE]))), numbers[sum_at])
+        ((task,), *_exported(list(accumulate(numbers[start : start + SIZE]))), numbers[sum_at])
         for task, numbers in list(overview.totals.tasks.items())
     ]
 
 
-def _of_processes(key: str) -> Callable[[Overview], Values]:
-    """A number that each process tells."""
+def _per_process(key: str) -> Callable[[Overview], Values]:
+    """Return a reader for a value that each process reports."""
     return lambda overview: [((name_of(each),), each.measured[key]) for each in overview.workers if each.measured]
 
 
@@ -66,7 +66,7 @@ def _total(key: str) -> Callable[[Overview], Values]:
 def _outcomes(overview: Overview) -> Values:
     for task, numbers in list(overview.totals.tasks.items()):
         for outcome, count in TaskNumbers(numbers).outcomes.items():
-            if count or outcome in {"succeeded", "failed"}:  # the others are rare, and would be many empty series
+            if count or outcome in {"succeeded", "failed"}:  # other outcomes are rare: avoid many empty series
                 yield (task, outcome), count
 
 
@@ -92,40 +92,40 @@ METRICS = (
     Row(
         "greenworker_info",
         "gauge",
-        "1; the label has the version.",
+        "Always 1; the label is greenworker's version.",
         ("version",),
         lambda _: [((greenworker.__version__,), 1)],
     ),
     Row(
         "greenworker_ready",
         "gauge",
-        "Whether tasks are taken: 1 or 0.",
+        "1 if a worker is consuming tasks, otherwise 0.",
         (),
         lambda overview: [((), not overview.why_not_ready())],
     ),
-    Row("greenworker_task_run_seconds", "histogram", "How long tasks ran.", ("task",), _histogram(RUN, RUN_SUM)),
+    Row("greenworker_task_run_seconds", "histogram", "Task run time.", ("task",), _histogram(RUN, RUN_SUM)),
     Row(
         "greenworker_task_wait_seconds",
         "histogram",
-        "How long tasks waited in the worker for their start; those with an ETA, from then on.",
+        "Time that tasks waited in the worker before starting, counted from the ETA if they have one.",
         ("task",),
         _histogram(WAIT, WAIT_SUM),
     ),
     Row(
         "greenworker_task_outcomes_total",
         "counter",
-        "How runs ended: succeeded, failed, retried, rejected, ignored, revoked, or put_back because a worker ended.",
+        "Task runs by outcome: succeeded, failed, retried, rejected, ignored, revoked, put_back (at shutdown).",
         ("task", "outcome"),
         _outcomes,
     ),
     Row(
         "greenworker_task_failures_total",
         "counter",
-        "Failed runs, by the class of the exception.",
+        "Failed runs, by exception class.",
         ("task", "exception"),
         _failures,
     ),
-    Row("greenworker_tasks_running", "gauge", "Tasks that run now.", ("task",), _running),
+    Row("greenworker_tasks_running", "gauge", "Running tasks.", ("task",), _running),
     Row(
         "greenworker_slots_free",
         "gauge",
@@ -136,23 +136,23 @@ METRICS = (
     Row(
         "greenworker_slots",
         "gauge",
-        "Slots: how many tasks may run at once.",
+        "Slots: the maximum number of concurrent tasks.",
         (),
         _sum("slots"),
     ),
     Row(
         "greenworker_tasks_prefetched",
         "gauge",
-        "Tasks that workers have taken off the broker, and that have not started.",
+        "Prefetched tasks that have not started.",
         (),
         _sum("prefetched"),
     ),
-    Row("greenworker_results_waiting", "gauge", "Results that are not stored yet.", (), _sum("results_waiting")),
-    Row("greenworker_queue_messages", "gauge", "Messages that no worker has taken.", ("queue",), _backlog("depths")),
+    Row("greenworker_results_waiting", "gauge", "Results waiting to be stored.", (), _sum("results_waiting")),
+    Row("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
     Row(
         "greenworker_queue_oldest_seconds",
         "gauge",
-        "How long the message that waited longest had waited, of those that were taken lately.",
+        "Longest time in the queue among recently consumed messages.",
         ("queue",),
         _backlog("ages"),
     ),
@@ -162,35 +162,35 @@ METRICS = (
     Row(
         "greenworker_loop_lag_seconds",
         "gauge",
-        "By how much the loop of green threads was late at most, within the last minute.",
+        "Maximum event loop lag in the last minute.",
         ("process",),
-        _of_processes("lag"),
+        _per_process("lag"),
     ),
     Row(
         "greenworker_blocked_seconds",
         "gauge",
-        "For how long nothing has run in a worker process, because a task blocks it; 0 if all is well.",
+        "How long a task has been blocking the event loop of a worker process; 0 if it is not blocked.",
         ("process",),
         lambda overview: [((name_of(each),), blocked_for(each)) for each in overview.workers],
     ),
     Row(
         "greenworker_blocks_total",
         "counter",
-        "How often a task kept all others from running for longer than [guardian] block_after.",
+        "Times that a task blocked the event loop for longer than [guardian] block_after.",
         (),
         _total("blocks"),
     ),
     Row(
         "greenworker_block_seconds_total",
         "counter",
-        "For how long tasks kept all others from running, short times included.",
+        "Total time that tasks blocked the event loop, including short blocks.",
         (),
         _total("blocked_seconds"),
     ),
     Row(
         "greenworker_reconnects_total",
         "counter",
-        "How often a connection to the broker had to be made anew.",
+        "Reconnections to the broker.",
         (),
         _total("reconnects"),
     ),
@@ -204,14 +204,14 @@ METRICS = (
     Row(
         "greenworker_cpu_seconds_total",
         "counter",
-        "Processor time of all worker processes together.",
+        "CPU time of all worker processes.",
         (),
         _total("cpu_seconds"),
     ),
     Row(
         "greenworker_process_ends_total",
         "counter",
-        "Worker processes that have ended, to be renewed or by a fault.",
+        "Worker processes that have exited, because they were recycled or crashed.",
         (),
         lambda overview: [((), overview.ends)],
     ),

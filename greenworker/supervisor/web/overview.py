@@ -1,7 +1,7 @@
-"""What the supervisor can tell of its workers at once, without asking them: their last reports, and what they have
-measured. All of it is bounded, however many tasks, queues and processes there are.
+"""What the supervisor knows about its workers without asking them: their latest reports and metrics.
 
-Everything here is called in the thread of the HTTP server, and only reads what the supervisor's loop writes.
+Its size is bounded however many tasks, queues and processes there are. Everything here runs in the HTTP server's
+thread, and only reads what the supervisor's loop writes.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ if TYPE_CHECKING:
     from greenworker.supervisor.supervisor import Supervisor
     from greenworker.supervisor.web.totals import Totals
 
-SILENT = 2.5 * REPORT_INTERVAL  # after that, a worker counts as blocked, even if it could not say by what
-LONG_BLOCK = 10.0  # seconds from which on a blocked worker is not ready
-STILL = 10.0  # seconds in which the supervisor's loop must have turned, or it does not live
+SILENCE_TIMEOUT = 2.5 * REPORT_INTERVAL  # a worker that is silent for longer counts as blocked, even without a cause
+BLOCKED_TIMEOUT = 10.0  # seconds; a worker that is blocked for longer is not ready
+STALL_TIMEOUT = 10.0  # seconds without a loop iteration after which the supervisor fails its liveness check
 QUANTILES = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
 MOST_QUEUES = 500
-NOTHING = TaskNumbers(added_up(()))
+NO_RUNS = TaskNumbers(added_up(()))
 
 
 class Overview:
-    """``backlog``: what waits in the queues, as one of the workers has found out last (WorkerInspector), and
-    ``backlog_fault`` why none could.
+    """A read-only view of all workers.
+
+    ``backlog`` has the queue depths that a worker measured last (see WorkerInspector). ``backlog_error`` says why they
+    are unavailable.
     """
 
     def __init__(self, supervisor: Supervisor, totals: Totals) -> None:
@@ -41,61 +43,61 @@ class Overview:
         self.backlog_fault = ""
         self._supervisor = supervisor
         self._started_at = time.time()
-        self._kept: tuple[list[dict[str, Any]], dict[str, Any]] = ([], {})  # see ``_of_tasks``
-        self._kept_for: object = None
+        self._cached: tuple[list[dict[str, Any]], dict[str, Any]] = ([], {})  # see ``_task_stats``
+        self._cache_key: object = None
 
     @property
     def workers(self) -> Sequence[Child]:
-        """Those that run now."""
+        """The running worker processes."""
         return self._supervisor.workers
 
     def responsive(self) -> list[Child]:
-        """Those that can answer."""
+        """Return the workers that can answer requests now."""
         return [child for child in self.workers if child.measured and not blocked_for(child)]
 
     @property
     def ends(self) -> int:
-        """How many workers have ended."""
-        return self._supervisor.ends
+        """The number of worker processes that have exited."""
+        return self._supervisor.exits
 
     @property
     def waiting(self) -> int | None:
-        """How many messages are in all queues together; None if that is not known."""
+        """The number of messages in all queues, or None if it is unknown."""
         depths = self.backlog.get("depths")
         return sum(depths.values()) if depths else None
 
     def why_dead(self) -> str:
-        """Why the supervisor itself cannot do its work; empty if it can."""
-        still = time.monotonic() - self._supervisor.turned_at
-        return f"the supervisor's loop has stood still for {still:.0f} s" if still > STILL else ""
+        """Return why the supervisor itself is unhealthy, or an empty string."""
+        stalled = time.monotonic() - self._supervisor.turned_at
+        return f"the supervisor's loop has been stalled for {stalled:.0f} s" if stalled > STALL_TIMEOUT else ""
 
     def why_not_ready(self) -> str:
-        """Why no worker takes tasks; empty if one does."""
+        """Return why no worker is consuming, or an empty string if one is."""
         reasons = []
         for child in self.workers:
             reason = _why_not_ready(child)
             if not reason:
                 return self.why_dead()
             reasons.append(f"{name_of(child)}: {reason}")
-        return "; ".join(reasons) or "no worker runs"
+        return "; ".join(reasons) or "no worker is running"
 
     def status(self, detailed: bool) -> dict[str, Any]:
-        """The answer to /status."""
+        """Return the body of /status."""
         workers = sorted(self.workers, key=lambda child: (len(name_of(child)), name_of(child)))  # shop, shop-2, shop-10
-        why = self.why_not_ready()
+        reason = self.why_not_ready()
         measured = [child.measured for child in workers]
         running: Counter[str] = Counter()
         for each in measured:
             running.update(each.get("running", {}))
-        tasks, together = self._of_tasks(dict(running))
+        tasks, together = self._task_stats(dict(running))
         queues = self.queues()
         return {
             "name": name_of(workers[0]) if workers else "",
             "version": greenworker.__version__,
             "time": time.time(),
             "started_at": self._started_at,
-            "state": self._state(why),
-            "why": why,
+            "state": self._state(reason),
+            "why": reason,
             "detailed": detailed,
             "may_change": detailed,
             "totals": {
@@ -118,36 +120,36 @@ class Overview:
                 for (exception, task), found in sorted(self.totals.failures.items(), key=lambda item: -item[1].last_at)
             ],
             "queues": queues[:MOST_QUEUES],
-            "queues_fault": self.backlog_fault if detailed or not self.backlog_fault else "the log says why",
+            "queues_fault": self.backlog_fault if detailed or not self.backlog_fault else "see the log",
             "dead": [{"queue": queue, "count": count} for queue, count in self.backlog.get("dead", {}).items()],
             "more": {"queues": max(0, len(queues) - MOST_QUEUES)},
         }
 
     def history(self) -> dict[str, Any]:
-        """The answer to /history."""
+        """Return the body of /history."""
         return {"interval": POINT_INTERVAL, "points": [asdict(point) for point in list(self.totals.history)]}
 
-    def _of_tasks(self, running: Mapping[str, int]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """Each task that has run or runs, with the times of the last minute; and the same of all together.
+    def _task_stats(self, running: Mapping[str, int]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+        """Return the statistics of each task, with the timings of the last minute, and their totals.
 
-        For 200 tasks that takes 5 ms, so it is kept until one has begun or ended.
+        This takes 5 ms for 200 tasks, so the result is cached until a task starts or finishes.
         """
         state = self.totals.version, running
-        if state != self._kept_for:
-            ever = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
-            lately = self.totals.lately()
+        if state != self._cache_key:
+            all_time = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
+            last_minute = self.totals.lately()
             tasks = [
-                _task(name, ever.get(name, NOTHING), lately.get(name, NOTHING), running.get(name, 0))
-                for name in {**ever, **running}
+                _task(name, all_time.get(name, NO_RUNS), last_minute.get(name, NO_RUNS), running.get(name, 0))
+                for name in {**all_time, **running}
             ]
-            recent = TaskNumbers(added_up(each.numbers for each in lately.values()))
+            recent = TaskNumbers(added_up(each.numbers for each in last_minute.values()))
             sums = {key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")}
-            self._kept = tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
-            self._kept_for = state
-        return self._kept
+            self._cached = tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
+            self._cache_key = state
+        return self._cached
 
     def queues(self) -> list[dict[str, Any]]:
-        """The queues that any worker has."""
+        """Return the queues of all workers."""
         paused: dict[str, str | None] = {}
         for child in self.workers:
             paused.update(child.measured.get("queues", {}))
@@ -158,7 +160,7 @@ class Overview:
         ]
 
     def process(self, child: Child) -> dict[str, Any]:
-        """One worker process."""
+        """Return the status of one worker process."""
         now, report, measured = time.monotonic(), child.report, child.measured
         renewals, last_end = self._supervisor.history(child)
         return {
@@ -182,17 +184,17 @@ class Overview:
             "last_end": last_end,
         }
 
-    def _state(self, why: str) -> str:
-        told = self._supervisor.told
-        if told.ending:
+    def _state(self, reason: str) -> str:
+        report = self._supervisor.told
+        if report.ending:
             return "ending"
-        if told.reloading:
+        if report.reloading:
             return "reloading"
-        return "starting" if why else "ready"
+        return "starting" if reason else "ready"
 
 
-def _task(name: str, ever: TaskNumbers, recent: TaskNumbers, running: int) -> dict[str, Any]:
-    outcomes = ever.outcomes
+def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -> dict[str, Any]:
+    outcomes = all_time.outcomes
     return {
         "name": name,
         "started": sum(outcomes.values()) - outcomes["revoked"] + running,
@@ -207,14 +209,14 @@ def _task(name: str, ever: TaskNumbers, recent: TaskNumbers, running: int) -> di
 
 
 def name_of(child: Child) -> str:
-    """Its node's name, or its process until it has told that."""
+    """Return the worker's node name, or its pid until it has reported the name."""
     return str(child.measured.get("node", child))
 
 
 def blocked_for(child: Child) -> float:
-    """Seconds for which nothing has run in it; 0 if all is well, or it has not begun yet."""
+    """Return the seconds that the worker's event loop has been blocked; 0 if it is not, or is still starting."""
     silent = time.monotonic() - child.reported_at
-    return round(silent, 1) if child.report.ready and (child.blocked or silent > SILENT) else 0.0
+    return round(silent, 1) if child.report.ready and (child.blocked or silent > SILENCE_TIMEOUT) else 0.0
 
 
 def _state_of(child: Child) -> str:
@@ -227,8 +229,8 @@ def _state_of(child: Child) -> str:
 def _why_not_ready(child: Child) -> str:
     if not child.report.ready:
         return f"it is {_state_of(child)}"
-    if blocked_for(child) > LONG_BLOCK:
-        by = f" by {child.blocked['name'] or 'code that is no task'}" if child.blocked else ""
+    if blocked_for(child) > BLOCKED_TIMEOUT:
+        by = f" by {child.blocked['name'] or 'code outside any task'}" if child.blocked else ""
         return f"it has been blocked for {blocked_for(child):.0f} s{by}"
     return str(child.measured.get("idle_because", ""))
 

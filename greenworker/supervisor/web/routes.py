@@ -1,6 +1,7 @@
-"""What the supervisor answers over HTTP: the page, health, metrics, its overview, and what its workers answer.
+"""The HTTP routes: the dashboard, health checks, metrics, status, and requests that are forwarded to workers.
 
-A worker that is blocked cannot answer. So none is asked that has not reported lately, and the answer says so at once.
+A blocked worker cannot answer. Workers that have not reported recently are therefore not asked, and the response says
+so at once.
 """
 
 from __future__ import annotations
@@ -26,73 +27,73 @@ from greenworker.supervisor.web.server import BadRequestError, Request, Response
 logger = logging.getLogger(__name__)
 
 PAGE = Path(__file__).with_name("dashboard.html")
-ANSWER_TIMEOUT = 1.0  # seconds for what a worker knows itself
-BROKER_TIMEOUT = 10.0  # seconds for what it has to ask the broker, or all other nodes
-BACKLOG_INTERVAL = 5.0  # seconds between two looks at the queues, while anybody wants to know
-BACKLOG_PAUSE = 30  # times as long as a look took, for a worker may have hundreds of queues
-INTEREST = 120.0  # seconds for which somebody counts as interested
-MOST_RUNNING = 1_000
-MOST_LETTERS = 500
-SAFE = {
+ANSWER_TIMEOUT = 1.0  # seconds for a request that a worker answers from memory
+BROKER_TIMEOUT = 10.0  # seconds for a request that involves the broker or other nodes
+BACKLOG_INTERVAL = 5.0  # minimum seconds between polls of the queue depths
+BACKLOG_PAUSE_FACTOR = 30  # pause this many times as long as a poll took: a worker may have hundreds of queues
+BACKLOG_IDLE_TIMEOUT = 120.0  # seconds after the last client request at which polling stops
+MAX_RUNNING = 1_000
+MAX_DEAD_LETTERS = 500
+SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-NOTHING_ALLOWED = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+DENY_ALL = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-Answer = Callable[[Request, bool], Awaitable[Any]]
+RouteHandler = Callable[[Request, bool], Awaitable[Any]]
 
 
 class Site:
-    """``answer`` is for HttpServer, in whose thread all runs. ``renew`` has all workers replaced."""
+    """Request handlers, which run in the HTTP server's thread. ``request_reload`` replaces all workers."""
 
-    def __init__(self, overview: Overview, access: Access, renew: Callable[[], None]) -> None:
+    def __init__(self, overview: Overview, access: Access, request_reload: Callable[[], None]) -> None:
         self._overview = overview
         self._access = access
-        self._renew = renew
+        self._request_reload = request_reload
         self._exposition = Exposition(overview)
-        self._looking: asyncio.Task[None] | None = None
-        self._wanted_at = 0.0  # monotonic; when somebody last wanted to know what waits in the queues
+        self._backlog_poller: asyncio.Task[None] | None = None
+        self._wanted_at = 0.0  # monotonic; when a client last needed the queue depths
         page = PAGE.read_bytes()
-        headers = {**SAFE, "Content-Security-Policy": policy(page)}
-        self._page = Response(page, "text/html; charset=utf-8", headers=headers)
-        self._reads: Mapping[str, Answer] = {
+        headers = {**SECURITY_HEADERS, "Content-Security-Policy": policy(page)}
+        self._dashboard = Response(page, "text/html; charset=utf-8", headers=headers)
+        self._reads: Mapping[str, RouteHandler] = {
             "/status": self._status,
             "/history": self._history,
             "/running": self._running,
             "/stack": self._stack,
             "/dead": self._dead,
         }
-        self._changes: Mapping[str, Answer] = {
+        self._writes: Mapping[str, RouteHandler] = {
             "/pause": self._pause,
             "/resume": self._resume,
             "/revoke": self._revoke,
             "/dead/retry": self._retry,
             "/dead/drop": self._drop,
-            "/renew": self._renew_all,
+            "/renew": self._reload,
         }
 
     async def answer(self, request: Request) -> Response:
-        """The answer to a request. Raises BadRequestError if it is refused."""
+        """Return the response to a request. Raise BadRequestError if it is refused."""
         trusted = self._access.check(request)
-        plain = {"/": self._show_page, "/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics}
+        plain = {"/": self._show_dashboard, "/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics}
         is_read = request.method in ("GET", "HEAD")
         if is_read and request.path in plain:
             return plain[request.path](request)
-        answers = self._reads if is_read else self._changes
+        answers = self._reads if is_read else self._writes
         if request.path not in answers or (not is_read and request.method != "POST"):
-            known = {*plain, *self._reads} if is_read else self._changes
+            known = {*plain, *self._reads} if is_read else self._writes
             raise BadRequestError(HTTPStatus.NOT_FOUND, f"expected one of {', '.join(known)}, got {request.path:.100}")
         if not is_read:
             logger.info("HTTP: %s by %s: %r", request.path, request.client, request.body[:500])
         return _json(await answers[request.path](request, trusted))
 
-    # --- for machines -----------------------------------------------------------------------------------------------
+    # --- static page, health checks and metrics ---------------------------------------------------------------------
 
-    def _show_page(self, request: Request) -> Response:
-        return self._page
+    def _show_dashboard(self, request: Request) -> Response:
+        return self._dashboard
 
     def _livez(self, request: Request) -> Response:
         return _health(self._overview.why_dead())
@@ -103,9 +104,9 @@ class Site:
     def _metrics(self, request: Request) -> Response:
         self._want_backlog()
         text, content_type = self._exposition.text(request.headers.get("accept", ""))
-        return Response(text, content_type, headers=SAFE)
+        return Response(text, content_type, headers=SECURITY_HEADERS)
 
-    # --- for the page -----------------------------------------------------------------------------------------------
+    # --- the dashboard's data ---------------------------------------------------------------------------------------
 
     async def _status(self, request: Request, trusted: bool) -> Any:
         self._want_backlog()
@@ -115,14 +116,14 @@ class Site:
         return self._overview.history()
 
     async def _running(self, request: Request, trusted: bool) -> Any:
-        limit = _number(request.query.get("limit", "100"), MOST_RUNNING)
+        limit = _number(request.query.get("limit", "100"), MAX_RUNNING)
         task, process = request.query.get("task"), request.query.get("process")
         workers = [each for each in self._overview.workers if process in (None, str(each.number))]
         answers = await self._ask_each(workers, "running", limit=limit, task=task, detailed=trusted)
         answered = [child for child, _ in answers]
         silent = [child for child in workers if child not in answered]
         running = [{**each, "process": name_of(child)} for child, answer in answers for each in answer["running"]]
-        running += [  # of those, what is known
+        running += [  # of silent workers, only the blocking task is known
             {key: value for key, value in child.blocked.items() if key != "stack"} | {"process": name_of(child)}
             for child in silent
             if child.blocked and child.blocked["id"] and task in (None, child.blocked["name"])
@@ -135,7 +136,7 @@ class Site:
         }
 
     async def _stack(self, request: Request, trusted: bool) -> Any:
-        self._only_trusted(trusted)
+        self._require_token(trusted)
         task_id = request.query.get("id", "")
         for child in self._overview.workers:
             if child.blocked and child.blocked["id"] == task_id and blocked_for(child):
@@ -144,13 +145,13 @@ class Site:
         found = next(({**answer, "process": name_of(child)} for child, answer in answers if answer), None)
         if found is None:
             silent = self._silent(self._overview.workers, [child for child, _ in answers])
-            unknown = f", or is in a worker that does not answer: {'; '.join(silent)}" if silent else ""
-            raise BadRequestError(HTTPStatus.NOT_FOUND, f"no such task runs here: it has ended{unknown}")
+            unknown = f", or runs in an unresponsive worker: {'; '.join(silent)}" if silent else ""
+            raise BadRequestError(HTTPStatus.NOT_FOUND, f"this task is not running here: it has finished{unknown}")
         return found
 
     async def _dead(self, request: Request, trusted: bool) -> Any:
-        self._only_trusted(trusted)
-        queue, limit = request.query.get("queue", ""), _number(request.query.get("limit", "50"), MOST_LETTERS)
+        self._require_token(trusted)
+        queue, limit = request.query.get("queue", ""), _number(request.query.get("limit", "50"), MAX_DEAD_LETTERS)
         answer = await self._ask_one("dead", queue=self._known_queue(queue), limit=limit)
         counted = self._overview.backlog.get("dead", {}).get(queue, 0)  # RabbitMQ does not count those being read
         return {"total": max(counted, len(answer["letters"])), **answer}
@@ -169,80 +170,82 @@ class Site:
 
     async def _retry(self, request: Request, trusted: bool) -> Any:
         answer = await self._ask_one("dead_retry", queue=self._queue_in(request), ids=_ids(request))
-        return _counted(answer["count"], "sent again")
+        return _counted(answer["count"], "requeued")
 
     async def _drop(self, request: Request, trusted: bool) -> Any:
         answer = await self._ask_one("dead_drop", queue=self._queue_in(request), ids=_ids(request))
         return _counted(answer["count"], "deleted")
 
-    async def _renew_all(self, request: Request, trusted: bool) -> Any:
-        self._renew()
-        return {"ok": "the workers are replaced, one after the other"}
+    async def _reload(self, request: Request, trusted: bool) -> Any:
+        self._request_reload()
+        return {"ok": "replacing the workers one at a time"}
 
     async def _broadcast(self, command: str, **arguments: Any) -> Any:
-        """Have all nodes do something, on other hosts, too."""
+        """Send a remote-control command to all nodes, including those on other hosts."""
         answers = await self._ask_one("broadcast", command=command, arguments=arguments)
         done = [answer["ok"] for answer in answers.values() if "ok" in (answer or {})]
         if done:
             return {"ok": f"{done[0]} ({len(done)} {'node' if len(done) == 1 else 'nodes'})"}
         errors = "; ".join(f"{node}: {answer}" for node, answer in answers.items())
-        raise BadRequestError(HTTPStatus.CONFLICT, errors or "no node has answered; the order waits on the broker")
+        raise BadRequestError(HTTPStatus.CONFLICT, errors or "no node replied; the command is stored on the broker")
 
-    # --- asking workers ---------------------------------------------------------------------------------------------
+    # --- requests to workers ----------------------------------------------------------------------------------------
 
     async def _ask_each(self, workers: Sequence[Child], question: str, **arguments: Any) -> list[tuple[Child, Any]]:
-        """The answers of those that can answer now."""
+        """Ask all responsive workers, and return the replies."""
 
         async def ask(child: Child) -> tuple[Child, Any] | None:
             try:
                 return child, await _ask(child, ANSWER_TIMEOUT, question, arguments)
-            except BadRequestError:  # whoever has asked is told that it is silent
+            except BadRequestError:  # the caller reports this worker as silent
                 return None
 
-        able = [child for child in self._overview.responsive() if child in workers]
-        return [answer for answer in await asyncio.gather(*map(ask, able)) if answer is not None]
+        responsive = [child for child in self._overview.responsive() if child in workers]
+        return [answer for answer in await asyncio.gather(*map(ask, responsive)) if answer is not None]
 
     async def _ask_one(self, question: str, **arguments: Any) -> Any:
-        """The answer of any of them: it is about what they share."""
-        able = self._overview.responsive()
-        if not able:
+        """Ask any one responsive worker, about state that they all share."""
+        responsive = self._overview.responsive()
+        if not responsive:
             silent = "; ".join(self._silent(self._overview.workers, ()))
-            raise BadRequestError(HTTPStatus.SERVICE_UNAVAILABLE, f"no worker can answer now: {silent or 'none runs'}")
-        return await _ask(able[0], BROKER_TIMEOUT, question, arguments)
+            raise BadRequestError(
+                HTTPStatus.SERVICE_UNAVAILABLE, f"no worker can answer now: {silent or 'none is running'}"
+            )
+        return await _ask(responsive[0], BROKER_TIMEOUT, question, arguments)
 
     def _silent(self, workers: Sequence[Child], answered: Sequence[Child]) -> list[str]:
         return [
             f"{name_of(child)} has not answered"
-            + (f", nothing has run in it for {blocked:.0f} s" if (blocked := blocked_for(child)) else "")
+            + (f", its event loop has been blocked for {blocked:.0f} s" if (blocked := blocked_for(child)) else "")
             for child in workers
             if child not in answered
         ]
 
     def _want_backlog(self) -> None:
         self._wanted_at = time.monotonic()
-        if self._looking is None or self._looking.done():
-            self._looking = asyncio.create_task(self._look_at_backlog())
+        if self._backlog_poller is None or self._backlog_poller.done():
+            self._backlog_poller = asyncio.create_task(self._poll_backlog())
 
-    async def _look_at_backlog(self) -> None:
-        """Have one worker look what waits in the queues, as long as somebody wants to know."""
+    async def _poll_backlog(self) -> None:
+        """Poll the queue depths through one worker for as long as clients ask for them."""
         overview = self._overview
-        while (began := time.monotonic()) - self._wanted_at < INTEREST:
+        while (began := time.monotonic()) - self._wanted_at < BACKLOG_IDLE_TIMEOUT:
             pause = BACKLOG_INTERVAL
             try:
                 overview.backlog, overview.backlog_fault = await self._ask_one("backlog"), ""
-                pause = max(pause, BACKLOG_PAUSE * (time.monotonic() - began))
+                pause = max(pause, BACKLOG_PAUSE_FACTOR * (time.monotonic() - began))
             except BadRequestError as exc:
                 if not overview.backlog_fault:
-                    logger.info("What waits in the queues is not known: %s", exc)
+                    logger.info("Queue depths are unavailable: %s", exc)
                 overview.backlog, overview.backlog_fault = {}, str(exc)
             await asyncio.sleep(pause)
-        overview.backlog, overview.backlog_fault = {}, ""  # it would be old when somebody asks again
+        overview.backlog, overview.backlog_fault = {}, ""  # it would be stale by the next request
 
     # --- arguments --------------------------------------------------------------------------------------------------
 
-    def _only_trusted(self, trusted: bool) -> None:
+    def _require_token(self, trusted: bool) -> None:
         if not trusted:
-            raise BadRequestError(HTTPStatus.UNAUTHORIZED, "texts of tasks are shown to whoever has the [http] token")
+            raise BadRequestError(HTTPStatus.UNAUTHORIZED, "task details require the [http] token")
 
     def _queue_in(self, request: Request) -> str:
         return self._known_queue(_field(request, "queue", str))
@@ -257,17 +260,17 @@ class Site:
 
 
 def _last_known(child: Child, task: str | None) -> int:
-    """How many tasks of this name, or of any, ran in a worker when it reported last."""
+    """Return how many tasks with this name, or with any, were running at the worker's last report."""
     return child.report.running if task is None else int(child.measured.get("running", {}).get(task, 0))
 
 
 async def _ask(child: Child, timeout: float, question: str, arguments: Mapping[str, Any]) -> Any:
-    """A worker's answer. Raises BadRequestError."""
+    """Return a worker's reply. Raise BadRequestError on a timeout or an error."""
     try:
         async with asyncio.timeout(timeout):
             answer = await asyncio.wrap_future(child.ask(question, **arguments))
     except TimeoutError:
-        late = f"{name_of(child)} has not answered within {timeout:g} s, and may still do what it was asked for"
+        late = f"{name_of(child)} has not answered within {timeout:g} s, but may still carry out the request"
         raise BadRequestError(HTTPStatus.GATEWAY_TIMEOUT, late) from None
     except OSError as exc:
         raise BadRequestError(HTTPStatus.SERVICE_UNAVAILABLE, f"{name_of(child)}: {exc}") from None
@@ -277,8 +280,8 @@ async def _ask(child: Child, timeout: float, question: str, arguments: Mapping[s
 
 
 def policy(page: bytes) -> str:
-    """What a browser may do with the page: run the scripts and use the styles that are in it, and ask us alone."""
-    allowed = [NOTHING_ALLOWED, "connect-src 'self'", "img-src data:"]
+    """Return the Content-Security-Policy: only the page's inline scripts and styles, and requests to its origin."""
+    allowed = [DENY_ALL, "connect-src 'self'", "img-src data:"]
     for tag in "script", "style":
         contents = re.findall(rb"<%b\b[^>]*>(.*?)</%b>" % (tag.encode(), tag.encode()), page, re.DOTALL | re.IGNORECASE)
         hashes = [f"'sha256-{base64.b64encode(hashlib.sha256(each).digest()).decode()}'" for each in contents]
@@ -287,38 +290,38 @@ def policy(page: bytes) -> str:
 
 
 def _json(value: Any) -> Response:
-    return Response(json.dumps(value).encode(), "application/json", headers=SAFE)
+    return Response(json.dumps(value).encode(), "application/json", headers=SECURITY_HEADERS)
 
 
-def _health(fault: str) -> Response:
-    status = HTTPStatus.SERVICE_UNAVAILABLE if fault else HTTPStatus.OK
-    return Response(f"{fault or 'ok'}\n".encode(), status=status, headers=SAFE)
+def _health(problem: str) -> Response:
+    status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
+    return Response(f"{problem or 'ok'}\n".encode(), status=status, headers=SECURITY_HEADERS)
 
 
 def _counted(count: int, what: str) -> Any:
-    return {"ok": f"{count} {'letter' if count == 1 else 'letters'} {what}"}
+    return {"ok": f"{count} {'message' if count == 1 else 'messages'} {what}"}
 
 
-def _number(text: str, most: int) -> int:
+def _number(text: str, maximum: int) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text):
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"limit: expected a whole number up to {most}, got {text:.50}")
-    return min(int(text), most)
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"limit: expected an integer up to {maximum}, got {text:.50}")
+    return min(int(text), maximum)
 
 
 def _field(request: Request, name: str, kind: type, default: Any = None) -> Any:
-    """A field of the JSON object that was sent."""
+    """Return a field of the request's JSON body. Raise BadRequestError if it is missing or has another type."""
     try:
         fields = json.loads(request.body)
     except (ValueError, RecursionError) as exc:
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected JSON, got what cannot be read: {exc}") from None
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"the body is not valid JSON: {exc}") from None
     value = fields.get(name, default) if isinstance(fields, dict) else None
     if not isinstance(value, kind):
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected an object with {name}, of the type {kind.__name__}")
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected an object with a field {name} of type {kind.__name__}")
     return value
 
 
 def _ids(request: Request) -> list[str]:
     ids: list[Any] = _field(request, "ids", list)
-    if not ids or len(ids) > MOST_LETTERS or not all(isinstance(each, str) for each in ids):
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"ids: expected a list of 1 to {MOST_LETTERS} texts")
+    if not ids or len(ids) > MAX_DEAD_LETTERS or not all(isinstance(each, str) for each in ids):
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"ids: expected a list of 1 to {MAX_DEAD_LETTERS} strings")
     return ids

@@ -1,11 +1,11 @@
-"""A small HTTP server in a thread of its own. h11 reads and writes the protocol, asyncio waits for the sockets.
+"""A small HTTP server in its own thread, built on h11 and asyncio.
 
-The rules this file keeps, for the supervisor must go on whoever connects:
+No client may be able to stall the supervisor, so:
 
-* There are at most MOST_CONNECTIONS. One more ends the one that has brought nothing for the longest time, so whoever
-  holds many open keeps nobody else out.
-* Connections take turns, one request each.
-* Every wait for a client has a timeout, and what it may send has a size.
+* There are at most MAX_CONNECTIONS. A new one evicts the least recently active, so a client that holds many open cannot
+  lock others out.
+* Connections are served round-robin, one request at a time.
+* Every wait for a client has a timeout, and every request has a size limit.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from greenworker.settings.kinds import Address
 logger = logging.getLogger(__name__)
 
 MOST_CONNECTIONS = 64
-BACKLOG = 128  # connections that the system keeps until they are taken
-HEADERS_BYTES = 16 * 1024
+BACKLOG = 128  # the listen backlog
+MAX_HEADER_BYTES = 16 * 1024
 BODY_BYTES = 64 * 1024
 IDLE_TIMEOUT = 60.0  # seconds for the next request to begin
-REQUEST_TIMEOUT = 10.0  # seconds for it to be there as a whole, and for its answer to be read
+REQUEST_TIMEOUT = 10.0  # seconds to receive a whole request, and for the client to read the response
 HANDSHAKE_TIMEOUT = 5.0
-BIND_INTERVAL = 10.0  # seconds between two tries to get an address
+BIND_INTERVAL = 10.0  # seconds between attempts to bind the address
 LINGER = 1.0  # seconds
 STOP_TIMEOUT = 2.0
 SOCKET_MODE = 0o660
@@ -48,7 +48,7 @@ SOCKET_MODE = 0o660
 
 @record
 class Request:
-    """What a client wants. Names of ``headers`` are in lower case. ``client``: its address, for the log."""
+    """An HTTP request. Header names are lower case. ``client`` is the peer's address, for the log."""
 
     method: str
     path: str
@@ -60,7 +60,7 @@ class Request:
 
 @record
 class Response:
-    """The answer to it."""
+    """An HTTP response."""
 
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
@@ -69,7 +69,7 @@ class Response:
 
 
 class BadRequestError(Exception):
-    """A request is refused. ``status`` is the answer's."""
+    """A request was refused, with the HTTP ``status``."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -77,15 +77,15 @@ class BadRequestError(Exception):
 
 
 def refusal(status: int, text: str) -> Response:
-    """An answer that says why there is no other."""
+    """Return a JSON error response."""
     headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
     return Response(json.dumps({"error": text}).encode() + b"\n", "application/json", status, headers)
 
 
 class HttpServer:
-    """``answer`` is called in the server's thread, where it must not wait other than by ``await``.
+    """The server. ``answer`` runs in its thread and must not block.
 
-    ``url``: where it answers; empty until it does. ``tls`` returns what each new connection is to use.
+    ``url`` is empty until it is listening. ``tls`` returns the SSL context for each new connection.
     """
 
     def __init__(
@@ -98,18 +98,19 @@ class HttpServer:
         self._address = address
         self._answer = answer
         self._tls = tls
-        self._connections: dict[asyncio.Task[None], None] = {}  # the one that brought something last is the last
+        self._connections: dict[asyncio.Task[None], None] = {}  # least recently active first
         self._serving: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="http", daemon=True)
 
     def start(self) -> None:
-        """Begin. If the address is in use, the workers go on without, and it is tried again and again: at night, tasks
-        that run unseen are better than none.
+        """Start the server's thread.
+
+        If the address is in use, binding is retried while the workers run: unmonitored tasks are better than none.
         """
         self._thread.start()
 
     def stop(self) -> None:
-        """End all connections. Harmless if it has ended."""
+        """Close all connections and stop. Idempotent."""
         if self._serving is not None:
             with contextlib.suppress(RuntimeError):  # its loop is closed
                 self._serving.get_loop().call_soon_threadsafe(self._serving.cancel)
@@ -121,15 +122,15 @@ class HttpServer:
         with contextlib.suppress(asyncio.CancelledError):
             try:
                 asyncio.run(self._serve())
-            except Exception:  # workers and supervisor go on
-                logger.exception("The HTTP server has failed, and answers no more")
+            except Exception:  # the supervisor and its workers keep running
+                logger.exception("The HTTP server has crashed and is no longer available")
 
     async def _serve(self) -> None:
         self._serving = asyncio.current_task()
         with await self._listen() as listener:
             scheme = "unix" if self._address.path else "http" if self._tls is None else "https"
             self.url = f"{scheme}://{self._address.path or Address(*listener.getsockname()[:2])}"
-            logger.info("Answering at %s", self.url)
+            logger.info("Serving HTTP at %s", self.url)
             try:
                 await self._accept(listener)
             finally:
@@ -141,38 +142,38 @@ class HttpServer:
         while True:
             try:
                 connection, client = await loop.sock_accept(listener)
-            except OSError as exc:  # it was gone at once, or this process has too many files open
-                logger.warning("An HTTP connection could not be taken: %s", exc)
+            except OSError as exc:  # the client disconnected at once, or this process is out of file descriptors
+                logger.warning("Cannot accept an HTTP connection: %s", exc)
                 await asyncio.sleep(1.0)
                 continue
-            task = loop.create_task(self._talk(connection, str(client[0]) if client else "unix"))
+            task = loop.create_task(self._serve_connection(connection, str(client[0]) if client else "unix"))
             self._connections[task] = None
             task.add_done_callback(lambda task: self._connections.pop(task, None))
             if len(self._connections) > MOST_CONNECTIONS:
                 oldest = next(iter(self._connections))
                 del self._connections[oldest]
                 oldest.cancel()
-            await asyncio.sleep(0)  # for ``sock_accept`` does not wait while more have come
+            await asyncio.sleep(0)  # ``sock_accept`` does not yield while connections are pending
 
     async def _listen(self) -> socket.socket:
-        told = ""
+        logged = ""
         while True:
             try:
-                return _bound(self._address)
+                return _bind(self._address)
             except OSError as exc:
                 text = exc.strerror or str(exc)
-                if text != told:
+                if text != logged:
                     logger.error(
-                        "[http] listen: cannot answer at %s: %s. Tasks run all the same; it is tried again every %g s",
+                        "[http] listen: cannot listen on %s: %s. Tasks still run; retrying every %g s",
                         *(self._address, text, BIND_INTERVAL),
                     )
-                told = text
+                logged = text
                 await asyncio.sleep(BIND_INTERVAL)
 
-    async def _talk(self, connection: socket.socket, client: str) -> None:
-        """Serve one connection to its end."""
+    async def _serve_connection(self, connection: socket.socket, client: str) -> None:
+        """Serve one connection until it closes."""
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=HEADERS_BYTES)
+        reader = asyncio.StreamReader(limit=MAX_HEADER_BYTES)
         protocol = asyncio.StreamReaderProtocol(reader)
         timeouts = {"ssl_handshake_timeout": HANDSHAKE_TIMEOUT, "ssl_shutdown_timeout": 1.0} if self._tls else {}
         transport = None
@@ -182,8 +183,8 @@ class HttpServer:
             transport.set_write_buffer_limits(high=0)  # ``drain`` then waits until all is sent
             await self.converse(reader, asyncio.StreamWriter(transport, protocol, reader, loop), client)
             transport.close()
-        except (OSError, TimeoutError, h11.LocalProtocolError) as exc:  # the client's affair
-            logger.debug("The HTTP connection of %s has ended: %r", client, exc)
+        except (OSError, TimeoutError, h11.LocalProtocolError) as exc:  # the client's fault
+            logger.debug("HTTP connection from %s closed: %r", client, exc)
         finally:
             if transport is None:
                 connection.close()
@@ -191,8 +192,8 @@ class HttpServer:
                 transport.abort()
 
     async def converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: str) -> None:
-        """Answer the requests of one connection, one after the other, until one of the two has no more to say."""
-        protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADERS_BYTES)
+        """Answer the requests of one connection in order, until either side closes it."""
+        protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
         while True:
             request = None
             try:
@@ -205,42 +206,40 @@ class HttpServer:
             except h11.RemoteProtocolError as exc:
                 response = refusal(exc.error_status_hint, str(exc))
             async with asyncio.timeout(REQUEST_TIMEOUT):
-                writer.write(_written(protocol, response, with_body=request is None or request.method != "HEAD"))
+                writer.write(_serialize(protocol, response, with_body=request is None or request.method != "HEAD"))
                 await writer.drain()
             if protocol.our_state is not h11.DONE or protocol.their_state is not h11.DONE:
-                async with asyncio.timeout(LINGER):  # else a client that still sends might not see the answer
-                    while await reader.read(HEADERS_BYTES):
+                async with asyncio.timeout(LINGER):  # otherwise a client that is still sending may miss the response
+                    while await reader.read(MAX_HEADER_BYTES):
                         pass
                 return
             protocol.start_next_cycle()
             task = asyncio.current_task()
             if task is not None and task in self._connections:
                 self._connections[task] = self._connections.pop(task)
-            await asyncio.sleep(0)  # nothing above waits if a client has sent many requests at once, and reads fast
+            await asyncio.sleep(0)  # nothing above yields if a client pipelines requests and reads fast
 
     async def _respond(self, request: Request) -> Response:
         try:
             return await self._answer(request)
         except BadRequestError as exc:
             return refusal(exc.status, str(exc))
-        except Exception:  # a fault of ours; the next request may go well
-            logger.exception("%s %s could not be answered", request.method, request.path)
-            return refusal(
-                HTTPStatus.INTERNAL_SERVER_ERROR, "this could not be answered; the log of the supervisor says why"
-            )
+        except Exception:  # our bug; keep serving
+            logger.exception("Error while handling %s %s", request.method, request.path)
+            return refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the supervisor's log")
 
 
 async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: str) -> Request | None:
-    """The next request; None if the client has closed. Raises BadRequestError, RemoteProtocolError, TimeoutError."""
+    """Return the next request, or None at EOF. Raise BadRequestError, RemoteProtocolError or TimeoutError."""
     if not protocol.trailing_data[0]:
         async with asyncio.timeout(IDLE_TIMEOUT):
-            protocol.receive_data(await reader.read(HEADERS_BYTES))
+            protocol.receive_data(await reader.read(MAX_HEADER_BYTES))
     head, body = None, b""
     async with asyncio.timeout(REQUEST_TIMEOUT):
         while True:
             event = protocol.next_event()
             if event is h11.NEED_DATA:
-                protocol.receive_data(await reader.read(HEADERS_BYTES))
+                protocol.receive_data(await reader.read(MAX_HEADER_BYTES))
             elif isinstance(event, h11.Request):
                 head = event
             elif isinstance(event, h11.Data):
@@ -254,7 +253,7 @@ async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: 
     try:
         target = urlsplit(head.target.decode("latin-1"))
     except ValueError as exc:
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected a path, got another address: {exc}") from None
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"invalid request target: {exc}") from None
     return Request(
         method=head.method.decode("ascii"),
         path=target.path,
@@ -265,8 +264,8 @@ async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: 
     )
 
 
-def _written(protocol: h11.Connection, response: Response, *, with_body: bool) -> bytes:
-    """The answer as it is sent."""
+def _serialize(protocol: h11.Connection, response: Response, *, with_body: bool) -> bytes:
+    """Serialize a response."""
     headers = {"Content-Type": response.content_type, "Content-Length": str(len(response.body)), **response.headers}
     if protocol.their_state is not h11.DONE:
         headers["Connection"] = "close"  # the rest of the request is not read
@@ -277,11 +276,11 @@ def _written(protocol: h11.Connection, response: Response, *, with_body: bool) -
     return b"".join(protocol.send(event) or b"" for event in (*events, h11.EndOfMessage()))
 
 
-def _bound(address: Address) -> socket.socket:
-    """A socket that listens there. Raises OSError."""
+def _bind(address: Address) -> socket.socket:
+    """Return a socket that listens on ``address``. Raise OSError if it cannot be bound."""
     if address.path:
-        return _bound_to_path(address.path)
-    # An empty host is all addresses, IPv6 ones included where there are any.
+        return _bind_unix(address.path)
+    # An empty host means all addresses, including IPv6 where available.
     family = (
         socket.AF_INET6 if ":" in address.host or (not address.host and socket.has_dualstack_ipv6()) else socket.AF_INET
     )
@@ -295,10 +294,11 @@ def _bound(address: Address) -> socket.socket:
     return listener
 
 
-def _bound_to_path(path: str) -> socket.socket:
-    if Path(path).exists() and not Path(path).is_socket():  # connecting to it is refused, as to a stale socket
+def _bind_unix(path: str) -> socket.socket:
+    # Connecting to another kind of file is refused, just like a stale socket
+    if Path(path).exists() and not Path(path).is_socket():
         raise OSError(
-            errno.ENOTSOCK, "expected a socket or nothing at this path, found another file: name another path"
+            errno.ENOTSOCK, "expected a socket or nothing at this path, found another file: choose another path"
         )
     listener = socket.socket(socket.AF_UNIX)
     try:
@@ -306,7 +306,7 @@ def _bound_to_path(path: str) -> socket.socket:
             client.settimeout(1.0)
             try:
                 client.connect(path)
-            except ConnectionRefusedError:  # nobody listens: a process that was killed has left it
+            except ConnectionRefusedError:  # a stale socket, left by a killed process
                 Path(path).unlink()
             else:
                 raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))

@@ -1,4 +1,4 @@
-"""Puts the HTTP server together, as ``[http]`` in the settings says."""
+"""Construction of the HTTP server from the ``[http]`` settings."""
 
 from __future__ import annotations
 
@@ -20,40 +20,40 @@ from greenworker.supervisor.web.totals import Totals
 
 logger = logging.getLogger(__name__)
 
-SHORTEST_TOKEN = 16
+MIN_TOKEN_LENGTH = 16
 
 
 def open_server(http: HttpSettings, supervisor: Supervisor, environ: Mapping[str, str]) -> HttpServer:
-    """A server for ``[http] listen``, not started. Raises SettingsError."""
+    """Return a server for ``[http] listen`` that has not been started. Raise SettingsError if a setting is invalid."""
     assert http.listen is not None
 
     def find_token() -> str | None:
-        given = supervisor.settings.http.token  # as it is after the last reload
+        given = supervisor.settings.http.token  # as of the last reload
         return None if given is None else secret("[http] token", given, environ)
 
     token = find_token()
-    if token is not None and len(token) < SHORTEST_TOKEN:
-        raise SettingsError([f"[http] token: expected {SHORTEST_TOKEN} characters or more, got {len(token)}"])
+    if token is not None and len(token) < MIN_TOKEN_LENGTH:
+        raise SettingsError([f"[http] token: expected {MIN_TOKEN_LENGTH} characters or more, got {len(token)}"])
     certificate = None if http.tls_cert is None else Certificate(http.tls_cert, http.tls_key)
     if not http.listen.is_local and certificate is None:
-        logger.warning("[http] token can be read on its way, for there is no tls_cert: set it, or have a proxy do TLS")
+        logger.warning("[http] token is sent unencrypted: set tls_cert, or terminate TLS in a proxy")
     totals = Totals()
     overview = Overview(supervisor, totals)
 
-    def take(measures: Mapping[str, Any]) -> None:
+    def on_measures(measures: Mapping[str, Any]) -> None:
         totals.add(measures)
         totals.note(sum(child.report.running for child in supervisor.workers), overview.waiting)
 
-    supervisor.on_measures = take
-    site = Site(overview, Access(http.listen, find_token), supervisor.renew)
-    return HttpServer(http.listen, site.answer, None if certificate is None else certificate.context)
+    supervisor.on_measures = on_measures
+    routes = Site(overview, Access(http.listen, find_token), supervisor.renew)
+    return HttpServer(http.listen, routes.answer, None if certificate is None else certificate.context)
 
 
 class Certificate:
-    """The server's certificate, read again when its file has changed: such files are renewed every few weeks."""
+    """The server's TLS certificate. It is reloaded when its file changes, since certificates are renewed often."""
 
     def __init__(self, certificate: str, key: str | None) -> None:
-        """Raises SettingsError if they cannot be used."""
+        """Load the certificate and key. Raise SettingsError if they are unusable."""
         self._files = (certificate, key)
         try:
             self._changed_at = self._last_change()
@@ -63,14 +63,14 @@ class Certificate:
             raise SettingsError([f"[http] tls_cert: expected a certificate and its key in {names}: {exc}"]) from None
 
     def context(self) -> ssl.SSLContext:
-        """What the next connection is to use."""
+        """Return the SSL context for the next connection."""
         try:
             if self._changed_at != (changed_at := self._last_change()):
                 self._changed_at = changed_at
                 self._context = self._read()
-                logger.info("[http] tls_cert was read again")
-        except (OSError, ssl.SSLError) as exc:  # perhaps one of the two files is new, and the other will be soon
-            logger.warning("[http] tls_cert has changed, and cannot be used; the old one goes on: %s", exc)
+                logger.info("Reloaded [http] tls_cert")
+        except (OSError, ssl.SSLError) as exc:  # perhaps only one of the two files has been replaced so far
+            logger.warning("[http] tls_cert has changed but cannot be loaded; keeping the old certificate: %s", exc)
         return self._context
 
     def _read(self) -> ssl.SSLContext:

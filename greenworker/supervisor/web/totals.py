@@ -1,7 +1,7 @@
-"""What all workers of a supervisor have measured together, from its start on, whatever has become of them since.
+"""Metrics summed over all workers since the supervisor started, including workers that have exited.
 
-The supervisor's loop adds; any thread may read. A task's numbers are replaced as a whole, and never changed, so nobody
-needs a lock, and nobody ever sees half of an addition.
+The supervisor's loop writes; any thread may read. A task's numbers are an immutable tuple that is replaced as a whole,
+so readers need no lock and never see a partial update.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from greenworker.base.records import record
 from greenworker.protocol.metrics import LENGTH, MOST_SERIES, OTHER, TaskNumbers, added_up, quantile
 
 LATELY = 60.0  # seconds that count as recent
-KEPT_EVERY = 10.0  # seconds between two copies, by which it is known what is recent
+SNAPSHOT_INTERVAL = 10.0  # seconds between the snapshots from which recent values are computed
 POINT_INTERVAL = 5.0  # seconds between two points of the history
 HISTORY = 15 * 60.0  # seconds
 
 
 @record
 class Failures:
-    """How often a task has failed with an exception; when the last time, and with which text, if that is known."""
+    """How often a task has raised one exception class, with the time and, if known, the message of the latest."""
 
     count: int
     last_at: float
@@ -32,21 +32,23 @@ class Failures:
 
 @record
 class Point:
-    """What happened within one POINT_INTERVAL, which ended at ``time`` (Unix time)."""
+    """One point of the history: the POINT_INTERVAL that ended at ``time`` (Unix time)."""
 
     time: float
     ended: int
     failed: int
-    run_p95: float | None  # seconds, as is the next one; None if nothing ended
+    run_p95: float | None  # seconds, like the next field; None if no task finished
     wait_p95: float | None
     running: int
-    waiting: int | None  # messages in the queues; None while nobody wants to know
+    waiting: int | None  # messages in the queues; None while they are not being polled
 
 
 class Totals:
-    """``tasks``: see protocol/metrics. ``failures``: by exception and task. ``counts``: numbers of workers that only
-    grow, such as ``reconnects``. ``version`` changes whenever the first two have changed, or what ``lately`` returns.
-    ``history``: the last points, in order.
+    """The summed metrics.
+
+    ``tasks`` is described in protocol/metrics. ``failures`` is keyed by exception and task. ``counts`` has the workers'
+    counters, such as ``reconnects``. ``version`` changes whenever ``tasks``, ``failures`` or the result of ``recent``
+    does. ``history`` has the latest points, oldest first.
     """
 
     def __init__(self) -> None:
@@ -57,25 +59,25 @@ class Totals:
         self.history: deque[Point] = deque(maxlen=int(HISTORY / POINT_INTERVAL))
         self._point_at = time.monotonic() + POINT_INTERVAL
         self._at_last_point = added_up(())
-        self._copies: deque[tuple[float, dict[str, tuple[float, ...]]]] = deque([(time.monotonic(), {})])
+        self._snapshots: deque[tuple[float, dict[str, tuple[float, ...]]]] = deque([(time.monotonic(), {})])
 
     def add(self, measures: Mapping[str, Any]) -> None:
-        """Add what a worker has measured (``WorkerInspector.measures``)."""
+        """Add a worker's metrics (``WorkerInspector.measures``)."""
         for name, numbers in measures["tasks"].items():
             if len(numbers) != LENGTH:
-                continue  # of a worker that an update and a reload have made newer than this process
-            task = self._known(self.tasks, _clean(name), OTHER)
+                continue  # after an upgrade and a reload, the worker is newer than this process
+            task = self._bounded_key(self.tasks, _clean(name), OTHER)
             self.tasks[task] = tuple(map(add, self.tasks.get(task, (0,) * LENGTH), numbers))
         for exception, name, count, last_at, text in measures["failures"]:
-            pair = self._known(self.failures, (_clean(exception), _clean(name)), (OTHER, OTHER))
+            pair = self._bounded_key(self.failures, (_clean(exception), _clean(name)), (OTHER, OTHER))
             before = self.failures.get(pair)
             self.failures[pair] = Failures(count + (before.count if before else 0), last_at, text)
-        self.version += bool(measures["tasks"])  # last, so that whoever reads a version has all of it
+        self.version += bool(measures["tasks"])  # last, so that a reader of this version sees all its data
         self.counts.update(measures["added"])
-        self._keep()
+        self._snapshot()
 
     def note(self, running: int, waiting: int | None = None) -> None:
-        """To be called at least as often as there are to be points, with how many tasks run, and wait in the queues."""
+        """Add a point to the history if one is due. Call at least every POINT_INTERVAL."""
         if time.monotonic() < self._point_at:
             return
         self._point_at = time.monotonic() + POINT_INTERVAL
@@ -93,27 +95,27 @@ class Totals:
         self.history.append(point)
 
     def lately(self) -> dict[str, TaskNumbers]:
-        """The numbers of the tasks that have ended within the last minute or so."""
-        before = self._copies[0][1]
+        """Return the numbers of the tasks that finished in about the last minute."""
+        before = self._snapshots[0][1]
         return {
             name: TaskNumbers(tuple(map(sub, numbers, before.get(name, (0,) * LENGTH))))
             for name, numbers in list(self.tasks.items())
             if numbers is not before.get(name)
         }
 
-    def _keep(self) -> None:
+    def _snapshot(self) -> None:
         now = time.monotonic()
-        if now - self._copies[-1][0] >= KEPT_EVERY:
-            self._copies.append((now, dict(self.tasks)))
-        while len(self._copies) > 1 and now - self._copies[1][0] > LATELY:
-            self._copies.popleft()
+        if now - self._snapshots[-1][0] >= SNAPSHOT_INTERVAL:
+            self._snapshots.append((now, dict(self.tasks)))
+        while len(self._snapshots) > 1 and now - self._snapshots[1][0] > LATELY:
+            self._snapshots.popleft()
             self.version += 1
 
     @staticmethod
-    def _known(series: Mapping[Any, object], name: Any, other: Any) -> Any:
+    def _bounded_key(series: Mapping[Any, object], name: Any, other: Any) -> Any:
         return name if name in series or len(series) < MOST_SERIES else other
 
 
 def _clean(name: str) -> str:
-    """``name`` without what no encoding has: a class may be called anything."""
+    """Replace lone surrogates in ``name``, which cannot be encoded: a class may have any name."""
     return name.encode("utf-8", "replace").decode()
