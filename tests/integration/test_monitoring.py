@@ -41,7 +41,7 @@ def worker(scene: Scene) -> Iterator[Worker]:
 @pytest.fixture
 def visitor(worker: Worker) -> Iterator[httpx.Client]:
     """Somebody without the token."""
-    url = re.search(r"http://[\d.:]+", worker.wait_for_line("Answering at"))
+    url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
     with httpx.Client(base_url=url[0], timeout=15.0) as client:
         yield client
@@ -97,14 +97,14 @@ def test_queues_tasks_and_dead_letters_can_be_seen_to(scene: Scene, operator: ht
     wait_until(lambda: operator.get("/dead", params={"queue": "celery"}).json()["total"] >= 1)
     (letter,) = operator.get("/dead", params={"queue": "celery"}).json()["letters"]
     assert letter["name"] == "tests.rejects" and letter["reason"] == "rejected"
-    assert order(operator, "/dead/retry", queue="celery", ids=[letter["id"]]) == "1 letter sent again"
+    assert order(operator, "/dead/retry", queue="celery", ids=[letter["id"]]) == "1 message requeued"
     wait_until(lambda: operator.get("/dead", params={"queue": "celery"}).json()["letters"])
-    assert order(operator, "/dead/drop", queue="celery", ids=[letter["id"]]) == "1 letter deleted"
+    assert order(operator, "/dead/drop", queue="celery", ids=[letter["id"]]) == "1 message deleted"
 
 
 def test_bad_orders_are_refused_with_a_reason(visitor: httpx.Client, operator: httpx.Client) -> None:
     for path, content, told in (
-        ("/pause", "{", "expected JSON"),
+        ("/pause", "{", "not valid JSON"),
         ("/pause", "[]", "queue"),
         ("/pause", '{"queue": "nowhere"}', "nowhere"),
         ("/revoke", '{"ids": [1]}', "a list of 1 to"),
@@ -128,7 +128,7 @@ def test_it_answers_and_names_the_task_while_every_worker_is_blocked(
     wait_until(lambda: status(visitor)["processes"][0]["blocked_by"], 15.0)
     assert status(visitor)["processes"][0]["blocked_by"] == {"id": blocking, "name": "gated.blocks"}
     shown = visitor.get("/running").json()
-    assert [each["id"] for each in shown["running"]] == [blocking] and "nothing has run in it" in shown["silent"][0]
+    assert [each["id"] for each in shown["running"]] == [blocking] and "has been blocked for" in shown["silent"][0]
     assert "posix.open(gate" in operator.get("/stack", params={"id": blocking}).json()["stack"]
     assert operator.post("/pause", json={"queue": "celery"}).status_code == 503
     times = []

@@ -61,20 +61,20 @@ def test_workers_share_slots_and_names_and_are_renewed_without_losing_a_task(sce
 
     killed = children(supervisor)[0]
     os.kill(killed, signal.SIGKILL)
-    supervisor.wait_for_line(r"has ended \(by SIGKILL\). Another one starts now")
+    supervisor.wait_for_line(r"exited \(by SIGKILL\). Restarting now")
     wait_until(lambda: len(scene.client.control.inspect().ping() or ()) == 2, 20.0)
 
     (scene.folder / "worker.ini").write_text("[worker]\nprocesses = 3\nconcurency = 5\n")
     assert run(scene.folder, "reload", "-C", "worker.ini").returncode == EXIT_CONFIG
     supervisor.send(signal.SIGHUP)
-    assert "concurency" in supervisor.wait_for_line("No reload")
+    assert "concurency" in supervisor.wait_for_line("Reload cancelled")
     assert len(children(supervisor)) == 2
     assert supervisor.stop() == EXIT_OK
 
 
 def test_remote_control_ends_them_all_and_a_signal_to_one_does_not(scene: Scene, supervisor: Worker) -> None:
     os.kill(children(supervisor)[0], signal.SIGTERM)
-    supervisor.wait_for_line(r"has ended \(exit code 0\). Another one starts", 30.0)
+    supervisor.wait_for_line(r"exited \(exit code 0\). Restarting", 30.0)
     supervisor.wait_for_line(r"@\S+ ready$", 30.0, count=3)
     first = next(iter(scene.client.control.inspect().ping()))
     scene.client.control.shutdown(destination=[first])
@@ -84,7 +84,7 @@ def test_remote_control_ends_them_all_and_a_signal_to_one_does_not(scene: Scene,
 def test_a_first_task_that_exits_its_process_is_no_failed_start(scene: Scene) -> None:
     scene.send("exit_process", 1)
     with scene.worker(worker={"processes": 1}, task={"acks_late": "no"}) as supervisor:
-        supervisor.wait_for_line(r"has ended \(exit code 1\). Another one starts", 30.0)
+        supervisor.wait_for_line(r"exited \(exit code 1\). Restarting", 30.0)
         scene.wait_notes(2, *scene.send("work", 0.01))
 
 
@@ -93,7 +93,7 @@ def test_max_memory_below_a_fresh_process_recycles_nothing(scene: Scene) -> None
         supervisor.wait_for_line("max_memory is .* but a fresh worker process uses", 30.0)
         scene.wait_notes(2, *scene.send("work", 1.5))
         assert len(children(supervisor)) == 1
-        assert "takes its place" not in supervisor.output
+        assert "recycling it" not in supervisor.output
         assert supervisor.output.count("a fresh worker process uses") == 1
 
 

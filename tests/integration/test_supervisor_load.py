@@ -74,7 +74,7 @@ def test_recycled_and_reloaded_workers_lose_delay_and_repeat_no_task(
         with steady(scene, rate) as sent:
             for number in range(RELOADS):
                 worker.send(signal.SIGHUP)
-                worker.wait_for_line("Reload: ", count=number + 1)
+                worker.wait_for_line("Reloading: ", count=number + 1)
                 wait_for_more(marks, 4 * MAX_TASKS)
             while len(processes(marks) - before) < RECYCLES + 2 * RELOADS:
                 wait_for_more(marks, MAX_TASKS)

@@ -293,7 +293,7 @@ class _Sent(bytearray):
 
 def http_requests(data: bytes) -> None:
     """Each gets an answer, or ends the connection, and none is answered by a fault of ours."""
-    supervisor: Any = SimpleNamespace(workers=(), told=Report(), turned_at=time.monotonic(), ends=0)
+    supervisor: Any = SimpleNamespace(workers=(), told=Report(), turned_at=time.monotonic(), exits=0)
     site = Site(Overview(supervisor, Totals()), Access(Address("127.0.0.1", 80), lambda: _TOKEN), lambda: None)
     sent: Any = _Sent()
 

@@ -65,10 +65,10 @@ def test_a_worker_that_does_not_read_costs_little(
 ) -> None:
     monkeypatch.setattr(children, "MOST_UNREAD", 10_000)
     child = start("signal.pause()")
-    with pytest.raises(OSError, match="does not read what it is asked"):
+    with pytest.raises(OSError, match="is not reading requests"):
         for _ in range(10_000):
             child.ask("stack", id="x" * 1_000).cancel()
-    assert not child._asked
+    assert not child._pending
 
 
 def test_whoever_waits_for_a_worker_that_ends_is_told(start: Callable[[str], Child]) -> None:

@@ -87,7 +87,7 @@ def test_new_workers_that_do_not_start_leave_the_old_ones_alone(workers, heard, 
     turn_until(supervisor, heard, lambda: ready)
     workers.code = "sys.exit(70)"
     supervisor.act(signal.SIGHUP)
-    turn_until(supervisor, heard, lambda: "the old ones go on" in caplog.text)
+    turn_until(supervisor, heard, lambda: "keeping the old workers" in caplog.text)
     assert [each.poll() for each in workers.started] == [None, None, 70]
     assert supervisor.report().reloading, "until systemd has heard of it"
     turn_until(supervisor, heard, lambda: not supervisor.report().reloading)
@@ -99,8 +99,8 @@ def test_workers_that_die_again_and_again_have_to_wait(workers, heard, caplog) -
     turn_until(supervisor, heard, lambda: ready)
     workers.started[0].kill()
     workers.code = "os.kill(os.getpid(), signal.SIGKILL)"
-    turn_until(supervisor, heard, lambda: "starts in 1s, for it is number 2 in a row" in caplog.text)
-    assert "(by SIGKILL). Another one starts now" in caplog.text
+    turn_until(supervisor, heard, lambda: "Restarting in 1s (2 consecutive crashes)" in caplog.text)
+    assert "(by SIGKILL). Restarting now" in caplog.text
 
 
 def test_a_worker_that_comes_later_is_quiet_as_the_others_are(workers, heard) -> None:
@@ -120,7 +120,7 @@ def test_successors_that_do_not_start_are_not_tried_all_the_time(workers, heard,
     workers.started[0].kill()
     turn_until(supervisor, heard, lambda: supervisor.report().started == 1)
     workers.code = "sys.exit(70)"
-    turn_until(supervisor, heard, lambda: "the old ones go on" in caplog.text)
+    turn_until(supervisor, heard, lambda: "keeping the old workers" in caplog.text)
     count, until = len(workers.started), time.monotonic() + 1.0
     while time.monotonic() < until:
         supervisor.turn(heard)
@@ -128,15 +128,15 @@ def test_successors_that_do_not_start_are_not_tried_all_the_time(workers, heard,
 
 
 def test_a_worker_that_hangs_is_asked_once_for_its_stacks_and_replaced(workers, heard, caplog, monkeypatch) -> None:
-    monkeypatch.setattr("greenworker.supervisor.supervisor.MARGIN", 0.0)
-    monkeypatch.setattr("greenworker.supervisor.supervisor.LAST_WORDS", 1.0)
+    monkeypatch.setattr("greenworker.supervisor.supervisor.HANG_MARGIN", 0.0)
+    monkeypatch.setattr("greenworker.supervisor.supervisor.STACK_DUMP_DELAY", 1.0)
     ready: list[str] = []
     workers.code = "signal.signal(signal.SIGUSR1, signal.SIG_IGN); time.sleep(600)"
     supervisor = supervisor_of(workers, ready, processes=1)
     supervisor.settings = replace(supervisor.settings, guardian=GuardianSettings(hang_after=1.0))
-    turn_until(supervisor, heard, lambda: "hangs, and is killed" in caplog.text)
+    turn_until(supervisor, heard, lambda: "is hung; killing it" in caplog.text)
     turn_until(supervisor, heard, lambda: len(workers.started) == 2)
-    assert caplog.text.count("asked for its stacks") == 1
+    assert caplog.text.count("dump its stacks") == 1
     assert workers.started[0].poll() == -signal.SIGKILL
 
 
@@ -186,7 +186,7 @@ def test_a_recycle_is_postponed_while_an_older_worker_drains(workers, heard, cap
     turn_until(supervisor, heard, lambda: ready)
     if cause == "reload":
         supervisor.act(signal.SIGHUP)
-        turn_until(supervisor, heard, lambda: "has taken the place" in caplog.text)
+        turn_until(supervisor, heard, lambda: "has replaced" in caplog.text)
         supervisor.act(signal.SIGHUP)
     turn_until(supervisor, heard, lambda: "is postponed" in caplog.text or len(workers.started) > 2)
     supervisor.turn(heard)

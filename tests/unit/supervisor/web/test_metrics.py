@@ -51,7 +51,7 @@ def totals() -> Totals:
 
 def overview(totals: Totals, *workers: Any) -> Overview:
     supervisor: Any = SimpleNamespace(
-        workers=workers, told=Report(), turned_at=time.monotonic(), ends=0, history=lambda child: (0, "")
+        workers=workers, told=Report(), turned_at=time.monotonic(), exits=0, history=lambda child: (0, "")
     )
     return Overview(supervisor, totals)
 

@@ -1,4 +1,4 @@
-"""The page that a worker serves, in a browser: what it shows of its tasks and queues, and what it can do to them."""
+"""The dashboard in a browser: what it shows of its tasks and queues, and what it can do to them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def worker(scene: Scene) -> Iterator[Worker]:
 
 @pytest.fixture(scope="module")
 def browser(scene: Scene, worker: Worker) -> Iterator[Browser]:
-    url = re.search(r"http://[\d.:]+", worker.wait_for_line("Answering at"))
+    url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
     with Browser(scene.folder / "browser") as browser:
         browser.open(url[0])
@@ -64,16 +64,16 @@ def test_without_the_token_it_shows_numbers_and_names_alone(scene: Scene, browse
     scene.send("fail", MARKUP)
     browser.wait_for(f"{text_of('failures')}.includes('ShopError')")
     shown = browser.evaluate("document.body.textContent")
-    assert "onerror" not in shown and "With the token, you also see" in shown
+    assert "onerror" not in shown and "Enter the token to see" in shown
     names = "[...document.querySelectorAll('#tasks tbody th')].map(each => each.textContent)"
     assert browser.evaluate(names) == ["tests.add", "tests.fail"]
 
 
 def test_the_token_is_typed_in_and_leaves_no_trace_in_the_address(browser: Browser) -> None:
-    click(browser, "Enter the token")
+    click(browser, "Enter token")
     browser.call("Input.insertText", text=TOKEN)  # the field has the focus
     browser.press("Enter")
-    browser.wait_for(f"{text_of('token-button')} === 'Forget the token'")
+    browser.wait_for(f"{text_of('token-button')} === 'Forget token'")
     assert TOKEN not in browser.evaluate("location.href + document.cookie + JSON.stringify(localStorage)")
 
 
@@ -90,15 +90,15 @@ def test_one_click_shows_where_a_task_is_and_another_ends_it(scene: Scene, brows
     (slow,) = scene.send("work", 60.0)
     click(browser, f"Stack of tests.work, {slow}")
     browser.wait_for(f"{text_of('details-text')}.includes('time.sleep(seconds)')")
-    click(browser, "End this task")
-    click(browser, "End it")
+    click(browser, "Terminate", "#details")
+    click(browser, "Terminate", "#question")
     browser.press("Escape")
     browser.wait_for(f"{text_of('running-note')} === '0'")
 
 
 def test_queues_are_paused_and_dead_letters_deleted(scene: Scene, browser: Browser) -> None:
     click(browser, "Pause celery")
-    browser.wait_for(f"{text_of('faults')}.includes('Nothing is taken from celery')")
+    browser.wait_for(f"{text_of('faults')}.includes('celery has been paused')")
     scene.send("rejects")
     click(browser, "Resume celery")
     click(browser, "Dead letters of celery")
@@ -157,7 +157,7 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
     """
     added = browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
     browser.open(browser.evaluate("location.href"))
-    browser.wait_for(f"{text_of('faults')}.includes('queue-9 grows by 6,000 a minute')")
+    browser.wait_for(f"{text_of('faults')}.includes('queue-9 is growing by 6,000 a minute')")
     told = browser.evaluate(text_of("faults"))
     assert told.startswith("Blocked") and "9,999 other tasks in it must wait" in told
     assert "10,000, the oldest 100 are listed" in browser.evaluate(text_of("running-note"))
@@ -181,11 +181,11 @@ def test_it_fits_a_phone(browser: Browser) -> None:
     assert browser.evaluate("document.documentElement.scrollWidth") == 360
     if folder := os.environ.get("PICTURES"):  # for those who change the page
         for width, scheme in itertools.product((360, 1440), ("light", "dark")):
-            browser.picture(Path(folder) / f"page-{width}-{scheme}.png", width, scheme)
+            browser.picture(Path(folder) / f"dashboard-{width}-{scheme}.png", width, scheme)
 
 
 def test_it_says_since_when_there_is_no_answer(browser: Browser, worker: Worker) -> None:
     assert browser.errors == []
     worker.kill()
-    browser.wait_for(f"{text_of('headline')}.startsWith('No answer since')")
-    assert "tried again" in browser.evaluate(text_of("headline-more"))
+    browser.wait_for(f"{text_of('headline')}.startsWith('No response since')")
+    assert "Retrying" in browser.evaluate(text_of("headline-more"))
