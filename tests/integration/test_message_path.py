@@ -35,5 +35,7 @@ def test_a_plain_message_enters_few_files(open_scene: OpenScene, tmp_path: Path)
     assert not first, "it is not traced yet"
     path = {file for file in set.intersection(*others) if not file.startswith("green/")} - ARRANGING
     assert len(path) <= MOST_FILES, sorted(path)
-    table = (REPOSITORY / "docs/architecture.md").read_text().partition("| Module | What it does |")[2].partition("\n\n")[0]
+    table = (
+        (REPOSITORY / "docs/architecture.md").read_text().partition("| Module | What it does |")[2].partition("\n\n")[0]
+    )
     assert path == set(re.findall(r"^\| `([\w/]+)`", table, flags=re.MULTILINE))

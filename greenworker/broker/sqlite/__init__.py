@@ -1,4 +1,4 @@
-"""The embedded broker, which keeps its queues in one SQLite file, the queue file.
+"""The embedded broker, which stores its queues in one SQLite database, the "queue file".
 
 Importing this package registers ``sqlite:////path`` URLs with kombu.
 """

@@ -1,6 +1,6 @@
-"""Keeps beat's lease and progress in the queue file. One transaction publishes messages and records that it did.
+"""Beat's lease and progress in the queue file. One transaction both publishes messages and records the progress.
 
-As a session's lease (upkeep.py), this one counts on the monotonic clock, which starts at the machine's boot.
+Like a consumer's lease (maintenance.py), this one uses the monotonic clock, which restarts at each boot.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from greenworker.broker.sqlite.wakeup import Ringer
 from greenworker.errors import BrokerError, GreenworkerError, PublishError, StateFolderError
 from greenworker.settings.state_files import wake_folder
 
-# Created whenever beat opens the file, and not with the file's schema, so that files of earlier versions get them too.
+# Created whenever beat opens the file rather than with the schema, so that older files get them too.
 TABLES = (
     """CREATE TABLE IF NOT EXISTS beat_leases (
         app TEXT PRIMARY KEY,
@@ -46,23 +46,23 @@ class SqliteBeatStore:
         self._app = options.app
         self._node = uuid4().hex
         self._opened: tuple[QueueStore, Ringer] | None = None
-        self._led = False  # whether the last ``lead`` found the lease to be ours
+        self._was_leader = False  # whether the last ``lead`` call held the lease
 
     def lead(self) -> bool:
         holder = self._take_lease()
-        led, self._led = self._led, holder in ("", self._node)
-        if led and not holder:
+        was_leader, self._was_leader = self._was_leader, holder in ("", self._node)
+        if was_leader and not holder:
             raise LeaseOverError
-        return self._led
+        return self._was_leader
 
     def _take_lease(self) -> str:
-        """Take or renew the lease, unless another node holds it. Returns the node that held it before ("": none)."""
+        """Acquire or renew the lease unless another node holds it. Return the previous holder, or "" if none."""
         store, _ = self._open()
         if store.moved:
             raise BrokerError(f"embedded broker: {self._path} was replaced by another file")
         holder, left = self._lease(store.read(*self._lease_query))
         if holder != self._node and left > 0:
-            return holder  # most nodes only wait for the lease, and need no write transaction for that
+            return holder  # most nodes are on standby, which needs no write transaction
         if holder == self._node and left > self._options.lease_timeout * 2 / 3:
             return holder  # too early to renew
         with store.transaction() as tx:
@@ -84,7 +84,7 @@ class SqliteBeatStore:
     def begin(self, progress: Mapping[str, Progress]) -> bool:
         store, _ = self._open()
         with store.transaction() as tx:
-            if not self._leads(tx):
+            if not self._is_leader(tx):
                 return False
             tx.execute("DELETE FROM beat_progress WHERE app = ?", (self._app,))
             for name, each in progress.items():
@@ -92,11 +92,11 @@ class SqliteBeatStore:
         return True
 
     def send(self, ticks: Sequence[Tick]) -> bool:
-        store, ringer = self._open()
+        store, notifier = self._open()
         messages = [message for tick in ticks for message in tick.messages]
         try:
             with store.transaction(self._publishing.timeout) as tx:
-                if not self._leads(tx):
+                if not self._is_leader(tx):
                     return False
                 put_messages(store, tx, messages)
                 for tick in ticks:
@@ -104,22 +104,22 @@ class SqliteBeatStore:
         except PublishError as exc:
             exc.unpublished = messages
             raise
-        ringer.ring()
+        notifier.ring()
         return True
 
     def close(self) -> None:
-        self._led = False
+        self._was_leader = False
         opened, self._opened = self._opened, None
         if opened is None:
             return
-        store, ringer = opened
+        store, notifier = opened
         try:
             with store.transaction() as tx:
                 tx.execute("DELETE FROM beat_leases WHERE app = ? AND node = ?", (self._app, self._node))
         except GreenworkerError:
             pass  # the lease expires by itself
         finally:
-            ringer.close()
+            notifier.close()
             store.close()
 
     def _open(self) -> tuple[QueueStore, Ringer]:
@@ -152,12 +152,12 @@ class SqliteBeatStore:
 
     @staticmethod
     def _lease(rows: Sequence[tuple[str, str, float]]) -> tuple[str, float]:
-        """The node that holds the lease ("": none), and for how many more seconds."""
+        """Return the lease's holder ("" if none) and its remaining seconds."""
         for node, boot, lease_until in rows:
             return node, lease_until - time.monotonic() if boot == boot_id() else 0.0
         return "", 0.0
 
-    def _leads(self, tx: Transaction) -> bool:
+    def _is_leader(self, tx: Transaction) -> bool:
         return self._lease(tx.execute(*self._lease_query).fetchall())[0] == self._node
 
     def _write(self, tx: Transaction, name: str, progress: Progress) -> None:

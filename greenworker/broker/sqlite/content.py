@@ -1,8 +1,8 @@
-"""Encodes messages for the queue file, which keeps them as kombu's virtual messages, with the body apart.
+"""The encoding of messages in the queue file: kombu's virtual message format, with the body stored separately.
 
-``head`` is the JSON of kombu's message dictionary without ``body`` (content-type, content-encoding, headers,
-properties). The body has a column of its own, TEXT or BLOB as it came, so that it need not be escaped for JSON or
-encoded in base64. The worker's source and publisher and the kombu transport write and read the same rows.
+``head`` is kombu's message dictionary as JSON, without ``body``: content-type, content-encoding, headers and
+properties. The body has its own column, TEXT or BLOB as given, so it needs no JSON escaping or base64. The source, the
+publisher and the kombu transport all use the same rows.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MAX_PRIORITY = 255
 
 
 def pack_envelope(envelope: Envelope, exchange: str, routing_key: str) -> str:
-    """The head of ``envelope``. Raises EncodeError for headers or properties that JSON cannot hold."""
+    """Return the head of ``envelope``. Raise EncodeError if its headers or properties are not JSON-serializable."""
     origin = {"exchange": exchange, "routing_key": routing_key}
     properties = {**own_properties(envelope.properties), "delivery_info": origin}
     return pack_head(
@@ -31,12 +31,12 @@ def pack_envelope(envelope: Envelope, exchange: str, routing_key: str) -> str:
 
 
 def pack_head(message: Mapping[str, Any]) -> str:
-    """The head of kombu's message dictionary. Raises EncodeError."""
+    """Return the head of a kombu message dictionary. Raise EncodeError if it is not JSON-serializable."""
     return encode_message({key: value for key, value in message.items() if key != "body"})
 
 
 def priority_of(properties: Mapping[str, Any]) -> int:
-    """The priority, by default 0. Higher ones are delivered first, as on RabbitMQ; kombu's Redis has it reversed."""
+    """Return the priority, 0 by default. Higher is delivered first, as on RabbitMQ and unlike kombu's Redis."""
     try:
         return max(0, min(int(properties["priority"]), MAX_PRIORITY))
     except (KeyError, TypeError, ValueError, OverflowError):
@@ -44,10 +44,10 @@ def priority_of(properties: Mapping[str, Any]) -> int:
 
 
 def time_to_live_of(properties: Mapping[str, Any]) -> float | None:
-    """Seconds after which the broker deletes the message, from ``expiration`` (milliseconds); None: never.
+    """Return the message's TTL in seconds, from ``expiration`` (milliseconds), or None if it has none.
 
-    Only transient messages are deleted. A persistent one is delivered however late it is: the worker sees that it has
-    expired and stores REVOKED as the result. If the broker deleted it, a waiting caller would get no answer.
+    Only transient messages have a TTL. A persistent one is delivered however late it is, so that the worker can store
+    REVOKED as its result. If the broker deleted it, a caller that waits for the result would never get one.
     """
     if properties.get("delivery_mode") != 1:
         return None

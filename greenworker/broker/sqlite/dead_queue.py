@@ -1,4 +1,4 @@
-"""A dead-letter queue in the queue file. Reading changes nothing; letters are moved or deleted in one transaction."""
+"""A dead-letter queue in the queue file. Browsing changes nothing; a move or a delete is one transaction."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from greenworker.broker.dead_letters import Letter
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
-from greenworker.broker.sqlite.store import Claimed, QueueStore, Row, StoreOptions, Transaction, declare
+from greenworker.broker.sqlite.store import Claimed, QueueStore, Row, StoreOptions, declare
 from greenworker.broker.sqlite.wakeup import Ringer
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.settings.state_files import wake_folder
@@ -27,16 +27,15 @@ class SqliteDeadQueue:
             yield Letter(_envelope(row), row.tag)
 
     def put_back(self) -> None:
-        """Nothing to do: reading takes no letter away."""
+        """Do nothing: browsing does not take messages off the queue."""
 
     def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
-        return letters  # whoever is gone is noticed when it is moved
+        return letters  # ``move`` detects messages that are gone
 
     def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
         heads = [pack_envelope(successor.envelope, "", successor.routing_key) for successor in successors]
-
-        def move_all(tx: Transaction) -> int:
-            moved = 0
+        moved = 0
+        with self._store.transaction() as tx:
             for letter, successor, head in zip(letters, successors, heads, strict=True):
                 if not self._store.remove(tx, [letter.handle]):
                     continue
@@ -45,27 +44,20 @@ class SqliteDeadQueue:
                 envelope = successor.envelope
                 self._store.put(tx, [Row(successor.routing_key, priority_of(envelope.properties), head, envelope.body)])
                 moved += 1
-            return moved
-
-        moved = self._store.write(move_all, _size(letters))
-        self._ring()
+        self._wake_consumers()
         return moved
 
     def drop(self, letters: Sequence[Letter]) -> int:
-        tags = [letter.handle for letter in letters]
-        return self._store.write(lambda tx: self._store.remove(tx, tags), _size(letters))
+        with self._store.transaction() as tx:
+            return self._store.remove(tx, [letter.handle for letter in letters])
 
     def close(self) -> None:
         self._store.close()
 
-    def _ring(self) -> None:
-        ringer = Ringer(wake_folder(self._store.path))
-        ringer.ring()
-        ringer.close()
-
-
-def _size(letters: Sequence[Letter]) -> int:
-    return sum(len(letter.envelope.body) for letter in letters)
+    def _wake_consumers(self) -> None:
+        notifier = Ringer(wake_folder(self._store.path))
+        notifier.ring()
+        notifier.close()
 
 
 def _envelope(row: Claimed) -> Envelope:

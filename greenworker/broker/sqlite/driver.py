@@ -1,4 +1,4 @@
-"""The driver for the embedded broker, which is a file. Of a failover list, only the first URL counts."""
+"""The driver for the embedded broker. Only the first URL of a failover list is used."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LIMITS_FILE = "limits.db"  # beside the queue file
 
 
 class SqliteDriver(Driver):
-    """See Driver."""
+    """Implements Driver for a SQLite file."""
 
     is_file = True
     has_reply_queues = False

@@ -1,8 +1,8 @@
-"""The limits store in an SQLite file beside the embedded broker's. Each call is one short transaction.
+"""The limit store in a SQLite file beside the queue file. Each call is one short transaction.
 
-Leases use the monotonic clock, like those of consumers (broker/sqlite/maintenance.py), because corrections of the wall
-clock do not affect it. It starts anew at each boot, but the lock of a waiting task has to survive a boot, as the task's
-message does. So the end of each lease is also kept in wall-clock time, to work out what is left of it after a boot.
+Like consumers' leases (maintenance.py), these use the monotonic clock, which does not jump with the wall clock. It
+restarts at each boot, but a queued task's lock must survive a reboot, as its message does. Each lease's expiry is
+therefore also stored as wall-clock time, from which the remainder is computed after a reboot.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ SCHEMA = Schema(
     ),
 )
 
-# Created when the file is opened, so that files of earlier versions get it, too. Those have a table ``places`` instead.
+# Created when the file is opened, so that older files, which have a table ``places`` instead, get them too.
 LEASES = (
     """CREATE TABLE IF NOT EXISTS leases (
         name TEXT NOT NULL,
@@ -70,7 +70,7 @@ LEASES = (
 
 
 class SqliteLimits:
-    """The LimitStore (limits/store.py) in a file, which is opened when it is first used."""
+    """Implements LimitStore (limits/store.py). The file is opened on first use."""
 
     def __init__(self, path: Path, options: LimitStoreOptions) -> None:
         self._path = path
@@ -83,15 +83,15 @@ class SqliteLimits:
 
     def take(self, claims: Sequence[Claim]) -> list[Answer]:
         with self._opened().transaction() as tx:
-            _end_leases(tx)
-            return [self._take(tx, claim) for claim in claims]
+            _expire_leases(tx)
+            return [self._acquire(tx, claim) for claim in claims]
 
-    def _take(self, tx: sqlite3.Connection, claim: Claim) -> Answer:
+    def _acquire(self, tx: sqlite3.Connection, claim: Claim) -> Answer:
         holders = [holder for (holder,) in tx.execute("SELECT holder FROM leases WHERE name = ?", (claim.name,))]
         if claim.holder not in holders and len(holders) >= claim.places:
             if claim.puts_aside:
                 _mark(tx, claim.side)
-            return _others(tx, claim, holders[0] if holders else "")
+            return _denied(tx, claim, holders[0] if holders else "")
         ends = time.monotonic() + claim.lease, time.time() + claim.lease
         tx.execute("INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?)", (claim.name, claim.holder, boot_id(), *ends))
         if claim.work is not None:
@@ -116,20 +116,20 @@ class SqliteLimits:
             return True
         if claim.side:
             _mark(tx, claim.side)
-        _end_leases(tx)
-        return self._take(tx, replace(claim, puts_aside=False)).holder == claim.holder
+        _expire_leases(tx)
+        return self._acquire(tx, replace(claim, puts_aside=False)).holder == claim.holder
 
     def give(self, places: Sequence[tuple[Claim, str]]) -> list[str | None]:
         with self._opened().transaction() as tx:
-            return [_give(tx, claim, mark) for claim, mark in places]
+            return [_release(tx, claim, mark) for claim, mark in places]
 
     def emptied(self, queues: Sequence[str]) -> None:
-        self._note("emptied", queues)
+        self._record("emptied", queues)
 
     def revoked(self, ids: Sequence[str]) -> None:
-        self._note("given_up", ids)
+        self._record("given_up", ids)
 
-    def _note(self, table: str, names: Sequence[str]) -> None:
+    def _record(self, table: str, names: Sequence[str]) -> None:
         now = time.time()
         with self._opened().transaction() as tx:
             tx.executemany(
@@ -190,25 +190,25 @@ class SqliteLimits:
                 with database.transaction() as tx:
                     for statement in LEASES:
                         tx.execute(statement)
-                    _take_over_leases(tx)
+                    _convert_leases(tx)
                 self._database = database
             return self._database
 
 
-def _take_over_leases(tx: sqlite3.Connection) -> None:
-    """Convert leases from before the last boot to the current monotonic clock, so that they end when they should."""
+def _convert_leases(tx: sqlite3.Connection) -> None:
+    """Convert leases from before the last boot to the current monotonic clock, so that they expire on time."""
     tx.execute(
         "UPDATE leases SET boot = ?1, lease_until = ?2 + ends_at - ?3 WHERE boot <> ?1",
         (boot_id(), time.monotonic(), time.time()),
     )
 
 
-def _end_leases(tx: sqlite3.Connection) -> None:
+def _expire_leases(tx: sqlite3.Connection) -> None:
     tx.execute("DELETE FROM leases WHERE lease_until <= ?", (time.monotonic(),))
 
 
-def _others(tx: sqlite3.Connection, claim: Claim, holder: str) -> Answer:
-    """The answer to a claim that got no place."""
+def _denied(tx: sqlite3.Connection, claim: Claim, holder: str) -> Answer:
+    """Return the answer to a claim that got no permit."""
     mark = _mark_of(tx, claim.side)
     revoked = tx.execute("SELECT 1 FROM given_up WHERE name = ?", (holder,)).fetchone() is not None
     row = tx.execute(
@@ -222,7 +222,7 @@ def _others(tx: sqlite3.Connection, claim: Claim, holder: str) -> Answer:
     return Answer(holder, mark, Work(state, queue, time.time() - true_from), bool(emptied), revoked)
 
 
-def _give(tx: sqlite3.Connection, claim: Claim, mark: str) -> str | None:
+def _release(tx: sqlite3.Connection, claim: Claim, mark: str) -> str | None:
     found = _mark_of(tx, claim.side)
     if found != mark:
         return found

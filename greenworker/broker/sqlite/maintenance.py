@@ -1,13 +1,13 @@
-"""What each consumer does about once a second: renew its lease, keep its queues from expiring, clear up the queue file.
+"""Periodic maintenance of the queue file: renewing leases, keeping consumed queues alive, deleting what has expired.
 
-No server does this, so all consumers do. Each job first checks with a cheap read whether there is something to do. If
-so, it does a bounded part of it in one write transaction.
+There is no server, so every consumer does this, about once a second. Each job first checks with a cheap read whether it
+has work, and then does a bounded amount of it in one write transaction.
 
-A session is to the queue file what a connection is to RabbitMQ: a consumer's lease on the messages that it took. While
-it lives, these are its own. When it ends, or is not renewed within ``lease_timeout``, they are ready again.
+A session is to the queue file what a connection is to RabbitMQ: a consumer's lease on the messages that it has claimed.
+When the session ends, or is not renewed within ``lease_timeout``, they become ready again.
 
-Leases count on CLOCK_MONOTONIC, which all processes of the machine share, and which does not jump when the wall clock
-is corrected. It starts anew at each boot, so a session also stores the id of the boot.
+Leases use CLOCK_MONOTONIC, which all processes on the machine share and which does not jump with the wall clock. It
+restarts at each boot, so a session also stores the boot id.
 """
 
 from __future__ import annotations
@@ -28,30 +28,33 @@ from greenworker.settings.state_files import wake_folder
 
 logger = logging.getLogger(__name__)
 
-ALIVE_TIMEOUT = 0.5  # seconds that keep_alive waits for the file's lock
-UPKEEP_INTERVAL = 1.0  # seconds. A consumer whose ring was lost finds its messages after this time
+ALIVE_TIMEOUT = 0.5  # seconds that keep_alive waits for the write lock
+MAINTENANCE_INTERVAL = 1.0  # seconds; also the longest delay that a lost wakeup causes
 
 
 class Upkeep:
-    """A consumer's session, bell and share of the upkeep. Used by its loop alone, except for ``keep_alive``."""
+    """A consumer's session, wakeup socket and share of the maintenance. Used only by its loop, except
+    ``keep_alive``.
+    """
 
     def __init__(
         self, store: QueueStore, lease_timeout: float, redeclare: Callable[[Transaction, Sequence[str]], None]
     ) -> None:
-        """``redeclare`` declares consumed queues again that were deleted.
+        """Start a session. ``redeclare`` recreates consumed queues that were deleted.
 
-        Raises OSError, StateFolderError or BrokerError.
+        Raise OSError, StateFolderError or BrokerError if that fails.
         """
         folder: Path = wake_folder(store.path)
         self._store = store
         self._redeclare = redeclare
-        self._interval = min(UPKEEP_INTERVAL, lease_timeout / 4)  # short leases also mean to notice dead consumers soon
-        self._next_at = 0.0  # monotonic time of the next ``run`` that does something
+        # A short lease asks for fast detection of dead consumers
+        self._interval = min(MAINTENANCE_INTERVAL, lease_timeout / 4)
+        self._next_at = 0.0  # monotonic time at which ``run`` is next due
         self._alive_at = 0.0  # the same for ``keep_alive``
         self._consumed: Sequence[str] = ()
         self.bell = Bell(folder)
         try:
-            self.ringer = Ringer(folder)
+            self.notifier = Ringer(folder)
             self.session = Session(store, lease_timeout)
         except BaseException:
             self.close_bells()
@@ -59,29 +62,29 @@ class Upkeep:
 
     def ring(self) -> None:
         """Wake every other consumer."""
-        self.ringer.ring(but=self.bell.name)
+        self.notifier.ring(but=self.bell.name)
 
     def wait_limit(self, wanted: float) -> float:
-        """How many seconds the loop may wait: ``wanted``, but only until the next upkeep is due."""
+        """Return ``wanted`` seconds, capped at the time until maintenance is due."""
         return max(0.0, min(wanted, self._next_at - time.monotonic()))
 
     def keep_lease(self, tx: Transaction) -> None:
-        """Renew the lease if it is due. Every transaction that claims messages must call this first.
+        """Renew the lease if that is due. Every transaction that claims messages must call this first.
 
-        The process may have stood still until its lease ran out. While we have the file's lock, nobody else can end the
-        session, so what is claimed in this transaction is claimed for a session that lives.
+        The process may have been stalled until its lease expired. No one else can end the session while we hold the
+        write lock, so this transaction's claims then belong to a live session.
         """
         if self.session.renew_due and not self.session.renew(tx):
             logger.warning(
-                "The lease on this consumer's messages ran out: the process stood still for longer than [broker] "
-                "lease_timeout. What it has not finished may run a second time, here or elsewhere."
+                "This consumer's lease expired: the process was stalled for longer than [broker] lease_timeout. "
+                "Its unfinished tasks may run a second time, here or elsewhere."
             )
 
     def keep_alive(self) -> None:
-        """Renew the lease and keep the queues from expiring, if it is due.
+        """Renew the lease and keep the queues from expiring, if that is due.
 
-        Called by a native thread while a task blocks the loop. It uses a connection of its own. What fails is tried
-        again at the next call.
+        A native thread calls this while a task blocks the loop, so it uses its own connection. After a failure, the
+        next call tries again.
         """
         if time.monotonic() < self._alive_at:
             return
@@ -96,14 +99,16 @@ class Upkeep:
             self._store.keep_queues(connection, self._consumed)
 
     def run(self, consumed: Sequence[str]) -> None:
-        """Do the upkeep if it is due. ``consumed``: the names of the consumed queues. Raises BrokerError."""
+        """Run the maintenance if it is due, given the names of the ``consumed`` queues. Raise BrokerError on
+        failure.
+        """
         self._consumed = consumed
         now = time.monotonic()
         if now < self._next_at:
             return
         self._next_at = now + self._interval
         if self._store.moved:
-            raise BrokerError(f"embedded broker: {self._store.path} was moved away or deleted while it was in use")
+            raise BrokerError(f"embedded broker: {self._store.path} was moved or deleted while in use")
         if self.session.renew_due:
             with self._store.transaction() as tx:
                 self.keep_lease(tx)
@@ -112,7 +117,7 @@ class Upkeep:
             with self._store.transaction() as tx:
                 gone = self._store.keep_queues(tx, neglected)
                 if gone:
-                    logger.warning("Consumed queues are gone from the file, making them again: %s", ", ".join(gone))
+                    logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(gone))
                     self._redeclare(tx, gone)
         if has_dead_sessions(self._store):
             self._release_dead()
@@ -121,8 +126,8 @@ class Upkeep:
             self._next_at = 0.0  # there may be another chunk
 
     def release(self, session: int) -> None:
-        """End the session of a dead process. The next ``run`` makes its messages ready again."""
-        if session != self.session.id:  # ids are used again if the file was deleted
+        """End the session of a dead process. The next ``run`` requeues its messages."""
+        if session != self.session.id:  # ids are reused if the file was deleted
             with self._store.transaction() as tx:
                 tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (session,))
             self._next_at = 0.0
@@ -132,11 +137,11 @@ class Upkeep:
             released = release_dead_sessions(tx)
         self._next_at = 0.0  # there may be another chunk
         if released:
-            logger.warning("%d messages of a consumer that died are ready again", released)
+            logger.warning("Requeued %d message(s) of a dead consumer", released)
             self.ring()
 
     def close(self) -> None:
-        """End the session, which requeues its messages, and remove the bell."""
+        """End the session, which requeues its messages, and remove the wakeup socket."""
         try:
             if self.session.end():
                 self.ring()
@@ -144,14 +149,14 @@ class Upkeep:
             self.close_bells()
 
     def close_bells(self) -> None:
-        """Remove the bell, and leave the session until its lease runs out. Harmless twice."""
+        """Remove the wakeup socket, and leave the session to expire. Idempotent."""
         self.bell.close()
-        if hasattr(self, "ringer"):
-            self.ringer.close()
+        if hasattr(self, "notifier"):
+            self.notifier.close()
 
 
 class Session:
-    """One consumer's lease. Used by its loop alone, except for ``prolong``."""
+    """One consumer's lease. Used only by its loop, except ``extend``."""
 
     def __init__(
         self, store: QueueStore, lease_timeout: float, monotonic: Callable[[], float] = time.monotonic
@@ -166,11 +171,11 @@ class Session:
 
     @property
     def renew_due(self) -> bool:
-        """Whether a third of the lease is over."""
+        """Whether a third of the lease has passed."""
         return self._monotonic() >= self.renew_at
 
     def renew(self, tx: Transaction) -> bool:
-        """Renew the lease. If it had run out and was taken from us, begin a new session, and return False."""
+        """Renew the lease and return True. If it has expired and was released, begin a new session and return False."""
         renewed = self.prolong(tx)
         self.renew_at = self._next_renewal()
         if renewed:
@@ -179,13 +184,13 @@ class Session:
         return False
 
     def prolong(self, tx: Transaction) -> bool:
-        """Renew the lease. Any thread may call it. Returns False if the lease had run out and was taken from us."""
+        """Extend the lease, and return False if it has expired and was released. Thread-safe."""
         lease_until = self._monotonic() + self._lease_timeout
         query = "UPDATE sessions SET lease_until = ? WHERE id = ? AND lease_until > 0"
         return tx.execute(query, (lease_until, self.id)).rowcount > 0
 
     def end(self) -> int:
-        """End the session. Its messages are ready again; returns how many there were."""
+        """End the session, requeue its messages, and return their number."""
         released = 0
         while True:
             with self._store.transaction() as tx:
@@ -206,19 +211,19 @@ class Session:
 
 
 def has_dead_sessions(store: QueueStore, monotonic: Callable[[], float] = time.monotonic) -> bool:
-    """Whether ``release_dead_sessions`` has something to do. This is one cheap read."""
+    """Return whether ``release_dead_sessions`` has work. This is one cheap read."""
     return bool(
         store.read("SELECT 1 FROM sessions WHERE boot <> ? OR lease_until < ? LIMIT 1", (boot_id(), monotonic()))
     )
 
 
 def release_dead_sessions(tx: Transaction, monotonic: Callable[[], float] = time.monotonic) -> int:
-    """Make messages of dead consumers ready again, about CHUNK at a time; returns how many there were."""
+    """Requeue about CHUNK messages of dead consumers, and return their number."""
     dead = tx.execute("SELECT id FROM sessions WHERE boot <> ? OR lease_until < ?", (boot_id(), monotonic())).fetchall()
     released = 0
     for (session,) in dead:
-        # End the lease for good before releasing a part of its messages: its process may only have been stopped for a
-        # while, and must not renew the lease now.
+        # End the lease for good before releasing some of its messages: its process may only have been suspended, and
+        # must not renew the lease halfway through.
         tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (session,))
         chunk = _release(tx, session)
         released += chunk

@@ -1,4 +1,4 @@
-"""Publishes into the queue file: one transaction puts messages on their queues, then the waiting consumers are rung."""
+"""The embedded broker's publisher: one transaction inserts the messages, and then idle consumers are woken."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ Result = TypeVar("Result")
 
 
 class SqlitePublisher:
-    """Implements broker/publisher.Publisher. It opens the queue file when first used, and never creates it."""
+    """Implements broker/publisher.Publisher. It opens the queue file on first use, and never creates it."""
 
     can_park = True
-    blocked: str | None = None  # the embedded broker always takes messages
+    blocked: str | None = None  # the embedded broker never blocks publishers
 
     def __init__(self, path: Path, options: PublisherOptions | None = None) -> None:
         self._path = path
@@ -39,33 +39,32 @@ class SqlitePublisher:
         self._opened: tuple[QueueStore, Ringer] | None = None
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
-        """As Publisher.publish. Raises StateFolderError if the file cannot be opened, EncodeError for bad headers."""
+        """See Publisher.publish. Also raise StateFolderError if the file cannot be opened, or EncodeError."""
         packed = [(message, _head(message)) for message in messages]
         for start in range(0, len(packed), CHUNK):
             chunk = packed[start : start + CHUNK]
             unpublished = [message for message, _ in packed[start:]]
-            with _naming_unpublished(unpublished):
-                self._write(partial(_put, chunk), sum(len(message.envelope.body) for message, _ in chunk), timeout)
+            with _marking_unpublished(unpublished):
+                self._write(partial(_put, chunk), timeout)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
-        """As Publisher.replace. One transaction deletes the delivery's row and adds the new message.
+        """See Publisher.replace. One transaction deletes the delivery's row and inserts the new message.
 
-        If a delivery's lease has run out and another consumer has its message, it is not replaced and stays unsettled:
-        that consumer decides what becomes of it.
+        If a delivery's lease has expired and another consumer has claimed its message, it is not replaced and stays
+        unsettled: that consumer decides what happens to it.
         """
         ours = [each for each in replacements if self._is_ours(each)]
         others = [each for each in replacements if not self._is_ours(each)]
         packed = [(each, _head(each.outgoing)) for each in ours]
         for start in range(0, len(packed), CHUNK):
             chunk, unpublished = packed[start : start + CHUNK], [each.outgoing for each in (*ours[start:], *others)]
-            size = sum(max(each.delivery.size, len(each.outgoing.envelope.body)) for each, _ in chunk)
-            with _naming_unpublished(unpublished):
-                replaced, lost = self._write(partial(_replace, chunk), size, timeout)
+            with _marking_unpublished(unpublished):
+                replaced, lost = self._write(partial(_replace, chunk), timeout)
             for delivery in replaced:
                 assert isinstance(delivery.channel, SqliteSource)
                 delivery.channel.forget(delivery)
             for delivery in lost:
-                logger.warning("A message of %s is not replaced: it is no longer ours", delivery.queue)
+                logger.warning("Not replacing a message of queue %s: another consumer has it", delivery.queue)
                 assert isinstance(delivery.channel, SqliteSource)
                 delivery.channel.disown(delivery)
         if others:
@@ -77,16 +76,16 @@ class SqlitePublisher:
         return (due_at is None or due_at > time.time()) and not store.size(queue, at_most=1)
 
     def close(self) -> None:
-        """Close the file. Harmless twice; a later ``publish`` opens it again."""
+        """Close the file. Idempotent; a later ``publish`` reopens it."""
         with self._opening:
-            self._shut()
+            self._close()
 
     def __del__(self) -> None:
         opened: tuple[QueueStore, Ringer] | None = getattr(self, "_opened", None)
         if opened is not None and opened[1].is_lost:
             _never_close(opened)
 
-    def _shut(self) -> None:
+    def _close(self) -> None:
         opened, self._opened = self._opened, None
         if opened is not None and opened[1].is_lost:
             _never_close(opened)
@@ -95,7 +94,7 @@ class SqlitePublisher:
             opened[0].close()
 
     def _is_ours(self, replacement: Replacement) -> bool:
-        """Whether the delivery to replace came from this queue file, so that one transaction can do both."""
+        """Return whether the delivery came from this queue file, so that one transaction can replace it."""
         source = replacement.delivery.channel
         return isinstance(source, SqliteSource) and source.path == self._path
 
@@ -104,8 +103,8 @@ class SqlitePublisher:
             if self._opened is not None and self._opened[1].is_lost:
                 raise StateFolderError(f"embedded broker: {FILES_CLOSED.format(self._path)}")
             if self._opened is not None and self._opened[0].moved:
-                logger.warning("%s was replaced by another file: opening that one", self._path)
-                self._shut()
+                logger.warning("%s was replaced by another file; reopening it", self._path)
+                self._close()
             if self._opened is None:
                 store = QueueStore(self._path, StoreOptions(synchronous=self._options.synchronous))
                 try:
@@ -113,38 +112,39 @@ class SqlitePublisher:
                 except OSError as exc:
                     store.close()
                     raise StateFolderError(
-                        f"embedded broker: the folder of bells {wake_folder(self._path)} cannot be used: {exc}; "
-                        f"the worker makes it, with the group of [broker] file_group"
+                        f"embedded broker: the wakeup folder {wake_folder(self._path)} cannot be used: {exc}; "
+                        f"the worker creates it, with the group of [broker] file_group"
                     ) from exc
             return self._opened
 
-    def _write(self, work: Callable[[QueueStore, Transaction], Result], size: int, timeout: float | None) -> Result:
-        """Call ``work`` as ``Database.write`` does, and ring all bells.
+    def _write(self, work: Callable[[QueueStore, Transaction], Result], timeout: float | None) -> Result:
+        """Call ``work`` in a transaction, and wake the consumers.
 
-        Raises StateFolderError if the file cannot be opened, and PublishError for what goes wrong after that.
+        Raise StateFolderError if the file cannot be opened, and PublishError for any later failure.
         """
-        store, ringer = self._open()
+        store, notifier = self._open()
         try:
-            result = store.write(partial(work, store), size, self._options.timeout if timeout is None else timeout)
+            with store.transaction(self._options.timeout if timeout is None else timeout) as tx:
+                result = work(store, tx)
         except PublishError:
             raise
         except (BrokerError, StateFolderError) as exc:
             raise PublishError(f"not published: {exc}") from exc
-        ringer.ring()
+        notifier.ring()
         return result
 
 
 def _put(packed: Sequence[tuple[Outgoing, str]], store: QueueStore, tx: Transaction) -> None:
-    """Put messages, each given with its head, on their queues."""
-    routes = _Routes(store, tx)
+    """Insert messages, each given with its head."""
+    routes = _TransactionRouter(store, tx)
     store.put(tx, [row for message, head in packed for row in routes.rows(message, head)])
 
 
 def _replace(
     packed: Sequence[tuple[Replacement, str]], store: QueueStore, tx: Transaction
 ) -> tuple[list[Delivery], list[Delivery]]:
-    """The same in place of deliveries. Returns those that are replaced, and those that are no longer ours."""
-    routes = _Routes(store, tx)
+    """Insert messages in place of deliveries. Return the replaced deliveries, and those that are no longer ours."""
+    routes = _TransactionRouter(store, tx)
     replaced: list[Delivery] = []
     lost: list[Delivery] = []
     for each, head in packed:
@@ -158,14 +158,14 @@ def _replace(
 
 
 def _never_close(opened: tuple[QueueStore, Ringer]) -> None:
-    """Keep them for as long as the process lives: to close a file, SQLite writes to what has its number by now."""
-    import ctypes  # for this rare case alone
+    """Leak the connection. Closing it would make SQLite write to whatever now has its file descriptors."""
+    import ctypes  # only for this rare case
 
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(opened))
 
 
-class _Routes:
-    """Finds the queues for the messages of one transaction. Each exchange and routing key is looked up once."""
+class _TransactionRouter:
+    """Routes the messages of one transaction. Each exchange and routing key is looked up once."""
 
     def __init__(self, store: QueueStore, tx: Transaction) -> None:
         self._store = store
@@ -173,7 +173,7 @@ class _Routes:
         self._found: dict[tuple[str, str, str | None], list[str]] = {}
 
     def rows(self, message: Outgoing, head: str) -> list[Row]:
-        """The rows for ``message``, one for each of its queues. Raises PublishError if none takes it."""
+        """Return one row for each queue of ``message``. Raise PublishError if it is mandatory and unroutable."""
         target = (message.exchange, message.routing_key, message.queue.name if message.queue else None)
         queues = self._found.get(target)
         if queues is None:
@@ -193,15 +193,15 @@ class _Routes:
             return queues
         known = ", ".join(store.queue_names(tx)) or "none yet"
         raise PublishError(
-            f"not published: no queue takes exchange {message.exchange!r}, routing key {message.routing_key!r}; "
+            f"not published: no queue is bound to exchange {message.exchange!r}, routing key {message.routing_key!r}; "
             f"the embedded broker's queues are: {known}"
         )
 
 
 def put_messages(store: QueueStore, tx: Transaction, messages: Sequence[Outgoing]) -> None:
-    """Put messages on their queues in the caller's transaction. The caller then rings the bells.
+    """Insert messages in the caller's transaction. The caller must then wake the consumers.
 
-    Raises PublishError or EncodeError.
+    Raise PublishError or EncodeError if a message cannot be published.
     """
     _put([(message, _head(message)) for message in messages], store, tx)
 
@@ -211,10 +211,10 @@ def _head(message: Outgoing) -> str:
 
 
 @contextlib.contextmanager
-def _naming_unpublished(messages: Sequence[Outgoing]) -> Iterator[None]:
-    """Set ``unpublished`` of a PublishError to ``messages``.
+def _marking_unpublished(messages: Sequence[Outgoing]) -> Iterator[None]:
+    """Set the ``unpublished`` attribute of a PublishError to ``messages``.
 
-    Those before them are committed already, and must not be published again.
+    Earlier messages are already committed, and must not be published again.
     """
     try:
         yield

@@ -1,4 +1,4 @@
-"""Deletes what waits in the queue file."""
+"""Purging of the embedded broker's queues."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Results in an SQLite file: each row has one result as Celery's document, each batch of the writer is one transaction.
+"""A result store in a SQLite file: one row for each result document, and one transaction for each batch.
 
-A single statement writes a result. It replaces the task's last state, except SUCCESS, which is final.
+A single upsert writes a result. It replaces the task's previous state unless that is SUCCESS, which is final.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from greenworker.settings.state_files import RESULTS_FILE
 logger = logging.getLogger(__name__)
 
 EXPIRY_INTERVAL, EXPIRY_CHUNK = 30.0, 500
-FIRST_POLL, LONGEST_POLL = 0.005, 0.1  # seconds between looks for a result that somebody waits for
+MIN_POLL, MAX_POLL = 0.005, 0.1  # seconds between polls while waiting for a result
 
 SCHEMA = Schema(
     application_id=0x67_77_6B_72,  # "gwkr"
@@ -52,16 +52,16 @@ _READ = """SELECT content_type, content_encoding, document FROM results
 
 
 class SqliteResults(WrittenResults):
-    """The ResultStore (results/store.py) in a file."""
+    """Implements ResultStore (results/store.py)."""
 
     def __init__(self, path: Path, options: ResultsOptions | None = None) -> None:
         super().__init__(str(path), options or ResultsOptions())
         self._path = path
         self._database: Database | None = None
-        self._expired_by: float | None = None  # Unix time at which the present deletion of expired results began
+        self._expired_by: float | None = None  # Unix time at which the current expiry pass began
 
     def start(self) -> None:
-        """Open the file; ``options.create`` allows to create it. Raises StateFolderError or ResultsError."""
+        """Open the file, creating it if ``options.create``. Raise StateFolderError or ResultsError."""
         if self._database is None:
             self._database = Database(self._path, self._opening())
             self.writer.start()
@@ -73,21 +73,21 @@ class SqliteResults(WrittenResults):
             self._database = None
 
     def get(self, task_id: str) -> ResultMeta | None:
-        rows = self._opened().read_any_size(_READ, (task_id, time.time()))
+        rows = self._opened().read(_READ, (task_id, time.time()))
         if not rows:
             return None
         content_type, content_encoding, document = rows[0]
-        accept = (content_type,)  # any is safe, as only greenworker writes to this file; the setting may have changed
+        accept = (content_type,)  # safe, since only greenworker writes this file; the setting may have changed
         return self.decoded(task_id, document, content_type, content_encoding, accept)
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
-        deadline, poll = time.monotonic() + timeout, FIRST_POLL
+        deadline, poll = time.monotonic() + timeout, MIN_POLL
         while not is_final(meta := self.get(task_id)):
             left = deadline - time.monotonic()
             if left <= 0:
                 break
             time.sleep(min(poll, left))
-            poll = min(poll * 1.5, LONGEST_POLL)
+            poll = min(poll * 1.5, MAX_POLL)
         return final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
@@ -106,13 +106,13 @@ class SqliteResults(WrittenResults):
     def _opened(self) -> Database:
         database = self._database
         if database is None:
-            raise ResultsError("results store: it is not started, or stopped already")
+            raise ResultsError("results store: not started, or already stopped")
         if database.moved:
-            logger.warning("%s was moved away or deleted: opening what is there now", self._path)
+            logger.warning("%s was moved or deleted; reopening it", self._path)
             self._database = database = Database(self._path, self._opening())  # the old one stays open for its readers
         return database
 
-    # --- writing, by the writer's thread ------------------------------------------------------------------------
+    # --- called by the writer's thread --------------------------------------------------------------------------
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
         now, expires = time.time(), self.options.expires
@@ -130,9 +130,10 @@ class SqliteResults(WrittenResults):
             for record in batch
         ]
         try:
-            self._opened().write(lambda tx: tx.executemany(_WRITE, rows), sum(record.size for record in batch))
+            with self._opened().transaction() as tx:
+                tx.executemany(_WRITE, rows)
         except ResultsError as exc:
-            if len(batch) == 1 and isinstance(exc.__cause__, sqlite3.DataError):  # too large, for one
+            if len(batch) == 1 and isinstance(exc.__cause__, sqlite3.DataError):  # for example, too large
                 return {batch[0]: RefusedRecordError(str(exc))}
             raise
         return {}
@@ -144,10 +145,10 @@ class SqliteResults(WrittenResults):
         self._expired_by = None
         return EXPIRY_INTERVAL
 
-    def _expire(self, moment: float) -> int:
-        """Delete up to EXPIRY_CHUNK results that had expired at that ``moment``; returns how many."""
+    def _expire(self, cutoff: float) -> int:
+        """Delete up to EXPIRY_CHUNK results that had expired by ``cutoff``, and return how many."""
         try:
-            return self._opened().delete_batch("results", "expires_at <= ?", (moment,), DOCUMENTS, EXPIRY_CHUNK)
+            return self._opened().delete_batch("results", "expires_at <= ?", (cutoff,), DOCUMENTS, EXPIRY_CHUNK)
         except (ResultsError, StateFolderError) as exc:
-            logger.warning("Expired results are not deleted, next try in %g s: %s", EXPIRY_INTERVAL, exc)
+            logger.warning("Cannot delete expired results; retrying in %g s: %s", EXPIRY_INTERVAL, exc)
             return 0

@@ -1,12 +1,12 @@
-"""The tables of the queue file, and the reasons for them.
+"""The schema of the queue file, and its rationale.
 
-* A message is *ready* (it has neither owner nor visible_at), *owned* (leased to a session) or *parked* (it becomes
-  ready at the time visible_at). Each state has a partial index, so that taking the next message costs the same whether
-  a million are ready or a hundred thousand are parked.
-* Bodies are in a table of their own, so that taking a message rewrites a small row and not its body.
-* AUTOINCREMENT means that an id is never used again. So a delivery tag ``id.attempt`` always means one delivery.
-* The lease belongs to a session, not to a message. So there is one row to renew, however many messages a consumer has,
-  and one lease that runs out when its process is killed.
+* A message is *ready* (neither owner nor visible_at), *owned* (leased to a session) or *parked* (delayed until
+  visible_at). Each state has a partial index, so claiming the next message costs the same whether a million are ready
+  or a hundred thousand are parked.
+* Bodies have their own table, so claiming a message rewrites a small row and not its body.
+* AUTOINCREMENT never reuses an id, so a delivery tag ``id.attempt`` identifies exactly one delivery.
+* The lease belongs to a session, not to a message. A consumer renews one row however many messages it holds, and one
+  lease expires when its process is killed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The queue file's queues, exchanges, bindings and messages, with the SQL for them. (Sessions are in sessions.py.)
+"""The SQL for the queue file's queues, exchanges, bindings and messages. Sessions are in maintenance.py.
 
-Methods with a parameter ``tx`` run inside the caller's transaction (``store.transaction()``), so that callers can
-combine them: to replace a message is one ``put`` and one ``remove`` in one transaction. Methods without it only read,
-or open a transaction of their own.
+Methods with a ``tx`` parameter run inside the caller's transaction (``store.transaction()``), so callers can combine
+them: replacing a message is one ``put`` and one ``remove`` in one transaction. The other methods only read, or open
+their own transaction.
 
-Priorities follow RabbitMQ: a higher number is delivered first. (kombu's Redis transport has it the other way round.)
+Priorities follow RabbitMQ: a higher number is delivered first. kombu's Redis transport does the opposite.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import sqlite3
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,14 +27,14 @@ from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import BROKER_FILE
 
-CHUNK = 100  # rows that one transaction changes at most
-CLAIM_BYTES = 2 * 1024 * 1024  # once a batch has more bytes of bodies than this, it takes no further message
+CHUNK = 100  # the most rows that one transaction changes
+CLAIM_BYTES = 2 * 1024 * 1024  # a batch is full once its bodies exceed this
 
-SIDE, AFTER_SIDE = "\x1f", "\x20"  # between the names of a queue and of a project, and the character after that
+SIDE, AFTER_SIDE = "\x1f", "\x20"  # the separator between a queue's and a project's name, and the next character
 
 READY, PARKED = "owner IS NULL AND visible_at IS NULL", "visible_at IS NOT NULL"
-# No index has owned messages by queue, but they are few: what consumers have prefetched. Left to itself, SQLite might
-# read all messages instead.
+# No index has owned messages by queue, but there are few: only what consumers have prefetched. Without the hint, SQLite
+# might scan all messages.
 OWNED = "messages INDEXED BY messages_owned WHERE owner IS NOT NULL"
 BODIES = Column("contents", "body")
 
@@ -54,10 +53,10 @@ class StoreOptions:
 
 @record
 class Queue:
-    """A queue's declaration. It is deleted after ``expires_after`` seconds without a consumer (None: never).
+    """A queue's declaration. The queue is deleted after ``expires_after`` seconds without a consumer, if that is set.
 
-    ``expires_unused``: this time begins with the declaration; if False, when the first consumer begins.
-    ``message_ttl``: seconds after which messages expire, None: never.
+    With ``expires_unused``, this time counts from the declaration; otherwise from the first consumer. ``message_ttl``
+    is the seconds after which its messages expire.
     """
 
     name: str
@@ -70,7 +69,7 @@ class Queue:
 class Row:
     """A message for ``QueueStore.put``.
 
-    ``delay``: seconds until it is ready. ``time_to_live``: seconds after that until it expires, None: never.
+    It becomes ready after ``delay`` seconds, and expires ``time_to_live`` seconds after that, if set.
     """
 
     queue: str
@@ -83,27 +82,23 @@ class Row:
 
 @record
 class Claimed:
-    """A message that was taken off its queue, for the ``attempt``-th time.
-
-    ``unread_bytes``: the size of a large body that is not here yet (``QueueStore.with_body``); else 0.
-    """
+    """A message that has been claimed from its queue, for the ``attempt``-th time."""
 
     id: int
     attempt: int
     queue: str
     head: str
     body: str | bytes
-    unread_bytes: int = 0
 
     @property
     def tag(self) -> str:
-        """The delivery tag, valid for this delivery of the message alone."""
+        """The delivery tag, valid only for this delivery of the message."""
         return f"{self.id}.{self.attempt}"
 
 
 @record
 class QueueState:
-    """Whether a queue has ready messages, and the Unix time ``due_at`` when its next parked one is due (None: none)."""
+    """Whether a queue has ready messages, and the Unix time at which its next parked one is due, if any."""
 
     name: str
     ready: bool
@@ -111,24 +106,24 @@ class QueueState:
 
 
 def side_queue(queue: str, project: str) -> str:
-    """Where messages of ``queue`` wait for the workers of ``project`` (projects.py).
+    """Return the side queue in which messages of ``queue`` wait for the workers of ``project`` (projects.py).
 
-    The names of all side queues of a queue lie between two others, so an index finds them.
+    The names of a queue's side queues form one range, so an index finds them all.
     """
     return f"{queue}{SIDE}{project}"
 
 
 def parse_tag(tag: str | int) -> tuple[int, int]:
-    """The message's id and attempt from a delivery tag."""
+    """Return the message id and the attempt of a delivery tag."""
     row, _, attempt = str(tag).partition(".")
     return int(row), int(attempt)
 
 
 class QueueStore:
-    """The queue file. Any greenlet or thread may use it."""
+    """The queue file. Thread-safe."""
 
     def __init__(self, path: Path, options: StoreOptions) -> None:
-        """Open the file. Raises StateFolderError or BrokerError."""
+        """Open the file. Raise StateFolderError or BrokerError if that fails."""
         self.path = path
         self._database = Database(
             path,
@@ -142,7 +137,7 @@ class QueueStore:
                 lock_timeout=options.lock_timeout,
             ),
         )
-        self.read, self.write = self._database.read, self._database.write
+        self.read = self._database.read
 
     def transaction(self, timeout: float | None = None) -> TransactionBlock:
         """See Database.transaction."""
@@ -154,13 +149,13 @@ class QueueStore:
         return self._database.moved
 
     def close(self) -> None:
-        """Harmless twice."""
+        """Close the file. Idempotent."""
         self._database.close()
 
     # --- queues, exchanges, bindings ----------------------------------------------------------------------------
 
     def declare_queue(self, tx: Transaction, queue: Queue) -> None:
-        """Create the queue if it does not exist. If it does, only the time until it expires begins anew."""
+        """Create the queue if it does not exist; otherwise only restart its expiry timer."""
         counts = queue.expires_after is not None and queue.expires_unused
         tx.execute(
             "INSERT INTO queues (name, expires_after, expires_at, message_ttl)"
@@ -179,11 +174,11 @@ class QueueStore:
         return bool(self.read("SELECT 1 FROM queues WHERE name = ?", (name,)))
 
     def queue_names(self, tx: Transaction) -> list[str]:
-        """The names of up to 20 queues, for error messages."""
+        """Return the names of up to 20 queues, for error messages."""
         return [name for (name,) in tx.execute("SELECT name FROM queues ORDER BY name LIMIT 20")]
 
     def neglected(self, names: Sequence[str]) -> list[str]:
-        """Those of the consumed queues ``names`` for which ``keep_queues`` has something to do. One cheap read."""
+        """Return those of the consumed queues ``names`` that need ``refresh_queues``. This is one cheap read."""
         return [
             name
             for (name,) in self.read(
@@ -194,17 +189,17 @@ class QueueStore:
         ]
 
     def count_kept(self, exchange: str, *, but: str) -> int:
-        """How many queues of ``exchange`` are consumed, without the one called ``but``: a dead node leaves its own."""
+        """Count the queues of ``exchange`` that have a live consumer, except ``exclude``. Dead nodes leave queues."""
         return int(
             self.read(
                 "SELECT count(DISTINCT name) FROM bindings JOIN queues ON name = queue"
-                " WHERE exchange = ? AND name != ? AND expires_at > ? + expires_after * 0.6",  # see ``neglected``
+                " WHERE exchange = ? AND name != ? AND expires_at > ? + expires_after * 0.6",  # recently refreshed
                 (exchange, but, time.time()),
             )[0][0]
         )
 
     def keep_queues(self, tx: Transaction, names: Iterable[str]) -> list[str]:
-        """Begin the time until consumed queues expire anew; returns the queues that do not exist any more."""
+        """Restart the expiry timers of consumed queues, and return those that no longer exist."""
         now = time.time()
         return [
             name
@@ -224,7 +219,7 @@ class QueueStore:
         tx.execute("DELETE FROM exchanges WHERE name = ?", (name,))
 
     def bind(self, tx: Transaction, queue: str, exchange: str, routing_key: str) -> bool:
-        """Bind a queue to an exchange. Returns False if it was bound already."""
+        """Bind a queue to an exchange. Return False if it was already bound."""
         row = tx.execute("INSERT OR IGNORE INTO bindings VALUES (?, ?, ?)", (exchange, routing_key, queue))
         return bool(row.rowcount)
 
@@ -234,11 +229,11 @@ class QueueStore:
         )
 
     def bindings(self, exchange: str) -> list[tuple[str, str]]:
-        """``(routing_key, queue)`` of each binding of ``exchange``."""
+        """Return ``(routing_key, queue)`` for each binding of ``exchange``."""
         return self.read("SELECT routing_key, queue FROM bindings WHERE exchange = ?", (exchange,))
 
     def route(self, tx: Transaction, exchange: str, routing_key: str) -> list[str]:
-        """The queues that a message goes to. They exist and have not expired."""
+        """Return the existing, unexpired queues that a message is routed to."""
         if not exchange:
             return [name for (name,) in tx.execute("SELECT name FROM queues WHERE name = ?", (routing_key,))]
         kind = next(iter(tx.execute("SELECT type FROM exchanges WHERE name = ?", (exchange,))), ("direct",))[0]
@@ -253,8 +248,9 @@ class QueueStore:
         return list(dict.fromkeys(queue for queue, _ in bound))
 
     def size(self, queue: str, at_most: int | None = None) -> int:
-        """How many messages are ready, side queues included. Both are counted up to ``at_most``: a million take tens of
-        milliseconds to count.
+        """Return the number of ready messages, including those in side queues.
+
+        Each of the two counts stops at ``at_most``: counting a million takes tens of milliseconds.
         """
         ready = "owner IS NULL AND visible_at IS NULL LIMIT ?2"
         return int(
@@ -266,39 +262,37 @@ class QueueStore:
         )
 
     def purge(self, queue: str) -> int:
-        """Delete all ready and parked messages of ``queue`` and its side queues, in several transactions; returns how
-        many there were.
-        """
+        """Delete the ready and parked messages of ``queue`` and its side queues in batches, and return the count."""
         return self.purge_parked(queue) + self.purge_ready(queue)
 
     def purge_ready(self, queue: str) -> int:
-        """The same for those that are ready."""
+        """Like ``purge``, for ready messages only."""
         own = self._delete_all(f"queue = ? AND {READY}", queue)
         return own + self._delete_all(f"queue > ? AND queue < ? AND {READY}", queue + SIDE, queue + AFTER_SIDE)
 
     def purge_parked(self, queue: str) -> int:
-        """The same for those that are parked."""
+        """Like ``purge``, for parked messages only."""
         return self._delete_all(f"queue = ? AND {PARKED}", queue)
 
     def _delete_all(self, condition: str, *parameters: Any) -> int:
         deleted = 0
         while batch := self._delete_batch(condition, *parameters):
             deleted += batch
-            let_others_run()  # let other processes have the file's lock, and other greenlets run
+            let_others_run()  # release the write lock to other processes, and yield
         return deleted
 
     def _delete_batch(self, condition: str, *parameters: Any) -> int:
         return self._database.delete_batch("messages", condition, parameters, BODIES, CHUNK)
 
     def delete_queue(self, queue: str) -> int:
-        """Delete the queue, its bindings and all its messages, owned ones included; returns how many messages."""
+        """Delete the queue, its bindings and its messages, including owned ones. Return the number of messages."""
         deleted = self.purge(queue)
         with self.transaction() as tx:
             return deleted + self._drop(tx, queue)
 
     def drop_if_empty(self, tx: Transaction, queue: str) -> None:
         """Delete the queue unless it has messages, whether ready, parked or owned."""
-        # Each state has an index of its own. Asked in one condition, SQLite would read all messages of all queues.
+        # Each state has its own index. With a single condition, SQLite would scan the messages of all queues.
         [has_messages] = tx.execute(
             "SELECT EXISTS (SELECT 1 FROM messages WHERE queue = ?1 AND owner IS NULL AND visible_at IS NULL)"
             " OR EXISTS (SELECT 1 FROM messages WHERE queue = ?1 AND visible_at IS NOT NULL)"
@@ -309,7 +303,7 @@ class QueueStore:
             self._drop(tx, queue)
 
     def _drop(self, tx: Transaction, queue: str) -> int:
-        """For a queue that was emptied: of its messages, only owned ones are left, and what has come meanwhile."""
+        """Delete a queue that was just purged, so that only owned messages and new arrivals are left."""
         deleted = sum(
             tx.execute(f"DELETE FROM {messages} AND queue = ?", (queue,)).rowcount
             for messages in (OWNED, f"messages WHERE {READY}", f"messages WHERE {PARKED}")
@@ -318,51 +312,55 @@ class QueueStore:
         tx.execute("DELETE FROM queues WHERE name = ?", (queue,))
         return deleted
 
-    # --- messages in --------------------------------------------------------------------------------------------
+    # --- publishing ---------------------------------------------------------------------------------------------
 
     def put(self, tx: Transaction, rows: Sequence[Row]) -> None:
         """Put messages on queues, which must exist."""
         now = time.time()
-        lives: dict[str, float | None] = {}
+        queue_ttls: dict[str, float | None] = {}
         for row in rows:
-            if row.queue not in lives:
+            if row.queue not in queue_ttls:
                 found = tx.execute("SELECT message_ttl FROM queues WHERE name = ?", (row.queue,)).fetchone()
-                lives[row.queue] = found[0] if found else None
+                queue_ttls[row.queue] = found[0] if found else None
             delay = max(0.0, row.delay)
-            life = min((ttl for ttl in (row.time_to_live, lives[row.queue]) if ttl is not None), default=None)
+            lifetime = min((ttl for ttl in (row.time_to_live, queue_ttls[row.queue]) if ttl is not None), default=None)
             inserted = tx.execute(
                 "INSERT INTO messages (queue, priority, visible_at, expires_at) VALUES (?, ?, ?, ?)",
-                (row.queue, row.priority, now + delay if delay else None, None if life is None else now + delay + life),
+                (
+                    row.queue,
+                    row.priority,
+                    now + delay if delay else None,
+                    None if lifetime is None else now + delay + lifetime,
+                ),
             )
             tx.execute("INSERT INTO contents VALUES (?, ?, ?)", (inserted.lastrowid, row.head, row.body))
 
     # --- reading messages ---------------------------------------------------------------------------------------
 
     def ready(self, queue: str) -> list[int]:
-        """The ids of all ready messages of ``queue``, the oldest first."""
+        """Return the ids of all ready messages of ``queue``, oldest first."""
         rows = self.read(
             "SELECT id FROM messages WHERE queue = ? AND owner IS NULL AND visible_at IS NULL ORDER BY id", (queue,)
         )
         return [id for (id,) in rows]
 
     def browse(self, ids: Sequence[int]) -> Iterator[Claimed]:
-        """Read those messages of ``ids``, which rise, that are still ready. They stay on their queue."""
+        """Yield the messages with these ascending ``ids`` that are still ready, leaving them on their queue."""
         start = 0
         while start < len(ids):
-            count, size = self._database.first_batch(BODIES, ids[start : start + CHUNK])
+            count = self._database.batch_length(BODIES, ids[start : start + CHUNK])
             rows = self.read(
                 "SELECT m.id, m.attempt, m.queue, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
                 " WHERE m.id IN (SELECT value FROM json_each(?)) AND m.owner IS NULL ORDER BY m.id",
                 (json.dumps(list(ids[start : start + count])),),
-                size,
             )
             yield from (Claimed(*row) for row in rows)
             start += count
 
-    # --- taking messages ----------------------------------------------------------------------------------------
+    # --- consuming ----------------------------------------------------------------------------------------------
 
     def look(self, queues: Sequence[str]) -> list[QueueState]:
-        """The states of ``queues``. This is one cheap read."""
+        """Return the states of ``queues``. This is one cheap read."""
         return [
             QueueState(name, bool(ready), due_at)
             for name, ready, due_at in self.read(
@@ -375,7 +373,7 @@ class QueueStore:
         ]
 
     def promote(self, tx: Transaction, queue: str) -> int:
-        """Make up to CHUNK parked messages that are due ready; returns how many."""
+        """Make up to CHUNK due parked messages ready, and return their number."""
         return tx.execute(
             "UPDATE messages SET visible_at = NULL WHERE id IN"
             " (SELECT id FROM messages WHERE queue = ? AND visible_at IS NOT NULL AND visible_at <= ?"
@@ -384,57 +382,36 @@ class QueueStore:
         ).rowcount
 
     def claim(
-        self,
-        tx: Transaction,
-        queue: str,
-        session: int,
-        limit: int,
-        most_bytes: int = sys.maxsize,
-        *,
-        largest: int = sys.maxsize,
+        self, tx: Transaction, queue: str, session: int, limit: int, max_bytes: int = sys.maxsize
     ) -> list[Claimed]:
-        """Lease up to ``limit`` ready messages to ``session``, by priority, then by age; none after ``most_bytes``.
-
-        A body of more than ``largest`` bytes is not read while the file is locked: ``with_body`` reads it after that.
-        """
-        claimed = list(self._next(tx, queue, limit, min(most_bytes, CLAIM_BYTES), largest))
+        """Lease up to ``limit`` ready messages to ``session``, by priority and then age. Stop after ``max_bytes``."""
+        claimed = list(self._next(tx, queue, limit, min(max_bytes, CLAIM_BYTES)))
         self._change(
             tx, "UPDATE messages SET owner = ?, attempt = attempt + 1", (session,), [row.id for row in claimed]
         )
         return claimed
 
     def take(self, tx: Transaction, queue: str, limit: int) -> list[Claimed]:
-        """As ``claim``, but delete the messages, for consumers that do not ack."""
-        claimed = list(self._next(tx, queue, limit, CLAIM_BYTES, sys.maxsize))
+        """Like ``claim``, but delete the messages, for no_ack consumers."""
+        claimed = list(self._next(tx, queue, limit, CLAIM_BYTES))
         self._change(tx, "DELETE FROM messages", (), [row.id for row in claimed])
         return claimed
 
-    def with_body(self, claimed: Claimed) -> Claimed | None:
-        """The whole of a message with ``unread_bytes``; None if it has expired, or was deleted since it was claimed."""
-        if self._delete_batch("id = ? AND expires_at <= ?", claimed.id, time.time()):
-            return None
-        rows = self.read("SELECT body FROM contents WHERE id = ?", (claimed.id,), claimed.unread_bytes)
-        return replace(claimed, body=rows[0][0], unread_bytes=0) if rows else None
-
-    def _next(self, tx: Transaction, queue: str, limit: int, most_bytes: int, largest: int) -> Iterator[Claimed]:
-        """The next ready messages, without bodies beyond the ``largest``. Of the others, expired ones are deleted."""
+    def _next(self, tx: Transaction, queue: str, limit: int, max_bytes: int) -> Iterator[Claimed]:
+        """Yield the next ready messages, and delete the expired ones among them."""
         now, size, expired = time.time(), 0, []
         rows = tx.execute(
-            "SELECT m.id, m.attempt, m.expires_at, c.head, length(c.body), iif(length(c.body) > ?, NULL, c.body)"
-            " FROM messages m JOIN contents c ON c.id = m.id"
+            "SELECT m.id, m.attempt, m.expires_at, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
             " WHERE m.queue = ? AND m.owner IS NULL AND m.visible_at IS NULL ORDER BY m.priority DESC, m.id LIMIT ?",
-            (largest, queue, limit),
+            (queue, limit),
         )
-        for id, attempt, expires_at, head, length, body in rows:
-            if body is None:
-                yield Claimed(id, attempt + 1, queue, head, b"", length)
-                break
+        for id, attempt, expires_at, head, body in rows:
             if expires_at is not None and expires_at <= now:
                 expired.append(id)
             else:
                 yield Claimed(id, attempt + 1, queue, head, body)
             size += len(body)
-            if size >= most_bytes:
+            if size >= max_bytes:
                 break
         rows.close()
         self._change(tx, "DELETE FROM messages", (), expired)
@@ -448,21 +425,21 @@ class QueueStore:
     # --- settlements --------------------------------------------------------------------------------------------
 
     def remove(self, tx: Transaction, tags: Sequence[str | int]) -> int:
-        """Ack: delete the messages; returns how many. Tags of earlier deliveries of a message do nothing."""
+        """Ack: delete the messages, and return their number. Tags of earlier deliveries are ignored."""
         return self._settle(tx, "DELETE FROM messages", tags)
 
     def give_back(self, tx: Transaction, tags: Sequence[str | int]) -> int:
-        """Requeue: make the messages ready again, at their old places; returns how many. Old tags do nothing."""
+        """Make the messages ready again at their old positions, and return their number. Stale tags are ignored."""
         return self._settle(tx, "UPDATE messages SET owner = NULL", tags)
 
     def _settle(self, tx: Transaction, statement: str, tags: Sequence[str | int]) -> int:
-        # With parameters, SQLite compiles the statement only once. With the ids in its text it would each time.
+        # With parameters, SQLite compiles the statement once. With the ids in its text, it would do so every time.
         return tx.executemany(f"{statement} WHERE id = ? AND attempt = ?", map(parse_tag, tags)).rowcount
 
-    # --- upkeep -------------------------------------------------------------------------------------------------
+    # --- maintenance --------------------------------------------------------------------------------------------
 
     def has_expired(self) -> bool:
-        """Whether ``expire`` has something to do. This is one cheap read."""
+        """Return whether ``expire`` has work. This is one cheap read."""
         now = time.time()
         return bool(
             self.read(
@@ -473,11 +450,11 @@ class QueueStore:
         )
 
     def expire(self) -> None:
-        """Delete a batch of expired messages; and up to 10 expired queues, or a batch of the messages of one."""
+        """Delete a batch of expired messages, and up to 10 expired queues or a batch of one such queue's messages."""
         now = time.time()
         self._delete_batch("expires_at IS NOT NULL AND owner IS NULL AND expires_at <= ?", now)
         for (name,) in self.read("SELECT name FROM queues WHERE expires_at <= ? LIMIT 10", (now,)):
-            # Somebody may declare it again at any moment, and send to it.
+            # Another process may redeclare it and publish to it at any time.
             expired = "queue = ? AND EXISTS (SELECT 1 FROM queues WHERE name = ? AND queues.expires_at <= ?)"
             if any(self._delete_batch(f"{expired} AND {state}", name, name, now) for state in (READY, PARKED)):
                 return
@@ -489,8 +466,8 @@ class QueueStore:
 def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:
     """Create the queue, and its exchange and binding if it has them.
 
-    ``spec.declare`` is ignored: False is meant for brokers where somebody else declares the queues, and nobody else
-    uses the embedded one.
+    ``spec.declare`` is ignored: False is meant for queues that an administrator declares, and the embedded broker has
+    none.
     """
     store.declare_queue(tx, queue_of(spec.name, spec.arguments))
     if spec.exchange:
@@ -499,7 +476,7 @@ def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:
 
 
 def queue_of(name: str, arguments: Mapping[str, Any]) -> Queue:
-    """A queue with RabbitMQ's ``arguments``. Only ``x-expires`` and ``x-message-ttl`` (milliseconds) have an effect."""
+    """Return a declaration from RabbitMQ's queue ``arguments``. Only ``x-expires`` and ``x-message-ttl`` apply."""
     return Queue(name, _seconds(arguments, "x-expires"), _seconds(arguments, "x-message-ttl"))
 
 
@@ -509,12 +486,12 @@ def _seconds(arguments: Mapping[str, Any], name: str) -> float | None:
 
 
 def topic_matches(pattern: str, routing_key: str) -> bool:
-    """Whether a binding with ``pattern`` takes messages with this routing key."""
+    """Return whether a topic binding with ``pattern`` matches ``routing_key``."""
     return _compiled(pattern).fullmatch("." + routing_key) is not None
 
 
 @functools.lru_cache(maxsize=1000)
 def _compiled(pattern: str) -> re.Pattern[str]:
-    # each word is matched together with the dot before it, so that "#" can stand for no word at all
+    # Each word is matched with the dot before it, so that "#" can match zero words.
     parts = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*?"}
     return re.compile("".join(parts.get(word, r"\." + re.escape(word)) for word in pattern.split(".")), re.DOTALL)

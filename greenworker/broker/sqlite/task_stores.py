@@ -1,10 +1,10 @@
-"""The stores of tasks (broker/task_stores.py) in files.
+"""The SQLite implementations of the stores in broker/task_stores.py.
 
-Revoked tasks are in a table of the queue file. The first revoke creates it: it is not part of the file's schema, which
-is older, and most files never need it.
+Revoked tasks are in a table of the queue file. The first revoke creates it: the file's schema is older, and most files
+never need it.
 
-The starts of redelivered tasks are in a file of their own, which all workers with one state folder share. Workers on
-other brokers have it, too, unless there is a Redis. So SQLite is only imported when one of these stores is used.
+The starts of redelivered tasks are in a separate file, shared by all workers with the same state folder. Workers on
+other brokers use it too unless they have Redis, so SQLite is imported only when one of these stores is used.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _TABLE = """CREATE TABLE IF NOT EXISTS revoked (
     name TEXT NOT NULL,
     UNIQUE (kind, name)
 )"""
-_CUT = """DELETE FROM revoked WHERE position IN
+_TRIM = """DELETE FROM revoked WHERE position IN
     (SELECT position FROM revoked WHERE kind = ? ORDER BY position DESC LIMIT -1 OFFSET ?)"""
 
 
@@ -46,7 +46,7 @@ class SqliteRevokes:
         with self._open(timeout) as store, store.transaction() as tx:
             tx.execute(_TABLE)
             tx.executemany("INSERT OR REPLACE INTO revoked (kind, name) VALUES (?, ?)", rows)
-            tx.executemany(_CUT, [(kind, LIMIT) for kind in self._kinds])
+            tx.executemany(_TRIM, [(kind, LIMIT) for kind in self._kinds])
 
     def read(self, timeout: float) -> RevokedTasks:
         with self._open(timeout) as store:
@@ -67,7 +67,7 @@ class SqliteRevokes:
             store.close()
 
 
-LOCK_TIMEOUT = 2.0  # seconds that a task waits at most until its start is recorded
+LOCK_TIMEOUT = 2.0  # the most seconds that a task waits for its start to be recorded
 
 STARTS_ID = 0x67_77_6B_64  # "gwkd"
 STARTS_TABLE = """CREATE TABLE starts (

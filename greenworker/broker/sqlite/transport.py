@@ -1,8 +1,8 @@
-"""The embedded broker as a kombu transport, for everything but tasks: remote control, events, plain consumers.
+"""The embedded broker as a kombu transport, for everything but tasks: remote control, events and plain consumers.
 
-kombu keeps the exchanges and bindings of a virtual transport in the memory of one process. Here they are rows of the
-queue file, so that processes share them. kombu restores unacked messages by publishing them again. Here they are
-leased: when a consumer requeues them, closes or dies, their rows are ready again, unchanged.
+kombu keeps a virtual transport's exchanges and bindings in one process's memory. Here they are rows in the queue file,
+shared between processes. kombu restores unacked messages by republishing them. Here they are leased: when a consumer
+requeues them, closes or dies, their rows become ready again, unchanged.
 
 Transport options: ``create`` (create a missing file; off by default, so that producers never do), ``lease_timeout``,
 ``synchronous``, ``file_group``.
@@ -38,21 +38,20 @@ from greenworker.settings.state_files import BROKER_FILE, cannot_open, wake_fold
 
 logger = logging.getLogger(__name__)
 
-# Any, because kombu's annotations are incomplete: a checker would ask for things that kombu's own subclasses do not
-# keep.
+# Typed as Any because kombu's annotations are incomplete: even its own subclasses would fail a type check.
 _QoS: Any = virtual.QoS
 _Channel: Any = virtual.Channel
 _Transport: Any = virtual.Transport
 
 LEASE_TIMEOUT = 60.0
-LONGEST_WAIT = 3600.0  # seconds; in fact the upkeep ends every wait much earlier
+MAX_WAIT = 3600.0  # seconds; in practice, maintenance ends every wait much sooner
 ABANDONED_AFTER = 60.0  # seconds after which an exclusive or auto-delete queue without a consumer is deleted
-BATCH = 20  # messages claimed at once, if the prefetch allows; kombu gets them one by one
-COUNTED_AT_DECLARE = 10_000  # declaring a queue counts its messages up to this: a million would block the process
+BATCH = 20  # messages claimed at once if the prefetch limit allows; kombu gets them one by one
+MAX_DECLARE_COUNT = 10_000  # a declare counts at most this many messages: a million would block the event loop
 
 
 class QoS(_QoS):  # type: ignore[misc]
-    """kombu's account of unacked messages. It also writes acks and rejects to the queue file."""
+    """kombu's tracking of unacked messages, extended to write acks and rejects to the queue file."""
 
     def ack(self, delivery_tag: str) -> None:
         self.channel.settle(delivery_tag, QueueStore.remove)
@@ -88,7 +87,7 @@ class Channel(_Channel):  # type: ignore[misc]
         self._no_ack: set[str] = set()
         self._declared: dict[str, Queue] = {}
         self._exclusive: set[str] = set()
-        # Queue -> the session that claimed messages from it, and those of them that kombu has not got yet.
+        # For each queue: the session that claimed messages, and those not yet handed to kombu.
         self._claimed: dict[str, tuple[int, deque[Claimed]]] = {}
         super().__init__(connection, **kwargs)
 
@@ -109,7 +108,7 @@ class Channel(_Channel):  # type: ignore[misc]
         if queues:
             self.connection.ring()
         elif not exchange:
-            logger.warning("A message is dropped: the embedded broker has no queue %r", routing_key)
+            logger.warning("Dropping a message: the embedded broker has no queue %r", routing_key)
 
     # --- consuming ----------------------------------------------------------------------------------------------
 
@@ -130,7 +129,7 @@ class Channel(_Channel):  # type: ignore[misc]
     def _get(self, queue: str, timeout: float | None = None) -> dict[str, Any]:
         upkeep = self.connection.upkeep()
         session, rows = self._claimed.get(queue) or (0, None)
-        if not rows or session != upkeep.session.id:  # another session's lease was lost, and with it its messages
+        if not rows or session != upkeep.session.id:  # the earlier session lost its lease, and so its messages
             rows = self._claim(queue, upkeep)
             self._claimed[queue] = (upkeep.session.id, rows)
         if not rows:
@@ -138,7 +137,7 @@ class Channel(_Channel):  # type: ignore[misc]
         return _message(rows.popleft())
 
     def _claim(self, queue: str, upkeep: Upkeep) -> deque[Claimed]:
-        """Claim up to BATCH messages, as far as the prefetch has room for them."""
+        """Claim up to BATCH messages, within the prefetch limit."""
         state = self.store.look([queue])[0]
         due = state.due_at is not None and state.due_at <= time.time()
         if not state.ready and not due:
@@ -155,7 +154,7 @@ class Channel(_Channel):  # type: ignore[misc]
             return deque(self.store.claim(tx, queue, upkeep.session.id, count))
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
-        """Take one message, or None if there is none."""
+        """Return one message, or None if the queue is empty."""
         upkeep = self.connection.upkeep()
         with self.store.transaction() as tx:
             upkeep.keep_lease(tx)
@@ -172,28 +171,28 @@ class Channel(_Channel):  # type: ignore[misc]
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
         if queue is not None and queue not in self._active_queues:
-            self._give_back_claimed(queue)
+            self._requeue_claimed(queue)
 
     def close(self) -> None:
         if not self.closed:
             for queue in list(self._claimed):
-                self._give_back_claimed(queue)
+                self._requeue_claimed(queue)
             for queue in list(self._exclusive):
                 with contextlib.suppress(BrokerError):  # if it cannot be deleted, it expires
                     self.queue_delete(queue)
         super().close()
 
-    def _give_back_claimed(self, queue: str) -> None:
-        """Requeue messages that were claimed and that kombu has not got yet. Those of a no_ack consumer are lost."""
+    def _requeue_claimed(self, queue: str) -> None:
+        """Requeue claimed messages that have not been handed to kombu. Those of a no_ack consumer are lost."""
         session, rows = self._claimed.pop(queue, (0, None))
         if rows and queue not in self._no_ack and session == self.connection.upkeep().session.id:
             self.give_back([row.tag for row in rows])
 
-    def settle(self, tag: str, how: Callable[[QueueStore, Transaction, Sequence[str]], int]) -> None:
-        """Settle one message by ``how``, QueueStore.remove or QueueStore.give_back."""
+    def settle(self, tag: str, operation: Callable[[QueueStore, Transaction, Sequence[str]], int]) -> None:
+        """Settle one message with ``operation``: QueueStore.remove or QueueStore.requeue."""
         with self.store.transaction() as tx:
-            if not how(self.store, tx, [tag]):
-                logger.warning("A message was settled after its lease had run out: others may have it too")
+            if not operation(self.store, tx, [tag]):
+                logger.warning("A message was settled after its lease expired; it may have been delivered twice")
 
     def give_back(self, tags: Sequence[str]) -> None:
         """Requeue the messages of these delivery tags."""
@@ -242,7 +241,7 @@ class Channel(_Channel):  # type: ignore[misc]
             self.store.unbind(tx, queue, name, key)
 
     def redeclare(self, tx: Transaction, queue: str) -> None:
-        """Declare a consumed queue again, with the bindings that this process made."""
+        """Redeclare a consumed queue, with the bindings that this process made."""
         if queue not in self._declared:
             return  # another process declared it, with arguments that we do not know
         self.store.declare_queue(tx, self._declared[queue])
@@ -250,13 +249,13 @@ class Channel(_Channel):  # type: ignore[misc]
             self.store.bind(tx, queue, binding.exchange, binding.routing_key)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> queue_declare_ok_t:
-        """As kombu's. The count of messages goes up to COUNTED_AT_DECLARE; a passive declaration counts them all."""
+        """Declare a queue. The message count is capped at MAX_DECLARE_COUNT unless the declare is passive."""
         name = queue or f"amq.gen-{uuid4()}"
         if not passive:
             self._new_queue(name, **kwargs)
         elif not self.store.has_queue(name):
             raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "Channel.queue_declare", "404")
-        return queue_declare_ok_t(name, self.store.size(name, None if passive else COUNTED_AT_DECLARE), 0)
+        return queue_declare_ok_t(name, self.store.size(name, None if passive else MAX_DECLARE_COUNT), 0)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         if if_empty and self.store.size(queue, 1):
@@ -267,7 +266,7 @@ class Channel(_Channel):  # type: ignore[misc]
         self.store.delete_queue(queue)
 
     def list_bindings(self) -> Iterator[tuple[str, str, str]]:
-        """``(queue, exchange, routing_key)`` of all bindings."""
+        """Yield ``(queue, exchange, routing_key)`` for each binding."""
         return iter(self.store.read("SELECT queue, exchange, routing_key FROM bindings"))
 
     def get_table(self, exchange: str) -> list[tuple[str, None, str]]:
@@ -301,26 +300,26 @@ class Channel(_Channel):  # type: ignore[misc]
 
 
 class Transport(_Transport):  # type: ignore[misc]
-    """One process' connection to a queue file."""
+    """One process's connection to a queue file."""
 
     Channel = Channel
     driver_type = driver_name = "sqlite"
     default_port = None
-    default_connection_params: ClassVar[dict[str, Any]] = {}  # with kombu's, it would log that the host is missing
+    default_connection_params: ClassVar[dict[str, Any]] = {}  # with kombu's defaults, it logs a missing host
     implements = _Transport.implements.extend(exchange_type=frozenset(["direct", "topic", "fanout"]))
     connection_errors = (*_Transport.connection_errors, BrokerError)
     recoverable_connection_errors = connection_errors
 
     store: QueueStore
-    _ringer: Ringer
-    _upkeep: Upkeep | None = None
+    _notifier: Ringer
+    _maintenance: Upkeep | None = None
     _interrupted = False  # written by any thread
 
     def driver_version(self) -> str:
         return sqlite3.sqlite_version
 
     def establish_connection(self) -> Transport:
-        """Open the file. Raises StateFolderError, whose text says what to do, or BrokerError."""
+        """Open the file. Raise StateFolderError or BrokerError if that fails."""
         options = self.client.transport_options
         path = Path("/" + (self.client.virtual_host or "").lstrip("/"))
         self.store = QueueStore(
@@ -332,7 +331,7 @@ class Transport(_Transport):  # type: ignore[misc]
             ),
         )
         try:
-            self._ringer = Ringer(wake_folder(path))
+            self._notifier = Ringer(wake_folder(path))
         except OSError as exc:
             self.store.close()
             raise StateFolderError(cannot_open(wake_folder(path), BROKER_FILE, str(exc.strerror))) from exc
@@ -342,36 +341,36 @@ class Transport(_Transport):  # type: ignore[misc]
     def close_connection(self, connection: Transport) -> None:
         try:
             super().close_connection(connection)
-            if self._upkeep is not None:
-                self._upkeep.close()
+            if self._maintenance is not None:
+                self._maintenance.close()
         finally:
-            self._upkeep = None
-            self._ringer.close()
+            self._maintenance = None
+            self._notifier.close()
             self.store.close()
 
     def upkeep(self) -> Upkeep:
-        """This connection's session and bell. They are created when it first consumes, since producers need neither."""
-        if self._upkeep is None:
+        """Return this connection's session and wakeup socket, created on first use: producers need neither."""
+        if self._maintenance is None:
             timeout = float(self.client.transport_options.get("lease_timeout", LEASE_TIMEOUT))
-            self._upkeep = Upkeep(self.store, timeout, self._redeclare)
-        return self._upkeep
+            self._maintenance = Upkeep(self.store, timeout, self._redeclare)
+        return self._maintenance
 
     def keep_alive(self) -> None:
         """See Upkeep.keep_alive."""
-        if self._upkeep is not None:
-            self._upkeep.keep_alive()
+        if self._maintenance is not None:
+            self._maintenance.keep_alive()
 
     def ring(self) -> None:
         """Wake all other consumers of the file."""
-        self._ringer.ring(but=None if self._upkeep is None else self._upkeep.bell.name)
+        self._notifier.ring(but=None if self._maintenance is None else self._maintenance.bell.name)
 
     def interrupt(self) -> None:
-        """Have ``drain_events`` raise ConnectionResetError from now on, also if it waits. Any thread may call this."""
+        """Make the current and all later ``drain_events`` calls raise ConnectionResetError. Thread-safe."""
         self._interrupted = True
-        self._ringer.ring()
+        self._notifier.ring()
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
-        """Deliver one message. Raises TimeoutError after ``timeout`` seconds without one."""
+        """Deliver one message. Raise TimeoutError if none arrives within ``timeout`` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
         upkeep = self.upkeep()
         while True:
@@ -385,15 +384,15 @@ class Transport(_Transport):  # type: ignore[misc]
                 pass
             else:
                 return
-            left = LONGEST_WAIT if deadline is None else deadline - time.monotonic()
+            left = MAX_WAIT if deadline is None else deadline - time.monotonic()
             if left <= 0:
                 raise TimeoutError
             upkeep.bell.wait(upkeep.wait_limit(min(left, self._until_due(consumed))))
 
     def _until_due(self, consumed: Sequence[str]) -> float:
-        """Seconds until the next parked message of the consumed queues is due."""
+        """Return the seconds until the next parked message of the consumed queues is due."""
         due = min((state.due_at for state in self.store.look(consumed) if state.due_at is not None), default=None)
-        return LONGEST_WAIT if due is None else max(0.0, due - time.time())
+        return MAX_WAIT if due is None else max(0.0, due - time.time())
 
     def _redeclare(self, tx: Transaction, queues: Sequence[str]) -> None:
         for channel in self.channels:
@@ -402,12 +401,12 @@ class Transport(_Transport):  # type: ignore[misc]
 
 
 class SqliteListening(ListeningConnection):
-    """See ListeningConnection."""
+    """Implements ListeningConnection for the embedded broker."""
 
     pause = 0.0
 
     def claim(self, channel: Any, queue: Any) -> bool:
-        """Bind the queue to its fanout exchange, in one transaction, so that only one is the first."""
+        """Bind the queue to its fanout exchange, atomically, and return whether this call was the first to do so."""
         with channel.store.transaction() as tx:
             return bool(channel.store.bind(tx, queue.name, queue.exchange.name, ""))
 

@@ -1,8 +1,8 @@
-"""Bells: unix datagram sockets in a folder beside the queue file. A publisher writes to them to wake waiting consumers.
+"""Wakeups for idle consumers, through Unix datagram sockets in a folder beside the queue file.
 
-A ring only tells a consumer to look into the file, which it does about once a second anyway. So a lost ring does little
-harm, and ringing never waits: if a socket's buffer is full, its owner will wake up anyway. The socket of a process that
-is gone is removed by the next process that rings it.
+A wakeup only tells a consumer to poll the file, which it does about once a second anyway. A lost one therefore does
+little harm, and sending never blocks: if a socket's buffer is full, its owner is about to wake up. A dead process's
+socket is removed by the next process that writes to it.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _GROUP_WRITES = stat.S_IWGRP | stat.S_IRGRP
 
 
 class _Folder:
-    """The folder of bells, held open so that its bells can be addressed whatever the length of its path."""
+    """The folder of wakeup sockets. It is held open so that they can be addressed however long its path is."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder
         self.descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def address(self, name: str) -> str:
-        """The address of the bell ``name``. If its path is too long for a socket address, one under /proc is used."""
+        """Return the address of the socket ``name``, through /proc if its path is too long for a socket address."""
         address = f"{self._path}/{name}"
         if len(os.fsencode(address)) > _ADDRESS_BYTES:
             address = f"/proc/self/fd/{self.descriptor}/{name}"
@@ -49,17 +49,17 @@ class _Folder:
 
 
 class Bell:
-    """The socket on which one consumer waits. Used by its loop alone."""
+    """The socket on which one consumer waits. Used only by its loop."""
 
     def __init__(self, folder: Path) -> None:
-        """Create a socket in ``folder``. Raises OSError."""
+        """Create a socket in ``folder``. Raise OSError if that fails."""
         self._folder = _Folder(folder)
         self.name = f"{os.getpid()}-{uuid4().hex[:12]}"
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
             address = self._folder.address(self.name)
             self._socket.bind(address)
-            # Whoever may write into the folder may ring, so the group may only if the folder is open to it.
+            # The group may write to the socket only if it may write to the folder.
             mode = 0o660 if os.fstat(self._folder.descriptor).st_mode & _GROUP_WRITES == _GROUP_WRITES else 0o600
             Path(address).chmod(mode)
             self._socket.setblocking(False)
@@ -68,11 +68,11 @@ class Bell:
             raise
 
     def fileno(self) -> int:
-        """The socket's descriptor, readable when the bell was rung."""
+        """Return the socket's descriptor, which is readable after a wakeup."""
         return self._socket.fileno()
 
     def clear(self) -> None:
-        """Read all rings that have come. Look into the file after this, not before, or you may miss a message."""
+        """Drain pending wakeups. Poll the file after this, not before, or a message may be missed."""
         try:
             while self._socket.recv(16):
                 pass
@@ -80,7 +80,7 @@ class Bell:
             pass
 
     def wait(self, timeout: float) -> bool:
-        """Wait until the bell is rung, up to ``timeout`` seconds; returns whether it was. Other green threads go on."""
+        """Wait up to ``timeout`` seconds for a wakeup, and return whether one came. Yields to other greenlets."""
         self._socket.settimeout(max(timeout, 0.001))
         try:
             self._socket.recv(16)
@@ -92,7 +92,7 @@ class Bell:
         return True
 
     def close(self) -> None:
-        """Close and remove the socket. Harmless twice."""
+        """Close and remove the socket. Idempotent."""
         self._socket.close()
         if self._folder.descriptor >= 0:
             self._folder.remove(self.name)
@@ -100,10 +100,10 @@ class Bell:
 
 
 class Ringer:
-    """Rings all bells of a folder. Any greenlet or thread may call ``ring``."""
+    """Wakes all consumers whose sockets are in a folder. Thread-safe."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises OSError if the folder cannot be read. There may be none yet: the first worker makes it."""
+        """Raise OSError if the folder is unreadable. It need not exist yet: the first worker creates it."""
         self._path = folder
         self._folder: _Folder | None = None
         self._open()
@@ -113,43 +113,43 @@ class Ringer:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the process has closed all open files behind our back, as it does to become a daemon."""
+        """Whether the process has closed all its file descriptors behind our back, as a daemon does."""
         return identity_of(self._socket) != self._identity
 
     def ring(self, but: str | None = None) -> None:
-        """Ring all bells except the one named ``but``, the caller's own. Never waits, never raises."""
+        """Wake all consumers except the one named ``exclude``, the caller's own. Never blocks or raises."""
         try:
             folder = self._folder or self._open()
             if folder is None:
                 return
-            names = os.listdir(folder.descriptor)  # noqa: PTH208 - by descriptor: the path may be out of reach
+            names = os.listdir(folder.descriptor)  # noqa: PTH208 - by descriptor: the path may be inaccessible
         except OSError as exc:
-            logger.warning("Bells cannot be rung, messages wait for the next poll: %s", exc)
+            logger.warning("Cannot wake consumers; messages wait for their next poll: %s", exc)
             return
         for name in names:
             if name != but:
-                self._ring(folder, name)
+                self._send(folder, name)
 
     def _open(self) -> _Folder | None:
         with contextlib.suppress(FileNotFoundError):
             self._folder = _Folder(self._path)
         return self._folder
 
-    def _ring(self, folder: _Folder, name: str) -> None:
+    def _send(self, folder: _Folder, name: str) -> None:
         try:
             self._socket.sendto(b"\0", folder.address(name))
         except BlockingIOError:
-            return  # its buffer is full of rings that were not read yet
+            return  # its buffer is full of unread wakeups
         except (ConnectionRefusedError, FileNotFoundError):
             try:
                 folder.remove(name)
             except OSError as exc:
-                logger.debug("A dead bell stays: %s", exc)
+                logger.debug("Cannot remove a stale wakeup socket: %s", exc)
         except OSError as exc:
-            logger.debug("A bell cannot be rung: %s", exc)
+            logger.debug("Cannot wake a consumer: %s", exc)
 
     def close(self) -> None:
-        """Harmless twice."""
+        """Close the socket. Idempotent."""
         self._socket.close()
         if self._folder is not None:
             self._folder.close()
