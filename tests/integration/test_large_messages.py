@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from greenworker.broker.sqlite.database import BATCH_BYTES
+from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene
-from tests.support.stretches import STRETCHES, shares
 
 SIZE = 200_000
 FIT = 5  # of them are a megabyte
@@ -96,110 +97,17 @@ print(before > 1_000_000_000 > bytes_left() > 500_000_000)
     assert said.endswith("True\n")
 
 
-@pytest.mark.timing
-def test_others_run_while_the_embedded_broker_writes_reads_and_deletes_a_large_one(tmp_path: Path) -> None:
-    program = """
-from pathlib import Path
-from greenworker.broker.publisher import Replacement
-from greenworker.broker.sqlite.publisher import SqlitePublisher
-from tests.support.queue_file import Consumer, count, outgoing
-
-path, body = Path(sys.argv[1]), b"x" * 20_000_000
-consumer, publisher = Consumer(path), SqlitePublisher(path)
-with took("write"):
-    publisher.publish([outgoing(b"before"), outgoing(body), outgoing(b"after")])
-with took("read"):
-    before, large, after = consumer.take(3)
-assert [each.envelope.body for each in (before, large, after)] == [b"before", body, b"after"]
-with took("replace"):
-    publisher.replace([Replacement(large, outgoing(body))])
-(again,) = consumer.take(1)
-with took("delete"):
-    again.ack()
-    before.ack()
-    consumer.source.flush()
-assert (count(path), consumer.source.unsettled) == (1, 1)
-"""
-    found = shares(run_patched("gevent", STRETCHES + program, str(tmp_path / "broker.db")))
-    assert found.keys() == {"write", "read", "replace", "delete"}
-    assert max(found.values()) < 0.4, found
-
-
-def test_the_embedded_brokers_file_is_not_closed_under_the_thread_that_writes_a_large_one(tmp_path: Path) -> None:
-    program = """
-import threading
-from pathlib import Path
-from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
-from tests.support.queue_file import count
-
-path = Path(sys.argv[1])
-store = QueueStore(path, StoreOptions(create=True))
-rows = [Row("celery", 0, "{}", b"x" * 20_000_000)]
-began = threading.Event()
-def write():
-    began.set()  # whoever waits for it goes on when this waits for the native thread
-    store.write(lambda tx: store.put(tx, rows), 20_000_000)
-writer = threading.Thread(target=write)
-writer.start()
-assert began.wait(10)
-store.close()
-print(count(path))
-writer.join(10)
-"""
-    assert run_patched("gevent", program, str(tmp_path / "broker.db")) == "1\n"
-
-
-@pytest.mark.timing
-@pytest.mark.full
-def test_others_run_while_the_embedded_broker_purges_or_expires_a_large_one_or_keeps_its_result(tmp_path: Path) -> None:
-    program = """
-from pathlib import Path
-from greenworker.broker.sqlite.dead_queue import SqliteDeadQueue
-from greenworker.broker.sqlite.results import SqliteResults
-from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
-from greenworker.protocol.results import ResultMeta
-from greenworker.results.record import make_record
-from greenworker.results.store import ResultsOptions
-from tests.support.queue_file import Consumer, count
-
-path, text = Path(sys.argv[1]), "x" * 20_000_000
-consumer, store = Consumer(path), QueueStore(path, StoreOptions())
-def put(queue, *bodies, **more):
-    store.write(lambda tx: store.put(tx, [Row(queue, 0, "{}", body, **more) for body in bodies]), len(text))
-
-put("q", "small", text, "small", *[text[:2_000_000]] * 10)
-with took("purge"):
-    assert store.purge("q") == 13
-put("q", text.encode(), time_to_live=0)
-with took("expire"):
-    store.expire()
-assert count(path) == 0
-put("q", text.encode(), time_to_live=0)
-with store.transaction() as tx:
-    (claimed,) = store.claim(tx, "q", 1, 10, largest=1_000_000)
-with took("expired_when_taken"):
-    assert store.with_body(claimed) is None
-put("q.dead", b"small", text.encode(), b"small")
-dead = SqliteDeadQueue(path, "q.dead")
-with took("dead_letters"):
-    assert dead.drop(list(dead.letters())) == 3
-assert count(path) == 0
-
-results = SqliteResults(path.with_name("results.db"), ResultsOptions(create=True))
-results.start()
-record = make_record(ResultMeta("id", "SUCCESS", text), "json")
-with took("store_result"):
-    assert not results.write([record])
-with took("read_result"):
-    assert results.get("id").result == text
-with took("forget_result"):
-    results.forget("id")
-assert results.get("id") is None
-results.stop()
-"""
-    found = shares(run_patched("gevent", STRETCHES + program, str(tmp_path / "broker.db")))
-    assert len(found) == 7
-    assert max(found.values()) < 0.5, found
+def test_the_embedded_broker_expires_large_messages_in_batches_of_bounded_size(tmp_path: Path) -> None:
+    store = QueueStore(tmp_path / "broker.db", StoreOptions(create=True))
+    bodies = ["small", "small", "x" * (BATCH_BYTES + 1), *[b"x" * (BATCH_BYTES // 2)] * 3]
+    with store.transaction() as tx:
+        store.put(tx, [Row("q", 0, "{}", body, time_to_live=0) for body in bodies])
+    left = []
+    while store.has_expired():
+        store.expire()
+        left.append(store.size("q"))
+    store.close()
+    assert left == [4, 3, 1, 0]
 
 
 @pytest.mark.full

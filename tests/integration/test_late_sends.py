@@ -53,6 +53,6 @@ def test_the_embedded_broker_says_what_a_daemon_has_to_do(tmp_path: Path) -> Non
             timeout=30,
             check=False,
         )
-        assert ("call app.close() before it forks" in client.stderr) is not closes, client.stderr
+        assert ("call app.close() before daemonizing" in client.stderr) is not closes, client.stderr
         assert "" not in {(tmp_path / f"{way}{number}").read_text() for number in range(20 if closes else 0)}
     assert len(take_ids(url)) == 3

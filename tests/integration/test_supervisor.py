@@ -101,7 +101,7 @@ def test_workers_that_cannot_start_end_the_supervisor(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("import nowhere\n")
     done = run(tmp_path, "worker", "-A", "broken:app", "--processes", "2")
     assert done.returncode == EXIT_SOFTWARE, done
-    assert "nowhere" in done.stderr and "cannot start" in done.stderr
+    assert "nowhere" in done.stderr and "failed to start" in done.stderr
 
 
 def test_too_many_processes_are_refused(tmp_path: Path) -> None:

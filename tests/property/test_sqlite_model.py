@@ -108,16 +108,16 @@ class EmbeddedBroker(RuleBasedStateMachine):
         """As after a stop of the whole process: others are given what it had, and it goes on under a new session."""
         source = self.consumers[who].source
         with self.store.transaction() as tx:
-            tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (source._upkeep.session.id,))
+            tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (source._maintenance.session.id,))
             release_dead_sessions(tx)
             release_dead_sessions(tx)
-        source._upkeep.session.renew_at = 0.0
+        source._maintenance.session.renew_at = 0.0
         for body, delivery in self.hands[who].items():
             self.waiting[body] = self.priorities[body]
             self.stale.append((self.consumers[who], delivery))
         self.hands[who].clear()
         source.flush()
-        source._out.clear()  # the model counts what it lost as settled
+        source._unsettled.clear()  # the model counts what it lost as settled
         source._tags.clear()
 
     @precondition(lambda self: self.stale)
@@ -125,10 +125,10 @@ class EmbeddedBroker(RuleBasedStateMachine):
     def settle_late(self, index: int) -> None:
         """A late requeue must not take a message out of another's hands."""
         consumer, delivery = self.stale.pop(index % len(self.stale))
-        out = consumer.source._out.copy()
+        out = consumer.source._unsettled.copy()
         delivery.requeue()
         consumer.source.flush()
-        consumer.source._out = out
+        consumer.source._unsettled = out
 
     @rule(who=whose)
     def restart(self, who: int) -> None:
@@ -145,7 +145,7 @@ class EmbeddedBroker(RuleBasedStateMachine):
             return
         rows = self.store.read("SELECT c.body, m.owner FROM messages m JOIN contents c ON c.id = m.id")
         assert {body for body, owner in rows if owner is None} == set(self.waiting)
-        sessions = [consumer.source._upkeep.session.id for consumer in self.consumers]
+        sessions = [consumer.source._maintenance.session.id for consumer in self.consumers]
         for session, held in zip(sessions, self.hands, strict=True):
             assert {body for body, owner in rows if owner == session} == set(held)
         assert len(rows) == len(self.waiting) + sum(map(len, self.hands))

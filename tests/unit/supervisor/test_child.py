@@ -76,7 +76,7 @@ def test_whoever_waits_for_a_worker_that_ends_is_told(start: Callable[[str], Chi
     answer = child.ask("stack", id="1")
     wait_until(lambda: child.exit_code is not None)
     child.close()
-    with pytest.raises(OSError, match="has ended"):
+    with pytest.raises(OSError, match="has exited"):
         answer.result(0)
     with pytest.raises(OSError):
         child.ask("stack", id="1")

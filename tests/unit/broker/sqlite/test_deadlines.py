@@ -73,7 +73,7 @@ def test_a_lost_lease_redelivers_elsewhere_and_the_late_ack_does_nothing(
     unfinished.requeue()
     stuck.source.flush()
     assert count(path) == 2
-    assert "after their lease had run out" in caplog.text
+    assert "after their lease expired" in caplog.text
     publish(path, outgoing("3"))
     assert stuck.take(1)[0].envelope.body == "3"  # under a new lease
     for delivery in theirs:

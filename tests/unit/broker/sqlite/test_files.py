@@ -108,7 +108,7 @@ def test_another_programs_database_is_not_touched(path: Path, version: int) -> N
         db.execute(f"PRAGMA user_version = {version}")
     db.close()
     before = path.read_bytes()
-    with pytest.raises(StateFolderError, match="something else"):
+    with pytest.raises(StateFolderError, match="another application"):
         create(path)
     assert path.read_bytes() == before
 
@@ -174,7 +174,7 @@ def test_a_disk_that_is_too_full_to_open_the_file_is_told_as_such(path: Path) ->
     store = create(path)
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE  # type: ignore[misc]
-    assert "no space left for" in str(store._database._explained(error))
+    assert "no space left for" in str(store._database._translate_error(error))
     store.close()
 
 
@@ -216,7 +216,7 @@ def test_a_time_limit_right_after_begin_leaves_no_transaction(path: Path, monkey
         raise StopTask(PutBack())
 
     with monkeypatch.context() as patch, pytest.raises(StopTask):
-        patch.setattr(store._database, "_patiently", begin_and_raise)
+        patch.setattr(store._database, "_retry_locked", begin_and_raise)
         store._database.transaction().__enter__()
     with store._database.transaction() as tx:
         assert tx.in_transaction
@@ -262,7 +262,7 @@ def test_a_file_that_was_replaced_is_not_written_to(path: Path) -> None:
             each.rename(each.with_name("old-" + each.name))
     with pytest.raises(StateFolderError, match="does not exist"):
         publisher.publish([outgoing("nobody would read this")])
-    with pytest.raises(ConnectionLostError, match="moved away or deleted"):
+    with pytest.raises(ConnectionLostError, match="moved or deleted"):
         consumer.pump_until(lambda: False, timeout=10)
     consumer.close()
     anew = Consumer(path)
@@ -303,7 +303,7 @@ def test_a_member_of_the_configured_group_can_produce_and_wakes_the_worker(open_
     consumer.settle_down()
     done = produce_as(STRANGER, gid, open_path)
     assert done.returncode == 0, done.stderr
-    consumer.source._waiter.wait(consumer.source._upkeep.bell.fileno(), 5.0)
+    consumer.source._waiter.wait(consumer.source._maintenance.bell.fileno(), 5.0)
     assert consumer.take(1)[0].envelope.body == "from another user"
     consumer.close()
 

@@ -229,7 +229,7 @@ def test_whoever_puts_something_aside_wakes_the_others(machine: Machine) -> None
     taker, owner = machine.worker(one), machine.worker(two)
     machine.settle_down()
     machine.send("b")
-    bell = owner.source._upkeep.bell
+    bell = owner.source._maintenance.bell
     bell.clear()  # of the sender's ring
     taker.source.pump(0.01)
     assert select.select([bell.fileno()], [], [], 5.0)[0]

@@ -74,7 +74,7 @@ def test_what_another_consumer_has_by_now_is_not_replaced(path: Path, caplog: py
     publisher = SqlitePublisher(path)
     with caplog.at_level(logging.WARNING):
         publisher.replace([replacement(delivery, outgoing("twice"))])
-    assert "no longer ours" in caplog.text
+    assert "another consumer has it" in caplog.text
     assert count(path) == 1
     stuck.source.pump(0.0)
     assert stuck.source.unsettled == 0, "it takes room here for ever"

@@ -100,7 +100,7 @@ def test_a_requeue_wakes_other_consumers(path: Path, consumer: Consumer) -> None
     consumer.source.stop()
     delivery.requeue()
     consumer.source.flush()
-    assert other.waiter.wait(other.source._upkeep.bell.fileno(), 5.0)
+    assert other.waiter.wait(other.source._maintenance.bell.fileno(), 5.0)
     assert other.take(1)[0].redelivered
     other.close()
 
