@@ -1,7 +1,7 @@
-"""The readers of everything that comes from outside, each as a function of bytes that raises for a defect alone.
+"""Fuzz targets for every parser of untrusted input. Each takes bytes, and raises only if there is a bug.
 
-Hypothesis drives them in the quick tier (tests/property/test_fuzz.py), atheris in the full one (``python -m
-tests.support.fuzz TARGET``). Each has seeds, whole and valid inputs, which both damage.
+Hypothesis drives them in the quick tier (tests/property/test_fuzz.py), and atheris in the full tier (``python -m
+tests.support.fuzz TARGET``). Both mutate each target's seeds, which are complete, valid inputs.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from greenworker.supervisor.web.routes import Site
 from greenworker.supervisor.web.server import HttpServer
 from greenworker.supervisor.web.totals import Totals
 
-ACCEPT = ("json", "yaml", "msgpack")  # all that cannot run anything
+ACCEPT = ("json", "yaml", "msgpack")  # all formats that cannot execute code
 LIMITS = Limits(max_body_bytes=100_000, max_headers=100, max_depth=50)
 KEYS = ("the first key of two", "the second key")
 AT = datetime(2031, 1, 1, tzinfo=UTC)
@@ -68,9 +68,9 @@ CONF = Path(__file__).parents[3] / "conf"
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """``run`` raises nothing for whatever bytes it gets. ``words`` are texts worth trying in them.
+    """A fuzz target. ``run`` must not raise for any input, and ``words`` is the fuzzer's dictionary.
 
-    ``seeds`` are good inputs, and those that did harm once.
+    ``seeds`` are valid inputs and regression cases.
     """
 
     run: Callable[[bytes], object]
@@ -82,7 +82,7 @@ class Target:
 
 
 def take_message(envelope: Envelope) -> None:
-    """All that a worker does with a message before a task runs, and all that it does with one that is none."""
+    """Do everything that a worker does with a message before it runs the task or dead-letters the message."""
     read_claim(envelope.headers)
     try:
         message = decode_task(envelope, ACCEPT, LIMITS)
@@ -100,7 +100,7 @@ def take_message(envelope: Envelope) -> None:
 
 
 def redis_message(data: bytes) -> None:
-    """A message off a list of Redis, and one that is put back there."""
+    """Parse a message from a Redis list, and one that is requeued there."""
     take_message(unpack(data, "q").envelope)
     try:
         read_entry(data)
@@ -110,7 +110,7 @@ def redis_message(data: bytes) -> None:
 
 
 def redis_replies(data: bytes) -> None:
-    """What comes from Redis, or from whatever answers at its port."""
+    """Parse replies from Redis, or from any other server on its port."""
     pieces = [data[: len(data) // 2], data[len(data) // 2 :]]
     replies = Replies(SimpleNamespace(recv=lambda most: pieces.pop(0) if pieces else b""))
     with contextlib.suppress(*LINK_ERRORS):
@@ -122,7 +122,7 @@ def redis_replies(data: bytes) -> None:
 
 
 class Socket:
-    """In place of py-amqp's transport: what came is there at once, in two pieces; what is written goes nowhere."""
+    """A fake py-amqp transport that returns ``data`` in two pieces and discards writes."""
 
     connected = True
     sock = None
@@ -144,7 +144,7 @@ class Socket:
 
 
 def amqp_frames(data: bytes) -> None:
-    """What a broker sends on an open connection: deliveries to a consumer of ours, and py-amqp's ordinary methods."""
+    """Parse frames on an open connection: deliveries to our consumer, and the methods that py-amqp handles."""
     connection = Connection("nowhere")
     connection.transport = Socket(data)
     connection.frame_writer = lambda *frame: None
@@ -158,7 +158,7 @@ def amqp_frames(data: bytes) -> None:
         receive=lambda delivery: take_message(delivery.envelope),
     )
     connection.sinks[CHANNEL, CONSUMER] = _QueueSink(channel, source, "q")
-    with contextlib.suppress(AMQPError, OSError):  # which a source takes for a lost connection
+    with contextlib.suppress(AMQPError, OSError):  # a source treats these as a lost connection
         while True:
             connection.drain_events(timeout=0)
 
@@ -168,7 +168,7 @@ def _frame(kind: int, payload: bytes, channel: int = CHANNEL) -> bytes:
 
 
 def _frames(envelope: Envelope, consumer: bytes = CONSUMER) -> bytes:
-    """``envelope`` as RabbitMQ delivers it."""
+    """Return the frames in which RabbitMQ would deliver ``envelope``."""
     message = stock_message(envelope)
     method = struct.pack(">HHB", 60, 60, len(consumer)) + consumer + struct.pack(">QB", 7, 0) + b"\x00\x01q"
     header = struct.pack(">HHQ", 60, 0, len(message.body)) + message._serialize_properties()
@@ -179,7 +179,7 @@ def _frames(envelope: Envelope, consumer: bytes = CONSUMER) -> bytes:
 
 
 def ini_file(data: bytes) -> None:
-    """An INI file, whole: its text, its names, its values."""
+    """Load an INI file, which checks its syntax, names and values."""
     with tempfile.TemporaryFile(dir="/dev/shm", buffering=0) as file:
         file.write(data)
         try:
@@ -188,11 +188,11 @@ def ini_file(data: bytes) -> None:
             assert all(exc.problems)
 
 
-# --- what nodes and clients tell each other --------------------------------------------------------------------------
+# --- messages between nodes and clients ------------------------------------------------------------------------------
 
 
 def control_command(data: bytes) -> None:
-    """A remote-control message: whom it is for, the command's arguments, its reply. The command itself is not run."""
+    """Parse a remote-control message, check its destination and arguments, and encode a reply, without running it."""
     try:
         command = decode_command(Envelope(data, "application/json", "utf-8", {"clock": 7, "expires": 0}, {}), ACCEPT)
         is_for(NODE, command)
@@ -208,8 +208,8 @@ def control_command(data: bytes) -> None:
     encode_reply(NODE, answer, command, 8)
 
 
-def told_by_others(data: bytes) -> None:
-    """An event of another node, and a result that another worker has stored."""
+def events_and_results(data: bytes) -> None:
+    """Parse an event from another node, and a result stored by another worker."""
     for read in (decode_node_event, decode_meta):
         with contextlib.suppress(MalformedMessage, ResultsError):
             read(decode(data, "application/json", "utf-8", ACCEPT))
@@ -229,7 +229,7 @@ EVIL_PICKLE = pickle.dumps(_Payload())
 
 
 def _envelopes() -> list[Envelope]:
-    """One good message of each kind, and those that are made to run something when they are decoded."""
+    """Return a valid message of each kind, and malicious ones that attack the decoder."""
     message = TaskMessage(
         "an-id", "shop.add", (1, "two"), {"x": [3.0, None]}, eta=AT, expires=AT, time_limit=9, reply_to="r", chain=[{}]
     )
@@ -283,16 +283,16 @@ rate = 1/s
 
 
 class _Sent(bytearray):
-    """What a client gets."""
+    """A fake stream writer that collects the response."""
 
     write = bytearray.extend
 
     async def drain(self) -> None:
-        """It reads at once."""
+        """Return immediately: the client never applies backpressure."""
 
 
 def http_requests(data: bytes) -> None:
-    """Each gets an answer, or ends the connection, and none is answered by a fault of ours."""
+    """Check that each request gets a response or closes the connection, and that none causes a 500."""
     supervisor: Any = SimpleNamespace(workers=(), told=Report(), turned_at=time.monotonic(), exits=0)
     site = Site(Overview(supervisor, Totals()), Access(Address("127.0.0.1", 80), lambda: _TOKEN), lambda: None)
     sent: Any = _Sent()
@@ -383,5 +383,5 @@ TARGETS: Mapping[str, Target] = {
         (b"\n", b"[", b"]", b" = ", b"\n  ", b"999999999999", b"\0", b"\xff", b"%(x)s", b"1h"),
     ),
     "control_command": Target(control_command, _commands(), _TEXTS),
-    "told_by_others": Target(told_by_others, _documents(), _TEXTS),
+    "events_and_results": Target(events_and_results, _documents(), _TEXTS),
 }

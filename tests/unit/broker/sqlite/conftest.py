@@ -1,4 +1,4 @@
-"""What tests of the embedded broker share: a queue file, and a consumer of its queue ``celery``."""
+"""Fixtures for the embedded broker: a queue file, and a consumer of its queue ``celery``."""
 
 from __future__ import annotations
 
