@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from tests.support import rabbitmq as rabbitmq_support
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitMQ, free_port
 from tests.support.scene import OpenScene, Scene, counted
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 CUTS = 5
 LOAD = 600  # tasks sent before each cut: more than run until the next, so that none comes when all is done

@@ -12,8 +12,8 @@ from greenworker.broker.amqp.beat import AmqpBeatStore
 from greenworker.settings import load_settings
 from tests.support.clocks import FakeClock
 from tests.support.greenproc import run_patched
+from tests.support.programs import load_program
 from tests.support.scene import waiting_on
-from tests.support.stretches import STRETCHES, shares
 
 COUNT = 2_000
 
@@ -38,23 +38,4 @@ def test_the_progress_of_all_is_sent_a_few_times_and_not_with_every_hundred(rabb
 
 @pytest.mark.timing
 def test_others_run_while_thousands_are_due(redis_url: str) -> None:
-    program = """
-from greenworker import App
-from greenworker.beat.scheduler import Scheduler, beat_store
-from greenworker.settings import load_settings
-from tests.support.clocks import FakeClock
-
-clock = FakeClock()
-app = App("shop", settings=load_settings(environ={"GREENWORKER_BROKER_URL": sys.argv[1]}), clock=clock)
-for number in range(4_000):
-    app.schedule(f"report {number}", "shop.report", 10)
-scheduler = Scheduler(app, beat_store(app, create=True), clock)
-scheduler._turn()
-clock.advance(10)
-scheduler._send = lambda ticks: sent.extend(ticks) or True  # that waits for the broker, and so gives turns anyway
-sent = []
-with took("turn"):
-    scheduler._turn()
-assert len(sent) == 4_000
-"""
-    assert shares(run_patched("gevent", STRETCHES + program, redis_url))["turn"] < 0.4
+    assert float(run_patched("gevent", load_program("beat_many/many_due"), redis_url)) < 0.4

@@ -10,6 +10,7 @@ from greenworker.broker.sqlite.database import BATCH_BYTES
 from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.scene import BROKERS, OpenScene, Scene
 
 SIZE = 200_000
@@ -55,26 +56,11 @@ def test_only_as_many_are_taken_as_have_room_also_if_they_come_suddenly(
             assert most_at_once(scene, small) > 2 * FIT
 
 
-SMALL = """
-import resource
-import time
-resource.setrlimit(resource.RLIMIT_AS, (350_000_000, 350_000_000))
-from greenworker import App
-from tests.support.journal import note
-app = App("small")
-
-@app.task(name="small.takes", ignore_result=True)
-def takes(text):
-    time.sleep(0.02)
-    note(event="end")
-"""
-
-
 @pytest.mark.full
 @pytest.mark.parametrize("broker", BROKERS)
 def test_a_worker_with_350_megabytes_runs_300_tasks_of_one_megabyte(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, app="small:app")
-    (scene.folder / "small.py").write_text(SMALL)
+    (scene.folder / "small.py").write_text(load_program("large_messages/small"))
     ids = [task_id for _ in range(30) for task_id in scene.send("small.takes", "x" * 1_000_000, count=10)]
     with scene.worker() as worker:
         scene.wait_notes(300, *ids, timeout=50)
@@ -84,16 +70,7 @@ def test_a_worker_with_350_megabytes_runs_300_tasks_of_one_megabyte(open_scene: 
 
 def test_the_least_limit_of_memory_counts() -> None:
     """The default follows what is left for the process, by whichever limit that is the least."""
-    said = run_patched(
-        "threads",
-        """
-import resource
-from greenworker.base.memory import bytes_left
-before = bytes_left()
-resource.setrlimit(resource.RLIMIT_AS, (1_000_000_000, 1_000_000_000))
-print(before > 1_000_000_000 > bytes_left() > 500_000_000)
-""",
-    )
+    said = run_patched("threads", load_program("large_messages/memory_limit"))
     assert said.endswith("True\n")
 
 

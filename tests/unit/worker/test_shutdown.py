@@ -18,7 +18,7 @@ from tests.support.execution import make_request
 WAIT = 10.0
 
 
-class Bench:
+class ShutdownBench:
     """Plays the consumer and the dispatcher; the ledger is the real one."""
 
     def __init__(self, timeout: float, acked_timeout: float | None = None) -> None:
@@ -89,14 +89,14 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_nothing_runs() -> None:
-    bench = Bench(WAIT)
+    bench = ShutdownBench(WAIT)
     bench.shutdown.ask(End.WARM)
     assert bench.wait() == ["close", "stop"]
     assert (bench.shutdown.begun, bench.shutdown.put_back, bench.steps_closed) == (True, 0, 1)
 
 
 def test_warm_waits_for_what_runs() -> None:
-    bench = Bench(WAIT)
+    bench = ShutdownBench(WAIT)
     request = bench.receive("one")
     bench.shutdown.ask(End.WARM)
     assert bench.closed.wait(WAIT)
@@ -107,7 +107,7 @@ def test_warm_waits_for_what_runs() -> None:
 
 
 def test_it_says_for_how_many_tasks_it_waits_and_how_not_to(caplog: pytest.LogCaptureFixture) -> None:
-    bench = Bench(30.0)
+    bench = ShutdownBench(30.0)
     requests = [bench.receive("one"), bench.receive("two"), bench.receive("three")]
     requests[0].stage = requests[1].stage = Stage.RUNNING
     bench.shutdown.ask(End.WARM)
@@ -118,7 +118,7 @@ def test_it_says_for_how_many_tasks_it_waits_and_how_not_to(caplog: pytest.LogCa
 
 
 def test_warm_waits_for_what_the_loop_takes_before_it_closes() -> None:
-    bench = Bench(WAIT)
+    bench = ShutdownBench(WAIT)
     closing = threading.Event()
     bench.on_close = closing.set
     bench.shutdown.ask(End.WARM)
@@ -132,7 +132,7 @@ def test_warm_waits_for_what_the_loop_takes_before_it_closes() -> None:
 
 
 def test_tasks_that_would_be_lost_get_more_time(caplog: pytest.LogCaptureFixture) -> None:
-    bench = Bench(0.01, acked_timeout=3_600.0)
+    bench = ShutdownBench(0.01, acked_timeout=3_600.0)
     acked, other = bench.receive("acked"), bench.receive("other")
     acked.stage = other.stage = Stage.RUNNING
     acked.delivery.ack()
@@ -150,7 +150,7 @@ def test_tasks_that_would_be_lost_get_more_time(caplog: pytest.LogCaptureFixture
 
 def test_a_task_that_blocks_the_loop_expires_by_its_own_timeout() -> None:
     """Only the guardian has received the signals: the shutdown's own thread never runs."""
-    bench = Bench(0.0, acked_timeout=3_600.0)
+    bench = ShutdownBench(0.0, acked_timeout=3_600.0)
     shutdown, acked, other = bench.shutdown, bench.receive("acked"), bench.receive("other")
     acked.stage = other.stage = Stage.RUNNING
     acked.delivery.ack()
@@ -165,7 +165,7 @@ def test_a_task_that_blocks_the_loop_expires_by_its_own_timeout() -> None:
 
 
 def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
-    bench = Bench(0.01, acked_timeout=3_600.0)
+    bench = ShutdownBench(0.01, acked_timeout=3_600.0)
     request = bench.receive("acked")
     request.stage = Stage.RUNNING
     request.delivery.ack()
@@ -182,7 +182,7 @@ def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
 def test_cold_waits_for_what_the_loop_takes_before_it_closes(running: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A task kept it from running, or it had many messages to hand out; the last may be on its way to another queue."""
     monkeypatch.setattr(module, "SETTLE_TIMEOUT", WAIT)
-    bench = Bench(1_000.0)
+    bench = ShutdownBench(1_000.0)
     bench.on_close = lambda: None
     if running:
         request = bench.receive("one")
@@ -198,14 +198,14 @@ def test_cold_waits_for_what_the_loop_takes_before_it_closes(running: bool, monk
 
 def test_loop_that_does_not_close_is_not_waited_for() -> None:
     """A task that keeps it from running, or a step that hangs."""
-    bench = Bench(0.05)
+    bench = ShutdownBench(0.05)
     bench.on_close = lambda: None
     bench.shutdown.ask(End.WARM)
     assert bench.wait() == ["close", "stop"]
 
 
 def test_what_outlives_the_timeout_is_put_back() -> None:
-    bench = Bench(0.05)
+    bench = ShutdownBench(0.05)
     requests = [bench.receive("one"), bench.receive("two")]
     bench.on_put_back = lambda: [bench.ledger.remove(request) for request in requests] and None
     bench.shutdown.ask(End.WARM)
@@ -214,7 +214,7 @@ def test_what_outlives_the_timeout_is_put_back() -> None:
 
 
 def test_what_swallows_its_interruption_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
-    bench = Bench(0.0)
+    bench = ShutdownBench(0.0)
     request = bench.receive("one")
     bench.on_abandon = lambda: bench.ledger.remove(request)
     bench.shutdown.ask(End.WARM)
@@ -223,7 +223,7 @@ def test_what_swallows_its_interruption_is_abandoned(caplog: pytest.LogCaptureFi
 
 
 def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixture) -> None:
-    bench = Bench(0.0)
+    bench = ShutdownBench(0.0)
     bench.on_put_back = lambda: bench.receive("its result is not stored yet") and None
     bench.receive("one")
     bench.shutdown.ask(End.WARM)
@@ -233,7 +233,7 @@ def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixt
 
 
 def test_cold_waits_for_nothing() -> None:
-    bench = Bench(1_000.0)
+    bench = ShutdownBench(1_000.0)
     request = bench.receive("one")
     bench.on_put_back = lambda: bench.ledger.remove(request)
     bench.shutdown.ask(End.COLD)
@@ -241,7 +241,7 @@ def test_cold_waits_for_nothing() -> None:
 
 
 def test_cold_ends_a_warm_one() -> None:
-    bench = Bench(1_000.0)
+    bench = ShutdownBench(1_000.0)
     request = bench.receive("one")
     bench.on_put_back = lambda: bench.ledger.remove(request)
     bench.shutdown.ask(End.WARM)
@@ -254,7 +254,7 @@ def test_cold_ends_a_warm_one() -> None:
 def test_loop_is_stopped_even_if_putting_back_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     failures: list[object] = []
     monkeypatch.setattr(threading, "excepthook", failures.append)
-    bench = Bench(0.0)
+    bench = ShutdownBench(0.0)
     bench.receive("one")
 
     def broken() -> None:
@@ -266,7 +266,7 @@ def test_loop_is_stopped_even_if_putting_back_fails(monkeypatch: pytest.MonkeyPa
 
 
 def test_guardian_is_told_how_long_it_may_take() -> None:
-    bench = Bench(30.0)
+    bench = ShutdownBench(30.0)
     bench.shutdown.ask(End.WARM)
     bench.shutdown.ask(End.COLD)
     assert bench.allowed == [30.0 + HANG_TIMEOUT, HANG_TIMEOUT]
