@@ -1,3 +1,3 @@
-"""Celery's wire formats: bytes and dicts in, dataclasses out, and back. No I/O, no clock."""
+"""Encoders and decoders for Celery's wire formats. This package does no I/O."""
 
 from __future__ import annotations

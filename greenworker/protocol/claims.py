@@ -1,6 +1,6 @@
-"""The header that says which project a task belongs to, where several projects may share a broker.
+"""The header that names a task's project, for brokers that several projects share.
 
-Its text is ``CODE PROJECT``: a digest of the code that the sender knows as the task, and the project's name.
+Its value is ``CODE PROJECT``: a digest of the task's code as the sender knows it, and the project's name.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import Any
 from greenworker.base.records import record
 
 CLAIM_HEADER = "x-greenworker-project"
-NO_CODE = "-"  # the sender has no code for the task, only its name and arguments
-MOST_BYTES = 5_000  # a path has up to 4,096
+NO_CODE = "-"  # the sender has only the task's name and arguments, not its code
+MOST_BYTES = 5_000  # a path can be up to 4,096 bytes long
 
 
 @record
 class Claim:
-    """The task is one of ``project``."""
+    """A sender's claim that a task belongs to ``project``."""
 
     project: str
     code: str
@@ -27,7 +27,7 @@ class Claim:
 
 
 def read_claim(headers: Mapping[str, Any]) -> Claim | None:
-    """The claim in a message's headers; None if there is none that can be read."""
+    """Return the claim in a message's headers, or None if it is missing or invalid."""
     text = headers.get(CLAIM_HEADER)
     if not isinstance(text, str) or len(text) > MOST_BYTES or "\0" in text:
         return None

@@ -1,7 +1,7 @@
-"""Compression of message bodies, both ways, by kombu's names. What one message unpacks to is bounded.
+"""Compression and bounded decompression of message bodies, using kombu's names for the formats.
 
-kombu's own decoders unpack without a bound (1 MB of zeros' worth of zlib is 1 GB), so only its names and its encoders'
-choices are used here. Its ``gzip`` is zlib's format; real gzip is understood too.
+kombu's own decompressors have no size limit (1 MB of zlib can expand to 1 GB), so they are not used. What kombu calls
+``gzip`` is really the zlib format; both zlib and real gzip are accepted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol.display import bounded_text, shown
 
-HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # imported where a message is packed by it: 0.4 MB
+HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # takes 0.4 MB, so it is imported on first use
 
 GZIP, BZIP2, LZMA, ZSTD = "application/x-gzip", "application/x-bz2", "application/x-lzma", "application/zstd"
 
@@ -58,14 +58,14 @@ _ENCODERS: Mapping[str, Callable[[bytes], bytes]] = {GZIP: zlib.compress, BZIP2:
 
 
 def can_pack(content_type: str) -> bool:
-    """Whether ``compress`` knows it."""
+    """Return whether ``compress`` supports this content type."""
     return content_type in _ENCODERS or (content_type == ZSTD and HAS_ZSTD)
 
 
 def compress(body: bytes, name: str) -> tuple[bytes, str]:
-    """``body`` compressed, and the content type for its ``compression`` header.
+    """Compress ``body`` and return it with the content type for its ``compression`` header.
 
-    ``name`` is a name or a content type of kombu's. Raises EncodeError for one that is unknown or not installed.
+    ``name`` is one of kombu's names or content types. Raise EncodeError if it is unknown or not installed.
     """
     content_type = _CONTENT_TYPES.get(name, name)
     if content_type == ZSTD and HAS_ZSTD:
@@ -74,14 +74,14 @@ def compress(body: bytes, name: str) -> tuple[bytes, str]:
         return zstandard.ZstdCompressor().compress(body), ZSTD
     encoder = _ENCODERS.get(content_type)
     if encoder is None:
-        raise EncodeError(f"compression {bounded_text(name, 80)!r}: {_available()}")
+        raise EncodeError(f"compression {bounded_text(name, 80)!r}: {_not_available()}")
     return encoder(body), content_type
 
 
 def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
-    """``body`` unpacked, at most ``max_bytes`` of it. ``name`` is the ``compression`` header.
+    """Decompress ``body``. ``name`` is the value of its ``compression`` header.
 
-    Raises MalformedMessage for an unknown compression, for bytes that are none of it, and where more would come out.
+    Raise MalformedMessage if the format is unknown, the data is corrupt, or the output would exceed ``max_bytes``.
     """
     if isinstance(name, bytes):
         name = name.decode("ascii", "replace")
@@ -94,16 +94,16 @@ def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
         return _decompress_zstd(body, max_bytes)
     make_stream = _STREAMS.get(content_type)
     if make_stream is None:
-        raise MalformedMessage(f"compression {bounded_text(name, 80)!r}: {_available()}")
+        raise MalformedMessage(f"compression {bounded_text(name, 80)!r}: {_not_available()}")
     stream = make_stream()
     try:
         data = stream.decompress(body, min(max_bytes + 1, sys.maxsize))
     except (zlib.error, lzma.LZMAError, OSError, EOFError, ValueError, MemoryError) as exc:
-        raise _broken(content_type, body, str(exc)) from None
+        raise _corrupt(content_type, body, str(exc)) from None
     if len(data) > max_bytes:
         raise _too_large(content_type, max_bytes)
     if not stream.eof or stream.unused_data:
-        raise _broken(content_type, body, "bytes after its end" if stream.eof else "it ends too early")
+        raise _corrupt(content_type, body, "it has trailing data" if stream.eof else "it is truncated")
     return data
 
 
@@ -118,22 +118,22 @@ def _decompress_zstd(body: bytes, max_bytes: int) -> bytes:
             if data.tell() > max_bytes:
                 raise _too_large(ZSTD, max_bytes)
     except (zstandard.ZstdError, MemoryError) as exc:
-        raise _broken(ZSTD, body, str(exc)) from None
+        raise _corrupt(ZSTD, body, str(exc)) from None
     return data.getvalue()
 
 
 def _too_large(content_type: str, max_bytes: int) -> MalformedMessage:
     return MalformedMessage(
         f"body: expected at most {max_bytes} bytes ([worker] max_body_bytes), "
-        f"but it is {content_type} and unpacks to more"
+        f"but it is {content_type} and decompresses to more"
     )
 
 
-def _broken(content_type: str, body: bytes, why: str) -> MalformedMessage:
-    return MalformedMessage(f"compression {content_type}: the body is not in this format: {why}; got {shown(body)}")
+def _corrupt(content_type: str, body: bytes, reason: str) -> MalformedMessage:
+    return MalformedMessage(f"compression {content_type}: the body is not in this format: {reason}; got {shown(body)}")
 
 
-def _available() -> str:
+def _not_available() -> str:
     names = sorted({*_CONTENT_TYPES} if HAS_ZSTD else {*_CONTENT_TYPES} - {"zstd", "zstandard"})
     hint = "" if HAS_ZSTD else "; zstd needs the package zstandard"
     return f"not available here, expected one of {', '.join(names)}{hint}"

@@ -1,6 +1,6 @@
-"""What operators have told all nodes, as text: it is kept on the broker for nodes that start later.
+"""Persisted control state: broadcast commands that are stored on the broker as text, for nodes that start later.
 
-An order is a remote-control command. Of those about the same subject, such as one queue, the last one counts.
+Each command has a subject, such as one queue. The latest command for a subject wins.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Any
 
 from greenworker.base.records import record
 
-QUEUE, RATE, TIME = "queue", "rate of", "time of"  # what a subject is, before its name
+QUEUE, RATE, TIME = "queue", "rate of", "time of"  # prefixes of subjects
 
-# Commands that are kept, with what they are about, and the argument that names it.
-_KEPT = {
+# The commands that are persisted, each with the prefix of its subject and the argument that names the subject.
+_PERSISTED = {
     "pause": (QUEUE, "queue"),
     "resume": (QUEUE, "queue"),
     "rate_limit": (RATE, "task_name"),
@@ -24,13 +24,13 @@ _KEPT = {
 
 
 def now() -> str:
-    """The present as text, in UTC. A later one is the greater text."""
+    """Return the current UTC time as a string that sorts chronologically."""
     return datetime.now(UTC).isoformat(timespec="milliseconds")
 
 
 @record
 class Order:
-    """All nodes were told ``command`` with ``arguments``, ``at`` this time (see ``now``)."""
+    """A remote-control command that was broadcast to all nodes. ``at`` is a timestamp from ``now``."""
 
     command: str
     arguments: Mapping[str, Any]
@@ -41,30 +41,30 @@ class Order:
 
     @property
     def subject(self) -> str:
-        """What it is about."""
-        kind, argument = _KEPT[self.command]
+        """The queue or task limit that the command applies to."""
+        kind, argument = _PERSISTED[self.command]
         return f"{kind} {self.arguments[argument]}"
 
     @classmethod
     def parse(cls, text: str) -> Order:
-        """The order whose ``str()`` is ``text``. Raises ValueError."""
+        """Parse the output of ``str()``. Raise ValueError if it is invalid."""
         at, _, call = text.partition(" ")
         try:
             command, arguments = json.loads(call)
-            found = ordered_by(command, arguments, at)
+            parsed = ordered_by(command, arguments, at)
         except (TypeError, AttributeError, RecursionError) as exc:
             raise ValueError(f"expected [command, arguments]: {exc}") from exc
-        if found is None:
-            raise ValueError(f"expected one of {', '.join(_KEPT)}, and what it is about; got {call:.200}")
-        return found
+        if parsed is None:
+            raise ValueError(f"expected one of {', '.join(_PERSISTED)} with a queue or task name; got {call:.200}")
+        return parsed
 
 
 def ordered_by(command: str, arguments: Mapping[str, Any], at: str = "") -> Order | None:
-    """The order that a remote-control command is, by default of now; None if it is none that is kept."""
-    _, argument = _KEPT.get(command, ("", ""))
+    """Return the persisted form of a command, or None if it is not persisted. ``at`` defaults to the current time."""
+    _, argument = _PERSISTED.get(command, ("", ""))
     return Order(command, dict(arguments), at or now()) if isinstance(arguments.get(argument), str) else None
 
 
 def last_orders(texts: Iterable[str]) -> list[Order]:
-    """The last order about each subject. Raises ValueError for a text that is none."""
+    """Parse ``texts`` and return the latest command for each subject. Raise ValueError if one is invalid."""
     return list({each.subject: each for each in sorted(map(Order.parse, texts), key=lambda each: each.at)}.values())

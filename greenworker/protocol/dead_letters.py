@@ -1,7 +1,7 @@
-"""Dead letters: the message that goes to a dead-letter queue is what came, unchanged, with headers that say why it is
-there. Read again, it says how often it was there before, and becomes the message that is sent once more.
+"""The format of dead letters: the original message, unchanged, plus headers that say why it was dead-lettered.
 
-Its history travels in one header, as JSON, so that every broker carries it and a second burial adds to it.
+A dead letter can be turned back into the original message and requeued. Its history then travels in a single JSON
+header, which every broker can carry and which grows if the message is dead-lettered again.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ KIND_HEADER = "x-greenworker-kind"
 QUEUE_HEADER = "x-greenworker-queue"
 AT_HEADER = "x-greenworker-at"
 HOSTNAME_HEADER = "x-greenworker-hostname"
-TRIES_HEADER = "x-greenworker-tries"  # how often its task was begun
-WAS_PREFIX = "x-greenworker-was-"  # of headers that hold what was disarmed
-CUT_HEADER = "x-greenworker-cut"  # names of headers that were too large to go with ours
-BODY = "the body"  # in CUT_HEADER, for a letter whose body was too large
+TRIES_HEADER = "x-greenworker-tries"  # how many times the task was started
+WAS_PREFIX = "x-greenworker-was-"  # prefix of the headers that preserve neutralized fields
+CUT_HEADER = "x-greenworker-cut"  # names of the headers that were dropped to make room for ours
+BODY = "the body"  # listed in CUT_HEADER if the body was too large
 HISTORY_HEADER = "x-greenworker-history"
-MAX_HISTORY = 10  # burials that are remembered, the latest ones
+MAX_HISTORY = 10  # only this many of the latest records are kept
 
 MALFORMED, UNSIGNED, UNKNOWN, REJECTED, CRASHED = "malformed", "unsigned", "unknown", "rejected", "crashed"
-FOREIGN = "foreign"  # the kind of a letter that no greenworker buried
+FOREIGN = "foreign"  # the kind of a message that something other than greenworker dead-lettered
 
 MAX_REASON_CHARS = 1000
-MAX_HEADERS_CHARS = 64 * 1024  # RabbitMQ takes a header section only in one frame, 128 KiB by default
+MAX_HEADERS_CHARS = 64 * 1024  # RabbitMQ requires all headers to fit in one frame, 128 KiB by default
 
-#: What would act on the message again instead of describing it, so each is kept under a name that nobody acts on:
-#: the broker would drop it from the queue when its expiration is over, refuse another user's id (and close the
-#: channel), and route copies to the queues in CC and BCC.
-_DISARMED_PROPERTIES = ("expiration", "user_id")
-_DISARMED_HEADERS = ("CC", "BCC")
-_OF_THE_DELIVERY = ("delivery_tag", "delivery_info")
+# Fields that the broker would act on again, so they are moved to headers with WAS_PREFIX. It would drop the message at
+# its expiration, reject another user's id (and close the channel), and route copies to the queues in CC and BCC.
+_NEUTRALIZED_PROPERTIES = ("expiration", "user_id")
+_NEUTRALIZED_HEADERS = ("CC", "BCC")
+_DELIVERY_PROPERTIES = ("delivery_tag", "delivery_info")
 
-_OF_THE_BURIAL = frozenset({REASON_HEADER, KIND_HEADER, QUEUE_HEADER, AT_HEADER, HOSTNAME_HEADER, TRIES_HEADER})
-_NOT_REVIVED = _OF_THE_BURIAL | BROKER_HEADERS | {SENT_AGAIN, RETURNED}  # for it is new work
+_DEATH_HEADERS = frozenset({REASON_HEADER, KIND_HEADER, QUEUE_HEADER, AT_HEADER, HOSTNAME_HEADER, TRIES_HEADER})
+# Dropped on requeue, because the message then counts as new work.
+_DROPPED_ON_REQUEUE = _DEATH_HEADERS | BROKER_HEADERS | {SENT_AGAIN, RETURNED}
 
 
 def dead_letter(
@@ -57,20 +57,20 @@ def dead_letter(
     hostname: str | None = None,
     tries: int = 0,
 ) -> Envelope:
-    """``envelope`` for the dead-letter queue: its body untouched, and headers that say why it is there.
+    """Return ``envelope`` as a dead letter: the same body, plus headers that say why it was dead-lettered.
 
-    ``queue`` is where it came from, ``kind`` malformed, unknown, rejected or another word to sort by, ``at`` aware UTC,
-    ``tries`` how often its task was begun. Always persistent, whatever it was before. Never raises, whatever its
-    headers hold.
+    ``queue`` is the queue it came from, ``kind`` a category such as malformed, unknown or rejected, ``at`` an aware UTC
+    time, and ``tries`` how many times its task was started. The result is always persistent. Never raises, whatever the
+    headers contain.
     """
-    headers, disarmed = _small_enough(envelope.headers), {}
-    for name in _DISARMED_HEADERS:
+    headers, neutralized = _fit_headers(envelope.headers), {}
+    for name in _NEUTRALIZED_HEADERS:
         if name in headers:
-            disarmed[f"{WAS_PREFIX}{name.lower()}"] = headers.pop(name)
-    properties = {name: value for name, value in envelope.properties.items() if name not in _OF_THE_DELIVERY}
-    for name in _DISARMED_PROPERTIES:
+            neutralized[f"{WAS_PREFIX}{name.lower()}"] = headers.pop(name)
+    properties = {name: value for name, value in envelope.properties.items() if name not in _DELIVERY_PROPERTIES}
+    for name in _NEUTRALIZED_PROPERTIES:
         if properties.get(name) is not None:
-            disarmed[f"{WAS_PREFIX}{name}"] = properties[name]
+            neutralized[f"{WAS_PREFIX}{name}"] = properties[name]
         properties.pop(name, None)
     ours = {
         REASON_HEADER: bounded_text(reason, MAX_REASON_CHARS),
@@ -80,11 +80,11 @@ def dead_letter(
         HOSTNAME_HEADER: hostname,
         TRIES_HEADER: tries,
     }
-    return replace(envelope, headers={**headers, **disarmed, **ours}, properties={**properties, "delivery_mode": 2})
+    return replace(envelope, headers={**headers, **neutralized, **ours}, properties={**properties, "delivery_mode": 2})
 
 
 def without_body(letter: Envelope) -> Envelope:
-    """``letter`` for a broker that does not take so large a message: all but its body, whose size the reason tells."""
+    """Return ``letter`` without its body, for a broker that rejects it as too large. The reason records the size."""
     headers = letter.headers
     reason = f"{headers[REASON_HEADER]} (its body of {len(letter.body)} bytes was too large for the dead-letter queue)"
     cut = ", ".join(name for name in (headers.get(CUT_HEADER), BODY) if name)
@@ -92,12 +92,12 @@ def without_body(letter: Envelope) -> Envelope:
 
 
 def has_body(letter: Envelope) -> bool:
-    """Whether ``letter`` has the body that it came with, so that it can be sent again."""
+    """Return whether ``letter`` still has its original body, so that it can be requeued."""
     return BODY not in str(letter.headers.get(CUT_HEADER)).split(", ")
 
 
-def _small_enough(headers: Mapping[str, Any]) -> dict[str, Any]:
-    """The headers, without the largest ones where all of them and ours might not fit into one frame."""
+def _fit_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of ``headers``, dropping the largest ones until the rest and ours are sure to fit in one frame."""
     sizes = {name: len(str(name)) + _size(value) for name, value in headers.items()}
     total = sum(sizes.values())
     kept, cut = dict(headers), list[str]()
@@ -115,13 +115,13 @@ def _small_enough(headers: Mapping[str, Any]) -> dict[str, Any]:
 def _size(value: Any) -> int:
     try:
         return len(value) if isinstance(value, (str, bytes)) else len(repr(value))
-    except (RecursionError, ValueError):  # nested too deep, or a number of thousands of digits
+    except (RecursionError, ValueError):  # nested too deeply, or an integer with thousands of digits
         return MAX_HEADERS_CHARS
 
 
 @record
 class Burial:
-    """Why, from which queue, when (ISO 8601), by which node, and after how many tries a message was buried."""
+    """One dead-lettering of a message: why, from which queue, when (ISO 8601), by which node, after how many tries."""
 
     kind: str
     reason: str
@@ -133,9 +133,9 @@ class Burial:
 
 @record
 class Buried:
-    """A dead letter: its task's id (or one made of its body), the task's name if it has one, its burials, latest first.
+    """A summary of a dead letter.
 
-    ``retries`` is the message's own count.
+    ``id`` is the task id, or a digest of the body if there is none. ``deaths`` has the latest record first.
     """
 
     id: str
@@ -144,16 +144,16 @@ class Buried:
 
     @property
     def burial(self) -> Burial:
-        """The latest."""
+        """The latest record."""
         return self.burials[0]
 
 
 def read_buried(envelope: Envelope, queue: str) -> Buried:
-    """What is to be known of a letter in the dead-letter queue of ``queue``. Never raises, whatever it holds."""
+    """Summarize a message from the dead-letter queue of ``queue``. Never raises, whatever the message contains."""
     headers = envelope.headers
-    burial = Burial(
+    death = Burial(
         kind=_text(headers.get(KIND_HEADER)) or FOREIGN,
-        reason=_text(headers.get(REASON_HEADER)) or _text(headers.get("x-first-death-reason")) or "not said",
+        reason=_text(headers.get(REASON_HEADER)) or _text(headers.get("x-first-death-reason")) or "no reason given",
         queue=_text(headers.get(QUEUE_HEADER)) or _text(headers.get("x-first-death-queue")) or queue,
         at=_text(headers.get(AT_HEADER)),
         hostname=_text(headers.get(HOSTNAME_HEADER)),
@@ -165,21 +165,22 @@ def read_buried(envelope: Envelope, queue: str) -> Buried:
             message = decode_task(envelope, ("json",))  # protocol 1 has both in the body
             task_id, task = message.id, message.task
         except MalformedMessage:
-            pass  # which is why it is here
-    return Buried(task_id or _made_up_id(envelope), task, [burial, *_history(headers)])
+            pass  # probably why it was dead-lettered
+    return Buried(task_id or _fallback_id(envelope), task, [death, *_history(headers)])
 
 
-def revived(envelope: Envelope, buried: Buried, sent_at: datetime) -> Envelope:
-    """The message that it was before it was buried, with its history in a header, sent at ``sent_at`` (aware UTC).
+def revived(envelope: Envelope, info: Buried, sent_at: datetime) -> Envelope:
+    """Turn a dead letter back into the original message, with its history in a header.
 
-    By its time workers know it for new work, though they may have finished with its id a moment ago. An ``expiration``
-    does not come back: it would let the broker drop the message. ``expires`` counts as before.
+    ``sent_at`` (aware UTC) becomes its timestamp, so workers treat it as new work even if they have just finished a
+    message with the same id. ``expiration`` is not restored, because it would let the broker drop the message.
+    ``expires`` still applies.
     """
-    history = json.dumps([asdict(burial) for burial in buried.burials[:MAX_HISTORY]])
+    history = json.dumps([asdict(death) for death in info.burials[:MAX_HISTORY]])
     kept = {
         name: value
         for name, value in envelope.headers.items()
-        if name not in _NOT_REVIVED and not name.startswith(WAS_PREFIX)
+        if name not in _DROPPED_ON_REQUEUE and not name.startswith(WAS_PREFIX)
     }
     properties = {**envelope.properties, "timestamp": int(sent_at.timestamp())}
     return replace(envelope, headers={**kept, HISTORY_HEADER: history}, properties=properties)
@@ -188,13 +189,13 @@ def revived(envelope: Envelope, buried: Buried, sent_at: datetime) -> Envelope:
 def _history(headers: Mapping[str, Any]) -> list[Burial]:
     try:
         return [Burial(**each) for each in json.loads(headers[HISTORY_HEADER])]
-    except (KeyError, TypeError, ValueError, RecursionError):  # none, or not ours
+    except (KeyError, TypeError, ValueError, RecursionError):  # missing, or not written by greenworker
         return []
 
 
-def _made_up_id(envelope: Envelope) -> str:
+def _fallback_id(envelope: Envelope) -> str:
     body = envelope.body.encode("utf-8", "replace") if isinstance(envelope.body, str) else envelope.body
-    import hashlib  # 0.6 MB, which most workers can do without
+    import hashlib  # takes 0.6 MB, and most workers never need it
 
     return _text(envelope.properties.get("correlation_id")) or hashlib.sha256(body).hexdigest()[:32]
 

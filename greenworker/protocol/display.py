@@ -1,7 +1,7 @@
-"""A repr for people that is bounded in length and depth, whatever it is given: for argsrepr, errors and logs.
+"""A repr that is bounded in length and depth for any value. Used for argsrepr, error messages and logs.
 
-Strings keep Python's own escapes, unlike in Celery's saferepr: a line break in a task's arguments must not start a new
-line in a log.
+Unlike in Celery's saferepr, strings keep Python's escapes: a newline in a task's arguments must not start a new line in
+the log.
 """
 
 from __future__ import annotations
@@ -12,62 +12,64 @@ from collections.abc import Iterable
 from dataclasses import fields, is_dataclass
 from typing import Any
 
-MAX_REPR_CHARS = 1024  # as Celery's argsrepr
-MAX_TEXT_CHARS = 10_000  # of what an exception says
-MAX_REPR_LEVELS = 3  # containers within containers, as Celery's task_repr_maxlevels
+MAX_REPR_CHARS = 1024  # same as Celery's argsrepr
+MAX_TEXT_CHARS = 10_000  # for an exception's message
+MAX_REPR_LEVELS = 3  # levels of nested containers, same as Celery's task_repr_maxlevels
 
-_REPR_OF_EXCEPTIONS: Any = BaseException.__repr__
-_ARGUMENTS: Any = BaseException.args
+_EXCEPTION_REPR: Any = BaseException.__repr__
+_EXCEPTION_ARGS: Any = BaseException.args
 _OFTEN_EMPTY = frozenset({tuple, list, dict})
-_PLAIN = frozenset({type(None), bool, float, complex})
+_SCALARS = frozenset({type(None), bool, float, complex})
 
 
 def bounded_repr(value: Any, max_chars: int = MAX_REPR_CHARS) -> str:
-    """The repr of ``value``, cut with ``...`` after ``max_chars`` characters and below MAX_REPR_LEVELS containers.
+    """Return the repr of ``value``, truncated with ``...`` beyond ``max_chars`` and MAX_REPR_LEVELS.
 
-    Closing brackets of what was cut are added, so the text may be some more characters long. Never raises.
+    Open brackets are still closed, so the result can be a few characters longer. Never raises.
     """
-    if value is None or (type(value) in _OFTEN_EMPTY and not value):  # what most tasks are called with, and return
+    if value is None or (type(value) in _OFTEN_EMPTY and not value):  # the most common arguments and results
         return repr(value)
-    writer = _Writer(max_chars)
+    writer = _ReprWriter(max_chars)
     writer.write(value, MAX_REPR_LEVELS)
     return "".join(writer.pieces)
 
 
 def shown(value: Any) -> str:
-    """``value`` for an error message: its type and the beginning of its repr."""
+    """Return the start of the repr of ``value`` and its type, for an error message."""
     return f"{bounded_repr(value, 80)} ({type(value).__name__})" if value is not None else "nothing"
 
 
 def text_of(value: object) -> str:
-    """``str(value)``, whatever its class does. Never raises."""
+    """Return ``str(value)``, or a placeholder if that raises."""
     try:
         return str(value)
-    except (Exception, SystemExit) as exc:  # a str is anyone's code, as a repr is
+    except (Exception, SystemExit) as exc:  # __str__ is user code
         return f"<{type(value).__name__}, its str raised {type(exc).__name__}>"
 
 
 def bounded_text(text: str, max_chars: int) -> str:
-    """``text``, cut with ``...`` to ``max_chars`` characters."""
+    """Return ``text``, truncated with ``...`` to ``max_chars`` characters."""
     return text if len(text) <= max_chars else text[: max(0, max_chars - 3)] + "..."
 
 
 def arguments_of(exc: BaseException) -> tuple[Any, ...]:
-    """Its ``args``, also if its class has made a property of them."""
-    return tuple(_ARGUMENTS.__get__(exc))
+    """Return the real ``args`` of ``exc``, even if its class overrides them with a property."""
+    return tuple(_EXCEPTION_ARGS.__get__(exc))
 
 
 def shortened(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
-    """``text``; of a longer one the beginning and the end, with what was left out between them."""
+    """Return ``text``. If it is too long, replace its middle with a note of how much was omitted."""
     if len(text) <= max_chars:
         return text
     end = max_chars // 5
-    left_out = len(text) - max_chars
-    return f"{text[: max_chars - end]}... [{left_out:,} characters are left out here] ...{text[-end:]}"
+    omitted = len(text) - max_chars
+    return f"{text[: max_chars - end]}... [{omitted:,} characters omitted] ...{text[-end:]}"
 
 
-class _Writer:
-    """Collects pieces until ``left`` characters are used up; then one ``...``, and closing brackets."""
+class _ReprWriter:
+    """Collects output until ``left`` characters are used up. After that it adds only one ``...`` and closing
+    brackets.
+    """
 
     __slots__ = ("cut", "left", "pieces")
 
@@ -78,28 +80,28 @@ class _Writer:
 
     def write(self, value: Any, levels: int) -> None:
         kind = type(value)
-        if kind in _PLAIN:
+        if kind in _SCALARS:
             self._put(repr(value))
         elif kind is int:
             self._put(_int_repr(value))
         elif isinstance(value, (str, bytes, bytearray)):
-            self._put(repr(value[: self.left + 1]))  # cut first: the repr of a huge body is never made
+            self._put(repr(value[: self.left + 1]))  # slice first, to avoid the repr of a huge value
         elif isinstance(value, dict):
             self._dict(value, levels)
         elif isinstance(value, (list, tuple, set, frozenset)):
             self._sequence(value, levels)
-        elif isinstance(value, BaseException) and kind.__repr__ is _REPR_OF_EXCEPTIONS:
+        elif isinstance(value, BaseException) and kind.__repr__ is _EXCEPTION_REPR:
             self._call(kind.__name__, [("", arg) for arg in arguments_of(value)], levels)
         elif isinstance(value, deque):
             self._call(kind.__name__, [("", [*itertools.islice(value, self.left)])], levels)
-        elif is_dataclass(value) and _has_made_repr(kind):
+        elif is_dataclass(value) and _has_generated_repr(kind):
             named = [(f"{each.name}=", getattr(value, each.name, None)) for each in fields(value) if each.repr]
             self._call(kind.__qualname__, named, levels)
         else:
             self._put(_object_repr(value))
 
     def _call(self, name: str, arguments: Iterable[tuple[str, Any]], levels: int) -> None:
-        """What a value was made with: it may be much, and its own repr would write all of it."""
+        """Write ``name(arguments)``, in place of an object's own repr, which would include all of a large argument."""
         self._put(f"{name}(")
         for number, (keyword, argument) in enumerate(arguments):
             if not self._separate(number):
@@ -134,7 +136,7 @@ class _Writer:
         self.pieces.append(closing)
 
     def _separate(self, number: int) -> bool:
-        """Write what stands before item ``number``; False if no room is left for it."""
+        """Write the separator before item ``number``. Return False if there is no space left for the item."""
         if self.left <= 0:
             self._cut(", ..." if number else "...")
             return False
@@ -166,10 +168,10 @@ def _brackets(value: Iterable[Any]) -> tuple[str, str]:
     return ("{", "}") if type(value) is set else (f"{type(value).__name__}({{", "})")
 
 
-def _has_made_repr(kind: Any) -> bool:
-    """Whether the repr of this dataclass is the one that ``dataclass`` writes."""
-    made = getattr(kind.__repr__, "__wrapped__", None)
-    return made is not None and made.__code__.co_filename == "<string>"
+def _has_generated_repr(kind: Any) -> bool:
+    """Return whether this dataclass uses the repr that ``dataclass`` generated."""
+    generated = getattr(kind.__repr__, "__wrapped__", None)
+    return generated is not None and generated.__code__.co_filename == "<string>"
 
 
 def _int_repr(value: int) -> str:
@@ -182,5 +184,5 @@ def _int_repr(value: int) -> str:
 def _object_repr(value: Any) -> str:
     try:
         return repr(value)
-    except (Exception, SystemExit) as exc:  # a repr is anyone's code; the text that is made here must not depend on it
+    except (Exception, SystemExit) as exc:  # __repr__ is user code
         return f"<{type(value).__name__}, its repr raised {type(exc).__name__}>"

@@ -1,11 +1,12 @@
-"""Events that workers and clients send about themselves and their tasks, in Celery's format: one, or a list of them.
+"""Monitoring events of workers, clients and tasks, in Celery's format.
 
-Source of the format: celery.events.event and celery.events.dispatcher, and for events of nodes celery.worker.heartbeat
-and celery.worker.consumer.gossip, of Celery 5.7. An event ``worker-heartbeat`` has
-the routing key ``worker.heartbeat``; several of one group (``task``) travel as a list with the key ``task.multi``.
+The format follows celery.events.event and celery.events.dispatcher of Celery 5.7, and for node events
+celery.worker.heartbeat and celery.worker.consumer.gossip. A ``worker-heartbeat`` event has the routing key
+``worker.heartbeat``. Several events of one group (``task``) are sent as a list with the key ``task.multi``.
 
-An event waits as text: its JSON up to what all events of a sender share, which is added when they are sent. The text is
-written field by field: json.dumps of a mapping takes four times as long, and every task has three events.
+A buffered event is an unfinished JSON string: the fields that all events of a sender share are appended when it is
+sent. Task events are formatted field by field, because json.dumps of a dict takes four times as long and every task has
+three events.
 """
 
 from __future__ import annotations
@@ -24,45 +25,45 @@ from greenworker.protocol.fields import MAX_CLOCK, required_text, wrong
 from greenworker.protocol.message import Envelope, TaskMessage
 
 EXCHANGE = "celeryev"
-OF_NODES = "worker-"
-LONGEST_INTERVAL = 86_400.0  # seconds between two heartbeats
+NODE_EVENT_PREFIX = "worker-"
+MAX_INTERVAL = 86_400.0  # seconds between two heartbeats
 MAX_NAME_BYTES = 255
 
 Event = dict[str, Any]
-EncodedEvent = str  # an event on its way out: the beginning of its JSON, which its type opens
+EncodedEvent = str  # the unfinished JSON of an outgoing event, starting with its type
 
 _OPENING = '{"type":"'
-_OF_TASK = f"{_OPENING}task-"
+_TASK_OPENING = f"{_OPENING}task-"
 
 _to_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 
 def encode_event(kind: str, fields: Mapping[str, Any]) -> EncodedEvent:
-    """Any event, which happens now unless ``fields`` have another ``timestamp``. ``kind`` is its type.
+    """Encode an event of type ``kind``. Its ``timestamp`` is the current time unless ``fields`` has one.
 
-    Raises TypeError, ValueError or RecursionError for what JSON cannot hold.
+    Raise TypeError, ValueError or RecursionError if a field is not JSON-serializable.
     """
     return _to_json({"type": kind, "timestamp": time()} | dict(fields) | {"type": kind})[:-1]
 
 
 def is_of_task(event: EncodedEvent) -> bool:
-    """Whether it is of the group "task"."""
-    return event.startswith(_OF_TASK)
+    """Return whether the event belongs to the group "task"."""
+    return event.startswith(_TASK_OPENING)
 
 
 def encode_events(events: Sequence[EncodedEvent], hostname: str, pid: int, clock: int) -> tuple[str, Envelope]:
-    """Routing key and message of events of one group. ``clock`` is the logical time of the first, each has its own."""
+    """Return the routing key and message for events of one group. Their logical clocks count up from ``clock``."""
     shared = f',"hostname":{_quoted(hostname)},"pid":{pid},"utcoffset":{_utc_offset()!r},"clock":'
     texts = [f"{event}{shared}{at}}}" for at, event in enumerate(events, clock)]
-    kind, alone = _kind(events[0]), len(texts) == 1
+    kind, single = _kind(events[0]), len(texts) == 1
     envelope = Envelope(
-        texts[0] if alone else f"[{','.join(texts)}]",
+        texts[0] if single else f"[{','.join(texts)}]",
         "application/json",
         "utf-8",
         {"hostname": hostname},
         {"delivery_mode": 1},
     )
-    return kind.replace("-", ".") if alone else f"{kind.partition('-')[0]}.multi", envelope
+    return kind.replace("-", ".") if single else f"{kind.partition('-')[0]}.multi", envelope
 
 
 def _kind(event: EncodedEvent) -> str:
@@ -70,16 +71,16 @@ def _kind(event: EncodedEvent) -> str:
 
 
 def _utc_offset() -> float:
-    """What Celery sends as ``utcoffset``: hours that this machine's local time is behind UTC."""
+    """Return Celery's ``utcoffset``: the number of hours that local time is behind UTC."""
     return (altzone if localtime().tm_isdst else timezone) / 3600
 
 
-# --- the events of a task. The first three, which every task has, write times as whole numbers with an exponent: a
-# fraction takes twice as long.
+# --- Task events. The first three occur for every task, so they format times as integers with an exponent: formatting a
+# float takes twice as long.
 
 
 def task_received(message: TaskMessage) -> EncodedEvent:
-    """A worker has taken ``message``."""
+    """Encode the event that a worker received ``message``."""
     args, kwargs = message.argsrepr, message.kwargsrepr
     return (
         f'{{"type":"task-received","timestamp":{time_ns()}e-9,'
@@ -92,12 +93,12 @@ def task_received(message: TaskMessage) -> EncodedEvent:
 
 
 def task_started(task_id: str) -> EncodedEvent:
-    """Its body is about to run."""
+    """Encode the event that a task is about to run."""
     return f'{{"type":"task-started","timestamp":{time_ns()}e-9,"uuid":{_quoted(task_id)}'
 
 
 def task_succeeded(task_id: str, result: Any, runtime: float) -> EncodedEvent:
-    """It returned ``result``, after ``runtime`` seconds."""
+    """Encode the event that a task returned ``result`` after ``runtime`` seconds."""
     return (
         f'{{"type":"task-succeeded","timestamp":{time_ns()}e-9,"uuid":{_quoted(task_id)},'
         f'"result":{_quoted(bounded_repr(result))},"runtime":{int(runtime * 1e6)}e-6'
@@ -105,27 +106,27 @@ def task_succeeded(task_id: str, result: Any, runtime: float) -> EncodedEvent:
 
 
 def task_failed(task_id: str, exception: BaseException | None, traceback: str) -> EncodedEvent:
-    """It raised ``exception``."""
-    return _raised("task-failed", task_id, exception, traceback)
+    """Encode the event that a task raised ``exception``."""
+    return _exception_event("task-failed", task_id, exception, traceback)
 
 
 def task_retried(task_id: str, exception: BaseException | None, traceback: str) -> EncodedEvent:
-    """It will be tried again, because of ``exception``."""
-    return _raised("task-retried", task_id, exception, traceback)
+    """Encode the event that a task will be retried because of ``exception``."""
+    return _exception_event("task-retried", task_id, exception, traceback)
 
 
 def task_revoked(task_id: str, *, terminated: bool, expired: bool) -> EncodedEvent:
-    """It is not wanted any more."""
+    """Encode the event that a task was revoked or has expired."""
     fields = {"uuid": task_id, "terminated": terminated, "signum": None, "expired": expired}
     return encode_event("task-revoked", fields)
 
 
 def task_rejected(task_id: str, *, requeue: bool) -> EncodedEvent:
-    """Its message was refused, for good or to come again."""
+    """Encode the event that a task's message was rejected, with or without a requeue."""
     return encode_event("task-rejected", {"uuid": task_id, "requeue": requeue})
 
 
-def _raised(kind: str, task_id: str, exception: BaseException | None, traceback: str) -> EncodedEvent:
+def _exception_event(kind: str, task_id: str, exception: BaseException | None, traceback: str) -> EncodedEvent:
     return encode_event(kind, {"uuid": task_id, "exception": bounded_repr(exception), "traceback": traceback})
 
 
@@ -133,16 +134,16 @@ def _or_null(text: str | None) -> str:
     return "null" if text is None else _quoted(text)
 
 
-def _iso(moment: datetime | None) -> str:
-    return "null" if moment is None else f'"{moment.isoformat()}"'
+def _iso(when: datetime | None) -> str:
+    return "null" if when is None else f'"{when.isoformat()}"'
 
 
-# --- events of nodes about themselves, read strictly: a table of nodes or an election is fed with them.
+# --- Node events. They are validated strictly, because cluster membership and elections depend on them.
 
 
 @record
 class NodeEvent:
-    """``kind`` is the type, such as ``worker-heartbeat``; ``interval`` the seconds between heartbeats, if it says."""
+    """A node's event about itself. ``kind`` is its type, ``interval`` the seconds between heartbeats, if given."""
 
     kind: str
     hostname: str
@@ -153,21 +154,21 @@ class NodeEvent:
 
     @property
     def process(self) -> str:
-        """The node's process, as elections name it: one that was started again is another."""
+        """The id of the node's process in elections. It changes when the node restarts."""
         return f"{self.hostname}.{self.pid}"
 
     def text(self, name: str) -> str:
-        """A field that must be there. Raises MalformedMessage."""
+        """Return a required text field. Raise MalformedMessage if it is missing or invalid."""
         return required_text(self.fields.get(name), name, MAX_NAME_BYTES)
 
 
 def decode_node_event(payload: Any) -> NodeEvent:
-    """The event that a decoded message holds. Raises MalformedMessage for anything else."""
+    """Validate a decoded payload and return its event. Raise MalformedMessage if it is not a node event."""
     if not isinstance(payload, dict):
         raise wrong("event", "an object", payload)
     kind = required_text(payload.get("type"), "type", MAX_NAME_BYTES)
-    if not kind.startswith(OF_NODES):
-        raise wrong("type", f"{OF_NODES}...", kind)
+    if not kind.startswith(NODE_EVENT_PREFIX):
+        raise wrong("type", f"{NODE_EVENT_PREFIX}...", kind)
     return NodeEvent(
         kind=kind,
         hostname=required_text(payload.get("hostname"), "hostname", MAX_NAME_BYTES),
@@ -179,7 +180,7 @@ def decode_node_event(payload: Any) -> NodeEvent:
 
 
 def _count(payload: Mapping[str, Any], name: str) -> int:
-    value = payload.get(name) or 0  # old nodes send neither
+    value = payload.get(name) or 0  # old nodes send neither pid nor clock
     if type(value) is not int or not 0 <= value <= MAX_CLOCK:
         raise wrong(name, "a whole number", value)
     return value
@@ -190,4 +191,4 @@ def _interval(value: Any) -> float | None:
         return None
     if type(value) not in (int, float) or not math.isfinite(value) or value <= 0:
         raise wrong("freq", "a number of seconds above 0", value)
-    return min(float(value), LONGEST_INTERVAL)
+    return min(float(value), MAX_INTERVAL)

@@ -1,6 +1,7 @@
-"""Reads one field of a task message, or says what was expected there and what came.
+"""Validators for single fields of a task message.
 
-A field comes from a header (where it may be bytes: AMQP has no text type) or from a body of protocol 1.
+Each returns the normalized value, or raises MalformedMessage with the expected and the actual value. A field comes from
+a protocol 1 body or from a header, where text may arrive as bytes because AMQP has no text type.
 """
 
 from __future__ import annotations
@@ -13,22 +14,22 @@ from uuid import UUID
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.display import shown
 
-MAX_ID_BYTES = 255  # an AMQP correlation id holds no more, and replies carry the task id there
-MAX_RECEIVED_ID_BYTES = 4_096  # other brokers carry longer ids; a worker remembers thousands of them
-MAX_WHOLE_NUMBER = 2**31 - 1  # what every broker and database can keep
-MAX_CLOCK = 2**53  # what JSON's readers agree on; a greater logical clock would be with all nodes for ever
+MAX_ID_BYTES = 255  # the limit of an AMQP correlation id, which carries the task id in replies
+MAX_RECEIVED_ID_BYTES = 4_096  # other brokers allow longer ids, but a worker keeps thousands of them in memory
+MAX_WHOLE_NUMBER = 2**31 - 1  # fits every broker and database
+MAX_CLOCK = 2**53  # the largest integer that is safe in JSON; a larger logical clock would stick on all nodes forever
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 MAX_SECONDS = 1_000_000_000  # thirty years
-_EARLIEST_EXPIRY = 1_000_000_000  # September 2001, in seconds since 1970
-# Celery's clients send what they are given as an id, and its workers take it for text.
+_EARLIEST_EXPIRY = 1_000_000_000  # September 2001, as a Unix timestamp
+# Celery's clients send ids of whatever type they are given, and its workers treat them as text.
 _IDS = frozenset({"id", "task_id", "root_id", "parent_id", "group", "group_id", "correlation_id"})
-_FOR_PEOPLE = frozenset({"argsrepr", "kwargsrepr", "traceback"})  # arguments and errors may have any text in them
+_DISPLAY_ONLY = frozenset({"argsrepr", "kwargsrepr", "traceback"})  # arguments and errors can contain any text
 
 
 def text(value: Any, name: str) -> str | None:
-    """Text or None. Text that cannot be written as UTF-8 is refused here, before a log or a database meets it.
+    """Return text or None. Reject text that is not valid UTF-8, before it reaches a log or a database.
 
-    Where it is only for people, it is escaped instead. An id may also be a UUID or a number.
+    In display-only fields, invalid characters are escaped instead. An id may also be a UUID or an integer.
     """
     if value is None:
         return None
@@ -38,13 +39,13 @@ def text(value: Any, name: str) -> str | None:
         try:
             value.encode()
         except UnicodeEncodeError:
-            if name in _FOR_PEOPLE:
+            if name in _DISPLAY_ONLY:
                 return value.encode(errors="backslashreplace").decode()
             raise wrong(name, "text without lone surrogates", value) from None
         return value
     if isinstance(value, bytes):
         try:
-            return value.decode(errors="backslashreplace" if name in _FOR_PEOPLE else "strict")
+            return value.decode(errors="backslashreplace" if name in _DISPLAY_ONLY else "strict")
         except UnicodeDecodeError:
             raise wrong(name, "text in UTF-8", value) from None
     if name in _IDS and (isinstance(value, UUID) or type(value) is int):
@@ -53,13 +54,14 @@ def text(value: Any, name: str) -> str | None:
 
 
 def required_text(value: Any, name: str, max_bytes: int | None = None) -> str:
-    """Text that is not empty and, where ``max_bytes`` is given, not longer.
+    """Return non-empty text of at most ``max_bytes``, if given.
 
-    It names something, and stands in logs and on terminals: a line break or an escape sequence in it would be obeyed.
+    Control characters are rejected: such fields are names that appear in logs and on terminals, where a newline or an
+    escape sequence would take effect.
     """
     found = text(value, name)
     if not found:
-        raise wrong(name, "text that is not empty", value)
+        raise wrong(name, "non-empty text", value)
     if not found.isprintable() and _CONTROL.search(found):
         raise wrong(name, "text without control characters", value)
     if max_bytes is not None and len(found.encode()) > max_bytes:
@@ -68,42 +70,42 @@ def required_text(value: Any, name: str, max_bytes: int | None = None) -> str:
 
 
 def whole_number(value: Any, name: str) -> int | None:
-    """A whole number from 0 to MAX_WHOLE_NUMBER, or None. True and False are none."""
+    """Return None or an integer from 0 to MAX_WHOLE_NUMBER. Booleans are rejected."""
     if value is None or (type(value) is int and 0 <= value <= MAX_WHOLE_NUMBER):
         return value
     raise wrong(name, f"a whole number from 0 to {MAX_WHOLE_NUMBER}", value)
 
 
 def priority_of(value: Any) -> int | None:
-    """A priority as kombu reads it for Redis: whatever ``int`` accepts, else none. Brokers clamp it to their range."""
+    """Return a priority as kombu parses it for Redis: anything ``int`` accepts, otherwise None. Brokers clamp it."""
     try:
         return None if value is None else max(-MAX_WHOLE_NUMBER, min(int(value), MAX_WHOLE_NUMBER))
     except (TypeError, ValueError, OverflowError):
-        return None  # the message has been delivered, so its priority is no reason to refuse it
+        return None  # the message is already delivered, so a bad priority is no reason to reject it
 
 
 def flag(value: Any, name: str) -> bool | None:
-    """True, False or None."""
+    """Return True, False or None."""
     if value is None or value is True or value is False:
         return value
     raise wrong(name, "true or false", value)
 
 
 def point_in_time(value: Any, name: str) -> datetime | None:
-    """An ISO 8601 date, or a datetime where the serializer has them, as aware UTC; one without a zone is UTC."""
+    """Return an ISO 8601 string or a datetime as an aware UTC datetime. A naive value is taken as UTC."""
     if value is None:
         return None
     try:
-        moment = value if isinstance(value, datetime) else datetime.fromisoformat(text(value, name) or "")
-        return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+        parsed = value if isinstance(value, datetime) else datetime.fromisoformat(text(value, name) or "")
+        return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
     except (ValueError, OverflowError):
         raise wrong(name, "an ISO 8601 date", value) from None
 
 
 def expiry(value: Any, name: str) -> datetime | None:
-    """As ``point_in_time``; also a number, as old clients send it: seconds since 1970.
+    """Like ``point_in_time``, but also accept a Unix timestamp, as old clients send.
 
-    Small numbers are refused: they can only be meant as seconds from the time of sending, which no message tells.
+    Small numbers are rejected: they can only mean seconds after sending, and the message does not say when that was.
     """
     if type(value) not in (int, float):
         return point_in_time(value, name)
@@ -116,7 +118,7 @@ def expiry(value: Any, name: str) -> datetime | None:
 
 
 def time_limits(value: Any) -> tuple[float | None, float | None]:
-    """Celery's ``timelimit``: ``[hard, soft]``, each seconds, or null or 0 for none."""
+    """Parse Celery's ``timelimit``: ``[hard, soft]`` in seconds, where null or 0 means no limit."""
     if value is None:
         return None, None
     if not isinstance(value, (list, tuple)) or len(value) != 2:
@@ -128,7 +130,7 @@ def time_limits(value: Any) -> tuple[float | None, float | None]:
 
 
 def sequence(value: Any, name: str) -> list[Any] | None:
-    """A list or None; a tuple becomes a list."""
+    """Return a list or None. A tuple is converted to a list."""
     if value is None or isinstance(value, list):
         return value
     if isinstance(value, tuple):
@@ -137,19 +139,19 @@ def sequence(value: Any, name: str) -> list[Any] | None:
 
 
 def signatures(value: Any, name: str) -> list[Any] | None:
-    """A list of task signatures or None; a signature alone becomes a list."""
+    """Return a list of task signatures or None. A single signature is wrapped in a list."""
     return [value] if isinstance(value, dict) else sequence(value, name)
 
 
 def mapping(value: Any, name: str) -> dict[str, Any] | None:
-    """A mapping or None."""
+    """Return a dict or None."""
     if value is None or isinstance(value, dict):
         return value
     raise wrong(name, "a mapping", value)
 
 
 def keyword_arguments(value: Any) -> dict[str, Any]:
-    """A task's kwargs: a mapping whose keys are text; None is empty."""
+    """Return a task's kwargs, whose keys must be strings. None becomes an empty dict."""
     found = mapping(value, "kwargs")
     if not found:
         return {}
@@ -160,7 +162,7 @@ def keyword_arguments(value: Any) -> dict[str, Any]:
 
 
 def wrong(name: str, expected: str, value: Any, what: str = "") -> MalformedMessage:
-    """The error for field ``name`` (``what`` of it): what was expected, what came."""
+    """Return the error for an invalid field. ``what`` names the offending part of it, such as "a key"."""
     return MalformedMessage(f"{name}: expected {expected}, got {what + ' ' if what else ''}{shown(value)}")
 
 

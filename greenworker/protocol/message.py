@@ -1,11 +1,13 @@
-"""A task's message: the Envelope that brokers carry, the TaskMessage that it stands for, and the ways between the two.
+"""Task messages: the Envelope that brokers carry, the decoded TaskMessage, and the conversions between them.
 
-The rules this file keeps: what is wrong with a message is a MalformedMessage with a reason that a person can act on,
-never another exception; headers that are not the protocol's come through, so that a message that is sent again (a
-retry, a parked ETA) loses nothing; and the work one message can cause is bounded.
+Rules:
 
-Formats: Celery's task protocol 1 (one mapping in the body) and 2 (headers, and ``[args, kwargs, embed]`` in the body),
-as celery.app.amqp of Celery 5.7 writes them.
+* An invalid message raises MalformedMessage with an actionable reason, never any other exception.
+* Custom headers are preserved, so a message that is republished (a retry, a parked ETA) loses nothing.
+* The work that one message can cause is bounded.
+
+The formats are Celery's task protocol 1 (one mapping in the body) and 2 (headers, and ``[args, kwargs, embed]`` in the
+body), as celery.app.amqp of Celery 5.7 writes them.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ from greenworker.protocol.serialization import (
 MAX_BODY_BYTES = 128 * 1024 * 1024
 MAX_HEADERS = 1000
 
-#: Headers that the protocol itself uses; all others are the sender's own.
+# Headers that the protocol defines. All others are the sender's custom headers.
 PROTOCOL_HEADERS = frozenset(
     {
         "lang",
@@ -76,9 +78,9 @@ PROTOCOL_HEADERS = frozenset(
         "compression",
     }
 )
-#: Headers that brokers add or act on. Sent again they would say something untrue. With CC and BCC (RabbitMQ's
-#: sender-selected distribution) a copy would go to other queues. And RabbitMQ drops, without a word, what waits in a
-#: delay queue and has the x-death of an earlier wait there: it takes that for a circle of dead letters.
+# Headers that brokers add or act on, and that must not be republished. They would be out of date, and CC and BCC
+# (RabbitMQ's sender-selected distribution) would route copies to other queues. RabbitMQ also silently drops a message
+# in a delay queue if it has an x-death from an earlier stay there, which looks like a dead-letter cycle.
 BROKER_HEADERS = frozenset(
     {
         "x-death",
@@ -94,7 +96,7 @@ BROKER_HEADERS = frozenset(
         "BCC",
     }
 )
-_NOT_THE_SENDERS = PROTOCOL_HEADERS | BROKER_HEADERS
+_RESERVED_HEADERS = PROTOCOL_HEADERS | BROKER_HEADERS
 
 _NO_TASK = (
     "expected the header 'task' with the task's name (protocol 2), or a body that is a mapping with 'task' (protocol 1)"
@@ -103,9 +105,9 @@ _NO_TASK = (
 
 @dataclass(slots=True)
 class Envelope:
-    """A message as a broker carries it. ``properties`` have kombu's names: correlation_id, reply_to, priority, ...
+    """A message as a broker carries it. ``properties`` use kombu's names: correlation_id, reply_to, priority, ...
 
-    Nobody changes one: a frozen class would see to that, and take 1 us more for each message.
+    Treat it as immutable. A frozen dataclass would enforce that, but cost 1 us more per message.
     """
 
     body: bytes | str
@@ -116,7 +118,7 @@ class Envelope:
 
 
 class HasLimits(Protocol):
-    """The section [worker] of the settings, which this layer does not know."""
+    """The [worker] section of the settings, which this layer cannot import."""
 
     @property
     def max_body_bytes(self) -> int: ...
@@ -130,7 +132,7 @@ class HasLimits(Protocol):
 
 @record
 class Limits:
-    """What a message may have at most: bytes of its body (unpacked too), headers, levels of nesting in its body."""
+    """Limits on a message: body size (also after decompression), number of headers, and nesting depth of the body."""
 
     max_body_bytes: int = MAX_BODY_BYTES
     max_headers: int = MAX_HEADERS
@@ -138,26 +140,26 @@ class Limits:
 
     @classmethod
     def of(cls, worker: HasLimits) -> Limits:
-        """What the settings say in their section [worker]."""
+        """Return the limits that the [worker] settings define."""
         return cls(worker.max_body_bytes, worker.max_headers, worker.max_depth)
 
 
 DEFAULT_LIMITS = Limits()
-_ANY_SIZE = Limits(sys.maxsize, sys.maxsize, sys.maxsize)  # for what was found to be within the limits before
+_NO_LIMITS = Limits(sys.maxsize, sys.maxsize, sys.maxsize)  # for messages whose limits were already checked
 
 
 @dataclass(slots=True)
 class TaskMessage:
-    """One call of a task. To send it again: ``encode_task(dataclasses.replace(message, retries=..., eta=...))``."""
+    """One call of a task. To republish it: ``encode_task(dataclasses.replace(message, retries=..., eta=...))``."""
 
     id: str
     task: str
     args: list[Any] | tuple[Any, ...] = ()
     kwargs: dict[str, Any] = field(default_factory=dict)
     retries: int = 0
-    eta: datetime | None = None  # aware UTC, as is expires
+    eta: datetime | None = None  # aware UTC, like expires
     expires: datetime | None = None
-    time_limit: float | None = None  # seconds; None: what the task or the settings say
+    time_limit: float | None = None  # seconds; None: use the task's option or the settings
     soft_time_limit: float | None = None
     root_id: str | None = None
     parent_id: str | None = None
@@ -165,7 +167,7 @@ class TaskMessage:
     group_index: int | None = None
     origin: str | None = None
     shadow: str | None = None
-    ignore_result: bool | None = None  # None: what the task says
+    ignore_result: bool | None = None  # None: use the task's option
     reply_to: str | None = None
     correlation_id: str | None = None
     callbacks: list[Any] | None = None
@@ -174,7 +176,7 @@ class TaskMessage:
     chord: dict[str, Any] | None = None
     argsrepr: str | None = None
     kwargsrepr: str | None = None
-    headers: dict[str, Any] = field(default_factory=dict)  # the sender's own, without the protocol's and the broker's
+    headers: dict[str, Any] = field(default_factory=dict)  # custom headers only, not protocol or broker headers
     priority: int | None = None
     replaced_task_nesting: int = 0
     stamped_headers: list[Any] | None = None
@@ -182,20 +184,20 @@ class TaskMessage:
     protocol: int = 2
     content_type: str | None = None
     content_encoding: str | None = None
-    # The property ``timestamp`` as it came, if any: it tells a message that comes again from another one of its id.
+    # The raw ``timestamp`` property, if any. It distinguishes a redelivery from a new message with the same id.
     sent_at: Any = field(default=None, compare=False)
 
     @property
     def linked(self) -> bool:
-        """Whether anything follows the task: links, errbacks, the rest of a chain, a chord."""
+        """Whether the task has callbacks, errbacks, the rest of a chain, or a chord."""
         return bool(self.callbacks or self.errbacks or self.chain or self.chord)
 
 
 def decode_task(envelope: Envelope, accept: Collection[str], limits: Limits = DEFAULT_LIMITS) -> TaskMessage:
-    """What ``envelope`` asks for, be it of protocol 1 or 2 or of the hybrid that Celery 3.1 sent for a while.
+    """Decode a task message of protocol 1, protocol 2, or the hybrid that some Celery 3.1 releases sent.
 
-    ``accept`` has the serializers, by name or content type, that may be decoded. Raises MalformedMessage for everything
-    that is wrong, and nothing else.
+    ``accept`` lists the allowed serializers, by name or content type. Invalid input raises MalformedMessage, never any
+    other exception.
     """
     headers = envelope.headers
     if len(headers) > limits.max_headers:
@@ -203,22 +205,22 @@ def decode_task(envelope: Envelope, accept: Collection[str], limits: Limits = DE
     body = _decode_body(envelope, accept, limits)
     if "task" in headers:
         if isinstance(body, dict):
-            return _read({**body, **headers}, _call_of_protocol_1(body), envelope, 1)
+            return _read({**body, **headers}, _protocol_1_call(body), envelope, 1)
         if not isinstance(body, (list, tuple)) or len(body) != 3:
             raise wrong("body", "[args, kwargs, embed]", body)
         return _read(headers, body, envelope, 2)
     if isinstance(body, dict) and "task" in body:
-        return _read(body, _call_of_protocol_1(body), envelope, 1)
+        return _read(body, _protocol_1_call(body), envelope, 1)
     raise MalformedMessage(f"no task: {_NO_TASK}; got headers {bounded_repr(list(headers), 120)}, body {shown(body)}")
 
 
 def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
-    """What ``envelope`` asks for, which ``message`` was made of once. Its task may have changed the lists in that."""
-    return decode_task(envelope, {JSON, message.content_type or JSON}, _ANY_SIZE)
+    """Return a fresh copy of ``message``, decoded from its ``envelope``: the task may have mutated its arguments."""
+    return decode_task(envelope, {JSON, message.content_type or JSON}, _NO_LIMITS)
 
 
 def readable_part(envelope: Envelope) -> TaskMessage | None:
-    """What a malformed message tells of the task that somebody may wait for; None if not even its id can be read."""
+    """Salvage enough of a malformed message to report its failure. Return None if not even the task id is readable."""
     headers, properties = envelope.headers, envelope.properties
     try:
         task_id = required_text(headers.get("id") or properties.get("correlation_id"), "id", _max_id_bytes(envelope))
@@ -240,24 +242,26 @@ def encode_task(
     sent_at: datetime | None = None,
     limits: Limits | None = None,
 ) -> Envelope:
-    """The envelope that carries ``message``, in Celery's task protocol 2 or 1; ``message.protocol`` is not looked at.
+    """Encode ``message`` in Celery's task protocol 2 or 1. ``message.protocol`` is ignored.
 
-    Protocol 1 has no place for chain, root_id, parent_id, origin, ignore_result, shadow and stamps: they are left out.
-    Unlike Celery's, a message that expires has no ``expiration`` property: with it the broker would drop the message
-    silently, without it a worker sees it and stores the result REVOKED.
-    ``sent_at`` becomes the property ``timestamp``, in whole seconds, as AMQP has it.
-    Raises EncodeError for a value that cannot be encoded, for one that ``limits`` do not allow, and for a serializer or
-    compression that is not there.
+    Protocol 1 has no fields for chain, root_id, parent_id, origin, ignore_result, shadow and stamps, so it omits them.
+    ``sent_at`` becomes the ``timestamp`` property, in whole seconds as AMQP requires.
+
+    Unlike in Celery, an expiring message gets no ``expiration`` property. With it, the broker would drop the message
+    silently; without it, a worker sees the message and stores the state REVOKED.
+
+    Raise EncodeError if a value cannot be encoded or exceeds ``limits``, or if the serializer or compression is not
+    available.
     """
-    headers = _senders_own(message.headers)
+    headers = _custom_headers(message.headers)
     if protocol == 2:
-        headers |= _headers_of_protocol_2(message)
+        headers |= _protocol_2_headers(message)
         value: Any = (message.args, message.kwargs, embed(message))
     elif protocol == 1:
-        value = _body_of_protocol_1(message)
+        value = _protocol_1_body(message)
     else:
         raise EncodeError(f"task protocol: expected 1 or 2, got {shown(protocol)}")
-    body, content_type, content_encoding = encode_body(message, value, serializer, limits or _ANY_SIZE)
+    body, content_type, content_encoding = encode_body(message, value, serializer, limits or _NO_LIMITS)
     if compression:
         body, headers["compression"] = compressions.compress(body, compression)
     properties = {
@@ -272,20 +276,20 @@ def encode_task(
 
 
 def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limits) -> tuple[bytes, str, str]:
-    """``value``, the body of ``message``, encoded as by ``serialization.encode``.
+    """Encode ``value``, the body of ``message``, like ``serialization.encode``.
 
-    Raises EncodeError, also for what workers would refuse for its size: its sender can be told best. ``limits`` are
-    those of the sender's own settings.
+    Also raise EncodeError if it exceeds the sender's ``limits``: workers would reject the message, and an error in the
+    sender is more useful.
     """
-    most = limits.max_body_bytes
+    max_bytes = limits.max_body_bytes
     for each in (*message.args, *message.kwargs.values()):
-        if isinstance(each, (str, bytes)) and len(each) > most:  # to encode it would take seconds
+        if isinstance(each, (str, bytes)) and len(each) > max_bytes:  # fail fast: encoding it would take seconds
             raise _unsendable(message.task, _too_large(each, limits))
     encoded = body, content_type, _ = encode(value, serializer)
     try:
-        if len(body) > most:
+        if len(body) > max_bytes:
             raise _too_large(body, limits)
-        # Most bodies are so short, or have so few brackets, that they cannot be nested too deeply.
+        # Most bodies are too short, or have too few brackets, to exceed the depth limit.
         if content_type != JSON or (
             len(body) > limits.max_depth and body.count(b"[") + body.count(b"{") > limits.max_depth
         ):
@@ -296,15 +300,15 @@ def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limit
 
 
 def check_headers(task: str, envelope: Envelope, limits: Limits) -> None:
-    """Raises EncodeError if a message that is ready to be sent has more headers than workers take."""
+    """Raise EncodeError if an outgoing message has more headers than workers accept."""
     if len(envelope.headers) > limits.max_headers:
         raise _unsendable(task, _too_many_headers(envelope, limits))
 
 
 def _unsendable(task: str, exc: MalformedMessage) -> EncodeError:
     return EncodeError(
-        f"task {task} is not sent, for workers would refuse it: {exc.reason}. Send less, such as where the data is, or "
-        "raise that limit in the settings of workers and senders"
+        f"task {task} was not sent, because workers would refuse it: {exc.reason}. Send less data, such as a "
+        "reference to it, or raise the limit in the settings of both workers and senders"
     )
 
 
@@ -321,7 +325,7 @@ def _too_many_headers(envelope: Envelope, limits: Limits) -> MalformedMessage:
 
 
 def as_sent(envelope: Envelope) -> Envelope:
-    """A message as it came, to be put on a queue again: without the headers that brokers add or act on."""
+    """Return a received message without the headers that brokers add or act on, ready to be republished."""
     headers = envelope.headers
     if BROKER_HEADERS.isdisjoint(headers):
         return envelope
@@ -332,9 +336,9 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
     body = envelope.body
     if len(body) > limits.max_body_bytes:
         raise _too_large(body, limits)
-    packed = envelope.headers.get("compression")
-    if packed:
-        body = compressions.decompress(body, packed, limits.max_body_bytes)
+    compression = envelope.headers.get("compression")
+    if compression:
+        body = compressions.decompress(body, compression, limits.max_body_bytes)
     elif (
         quick_json is not None
         and len(body) <= limits.max_depth  # so it cannot be nested too deeply
@@ -348,24 +352,24 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
         try:
             return quick_json(body)
         except QUICK_REFUSALS:
-            pass  # ``decode`` reads what msgspec cannot, or says what is wrong
+            pass  # ``decode`` handles what msgspec cannot, or reports the error
     return decode(body, envelope.content_type, envelope.content_encoding, accept, limits.max_depth)
 
 
-def _senders_own(headers: Mapping[str, Any]) -> dict[str, Any]:
-    if _NOT_THE_SENDERS.issuperset(headers):  # the ordinary message, at a third of the time
+def _custom_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    if _RESERVED_HEADERS.issuperset(headers):  # fast path for the common case, three times as fast
         return {}
-    return {name: value for name, value in headers.items() if name not in _NOT_THE_SENDERS}
+    return {name: value for name, value in headers.items() if name not in _RESERVED_HEADERS}
 
 
-def _call_of_protocol_1(body: dict[str, Any]) -> tuple[Any, Any, Any]:
+def _protocol_1_call(body: dict[str, Any]) -> tuple[Any, Any, Any]:
     return body.get("args"), body.get("kwargs"), body
 
 
-_NO_LINKS = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}  # what Celery sends with most tasks
+_NO_LINKS = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}  # Celery's embed for most tasks
 _NO_TIME_LIMIT = [None, None]
 
-# What a message may say besides id, task and call, by the names of TaskMessage, and who reads it.
+# The optional fields, by their names in TaskMessage, each with its validator.
 _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("root_id", text),
     ("parent_id", text),
@@ -381,20 +385,20 @@ _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("stamped_headers", sequence),
     ("stamps", mapping),
 )
-_OF_PROPERTIES: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
+_OPTIONAL_PROPERTIES: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("reply_to", text),
     ("correlation_id", text),
 )
 
 
-def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, protocol: int) -> TaskMessage:
-    """The message whose fields are in ``found`` (headers of protocol 2, body of protocol 1).
+def _read(source: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, protocol: int) -> TaskMessage:
+    """Build a TaskMessage from ``source``: the headers in protocol 2, the body in protocol 1.
 
-    ``call`` is ``[args, kwargs, embed]``. An ordinary value is recognised here, and ``fields`` reads only the others:
-    that halves the time.
+    ``call`` is ``[args, kwargs, embed]``. Common values are checked inline and only the others go through the
+    validators in ``fields``, which halves the time.
     """
     args, kwargs, embed = call
-    get = found.get
+    get = source.get
     task_id, task = get("id"), get("task")
     if not (_is_plain(task_id) and len(task_id) <= MAX_ID_BYTES):
         task_id = required_text(task_id, "id", _max_id_bytes(envelope))
@@ -406,16 +410,16 @@ def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pro
         args if type(args) is list else sequence(args, "args") or [],
         keyword_arguments(kwargs) if kwargs or type(kwargs) is not dict else kwargs,
     )
-    # All others are set and not given, which takes half the time.
+    # Assigning the other fields takes half the time of passing them to the constructor.
     message.protocol = protocol
-    message.headers = _senders_own(envelope.headers)
+    message.headers = _custom_headers(envelope.headers)
     message.content_type, message.content_encoding = envelope.content_type, envelope.content_encoding
-    _read_optional(message, found, _OPTIONAL)
+    _read_optional(message, source, _OPTIONAL)
     ignored = get("ignore_result")
     message.ignore_result = ignored if ignored is None or type(ignored) is bool else flag(ignored, "ignore_result")
     if not message.stamps:
         message.stamps = None
-    if "taskset" in found:
+    if "taskset" in source:
         message.group = message.group or text(get("taskset"), "group")
     expires, limits = get("expires"), get("timelimit")
     if expires is not None:
@@ -423,11 +427,11 @@ def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pro
     if limits is not None and limits != _NO_TIME_LIMIT:
         message.time_limit, message.soft_time_limit = time_limits(limits)
     message.sent_at = envelope.properties.get("timestamp")
-    _read_optional(message, envelope.properties, _OF_PROPERTIES)
+    _read_optional(message, envelope.properties, _OPTIONAL_PROPERTIES)
     message.reply_to, message.correlation_id = message.reply_to or None, message.correlation_id or None
     priority = envelope.properties.get("priority")
     message.priority = priority if priority == 0 and type(priority) is int else priority_of(priority)
-    if embed != _NO_LINKS and (linked := mapping(embed, "embed")):  # what Celery sends with most tasks
+    if embed != _NO_LINKS and (linked := mapping(embed, "embed")):
         get = linked.get
         message.callbacks = signatures(get("callbacks"), "callbacks")
         message.errbacks = signatures(get("errbacks"), "errbacks")
@@ -437,30 +441,30 @@ def _read(found: Mapping[str, Any], call: Sequence[Any], envelope: Envelope, pro
 
 
 def _max_id_bytes(envelope: Envelope) -> int:
-    """Retries and replies need a correlation id that fits the broker. If the message has none, its id serves as one."""
+    """Return the limit for the task id. It doubles as a missing correlation id, and must then fit AMQP's limit."""
     return MAX_RECEIVED_ID_BYTES if envelope.properties.get("correlation_id") else MAX_ID_BYTES
 
 
 def _is_plain(value: Any) -> TypeGuard[str]:
-    """Whether it is text that ``required_text`` would return as it is."""
+    """Return whether ``required_text`` would return ``value`` unchanged."""
     return type(value) is str and value.isascii() and value.isprintable() and value != ""
 
 
 def _read_optional(
-    message: TaskMessage, found: Mapping[str, Any], fields: Sequence[tuple[str, Callable[[Any, str], Any]]]
+    message: TaskMessage, source: Mapping[str, Any], fields: Sequence[tuple[str, Callable[[Any, str], Any]]]
 ) -> None:
     for name, read in fields:
-        value = found.get(name)
+        value = source.get(name)
         if value is not None:
             plain = read is text and type(value) is str and value.isascii()
             setattr(message, name, value if plain else read(value, name))
 
 
-def _headers_of_protocol_2(message: TaskMessage) -> dict[str, Any]:
-    """What the protocol demands, and of what it calls optional, all that says something.
+def _protocol_2_headers(message: TaskMessage) -> dict[str, Any]:
+    """Return the required headers of protocol 2, and the optional ones that have a value.
 
-    Celery's client always writes all of it. Each header costs RabbitMQ time: without those that say nothing, an
-    ordinary message takes it a fifth less. Celery's workers take a header that is missing for one that says nothing.
+    Celery's client always writes all of them, but each header costs RabbitMQ time: omitting the empty ones saves it a
+    fifth for a typical message. Celery's workers treat a missing header as empty.
     """
     argsrepr, kwargsrepr = message.argsrepr, message.kwargsrepr
     headers: dict[str, Any] = {
@@ -468,7 +472,7 @@ def _headers_of_protocol_2(message: TaskMessage) -> dict[str, Any]:
         "task": message.task,
         "id": message.id,
         "group": message.group,
-        "timelimit": [message.time_limit, message.soft_time_limit],  # optional, too, but tasks in Celery unpack it
+        "timelimit": [message.time_limit, message.soft_time_limit],  # optional, but Celery tasks unpack it
         "root_id": message.root_id or message.id,
         "parent_id": message.parent_id,
         "argsrepr": bounded_repr(message.args) if argsrepr is None else argsrepr,
@@ -493,7 +497,7 @@ def _headers_of_protocol_2(message: TaskMessage) -> dict[str, Any]:
 
 
 def embed(message: TaskMessage) -> dict[str, Any]:
-    """What follows the task, as the body of protocol 2 has it."""
+    """Return the ``embed`` part of a protocol 2 body: the work that follows the task."""
     return {
         "callbacks": message.callbacks,
         "errbacks": message.errbacks,
@@ -502,7 +506,7 @@ def embed(message: TaskMessage) -> dict[str, Any]:
     }
 
 
-def _body_of_protocol_1(message: TaskMessage) -> dict[str, Any]:
+def _protocol_1_body(message: TaskMessage) -> dict[str, Any]:
     return {
         "task": message.task,
         "id": message.id,
@@ -522,5 +526,5 @@ def _body_of_protocol_1(message: TaskMessage) -> dict[str, Any]:
     }
 
 
-def _iso(moment: datetime | None) -> str | None:
-    return None if moment is None else moment.isoformat()
+def _iso(when: datetime | None) -> str | None:
+    return None if when is None else when.isoformat()

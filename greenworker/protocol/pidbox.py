@@ -1,8 +1,8 @@
-"""Remote-control messages and their replies, in the format of kombu's pidbox (kombu 5.7), which Celery's nodes speak.
+"""Remote-control commands and replies in the format of kombu's pidbox (kombu 5.7), which Celery uses.
 
-A message is a mapping with ``method`` and ``arguments``; ``destination`` (names of nodes), or ``pattern`` and
-``matcher``, say whom it is for; ``reply_to`` and ``ticket`` where the reply goes. The reply is a mapping of the node's
-name to what the command returned.
+A command is a mapping with ``method`` and ``arguments``. ``destination`` (node names), or ``pattern`` and ``matcher``,
+select the recipients; ``reply_to`` and ``ticket`` address the reply. A reply maps the node's name to the command's
+return value.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from greenworker.protocol.serialization import decode, encode
 
 NAMESPACE = "celery"  # Celery's ``control_exchange``
 REPLY_EXCHANGE = f"reply.{NAMESPACE}.pidbox"
-MAX_BODY_BYTES = 4 * 1024 * 1024  # 50,000 revoked ids, which nodes send each other, are half of it
+MAX_BODY_BYTES = 4 * 1024 * 1024  # twice the size of the 50,000 revoked ids that nodes exchange
 TRANSIENT = 1
-NOBODY = b'{"method": "ping", "arguments": {}, "destination": [""]}'  # the body of a command that no node carries out
+NOBODY = b'{"method": "ping", "arguments": {}, "destination": [""]}'  # the body of a command that no node executes
 
 
 @record
 class Command:
-    """One message. ``expires`` is when its sender stops to wait, in seconds since 1970; infinite if it never does."""
+    """A remote-control command. ``expires`` is the Unix time at which its sender stops waiting, or infinity."""
 
     method: str
     arguments: Mapping[str, Any]
     destination: Collection[str] | None
     pattern: str | None
     matcher: str | None
-    reply_to: str | None  # the routing key in REPLY_EXCHANGE; None: nobody waits for an answer
+    reply_to: str | None  # the routing key in REPLY_EXCHANGE; None if no reply is expected
     ticket: str | None
     clock: int
     expires: float
@@ -45,7 +45,7 @@ class Command:
 
 
 def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
-    """What ``envelope`` asks for. Raises MalformedMessage for everything that is wrong, and nothing else."""
+    """Decode the command in ``envelope``. Invalid input raises MalformedMessage, never any other exception."""
     if len(envelope.body) > MAX_BODY_BYTES:
         raise MalformedMessage(f"body: expected at most {MAX_BODY_BYTES} bytes, got {len(envelope.body)}")
     body = decode(envelope.body, envelope.content_type, envelope.content_encoding, accept)
@@ -53,7 +53,7 @@ def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
         raise fields.wrong("body", "an object with method and arguments", body)
     destination = body.get("destination") or None
     if destination is not None and not isinstance(destination, (list, tuple)):
-        raise fields.wrong("destination", "a list of nodes' names", destination)
+        raise fields.wrong("destination", "a list of node names", destination)
     return Command(
         method=fields.required_text(body.get("method"), "method", fields.MAX_ID_BYTES),
         arguments=_mapping(body.get("arguments"), "arguments"),
@@ -68,7 +68,7 @@ def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
 
 
 def encode_reply(node: str, answer: Any, command: Command, clock: int) -> Envelope:
-    """The reply to ``command``. Raises EncodeError for an answer that JSON cannot hold."""
+    """Encode the reply to ``command``. Raise EncodeError if ``answer`` is not JSON-serializable."""
     body, content_type, encoding = encode({node: answer}, "json")
     headers = {"ticket": command.ticket, "clock": clock}
     return Envelope(body, content_type, encoding, headers, {"delivery_mode": TRANSIENT})
@@ -85,7 +85,7 @@ def _mapping(value: Any, name: str) -> Mapping[str, Any]:
 def _reply_address(reply_to: Mapping[str, Any]) -> str | None:
     if not reply_to:
         return None
-    if reply_to.get("exchange") != REPLY_EXCHANGE:  # a reply must not go to where tasks are read from
+    if reply_to.get("exchange") != REPLY_EXCHANGE:  # a reply must never be routed to a task queue
         raise fields.wrong("reply_to.exchange", REPLY_EXCHANGE, reply_to.get("exchange"))
     return fields.required_text(reply_to.get("routing_key"), "reply_to.routing_key", fields.MAX_ID_BYTES)
 

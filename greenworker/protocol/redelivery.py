@@ -1,7 +1,7 @@
-"""Marks on messages that may have been delivered before, where the broker does not know it and delivers them as new.
+"""Headers that mark a message as a possible redelivery when the broker does not know and delivers it as new.
 
-Who has run the task of such a message, or sees its result, does not run it again; and a process may have died of it
-(middleware/poison.py).
+A worker that has already run such a task, or finds its result, does not run it again. The message may also have crashed
+a process before (see middleware/poison.py).
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ RETURNED = "x-greenworker-returned"
 
 
 def sent_again(envelope: Envelope) -> Envelope:
-    """``envelope``, which may be there twice: its sender did not learn what became of the first.
+    """Mark ``envelope`` as a possible duplicate, because its sender never learned whether the first publish succeeded.
 
-    Its id must be one that no other work has.
+    Its task id must not be shared with any other work.
     """
     return replace(envelope, headers={**envelope.headers, SENT_AGAIN: True})
 
 
 def returned(envelope: Envelope) -> Envelope:
-    """``envelope``, which came back to its queue before it was moved to another one."""
+    """Mark ``envelope`` as having been redelivered before it was moved to another queue."""
     return replace(envelope, headers={**envelope.headers, RETURNED: True})

@@ -1,6 +1,7 @@
-"""Celery's result documents: the states, the document of one result, and the exceptions in it.
+"""Celery's result format: task states, result documents, and serialized exceptions.
 
-Formats: celery.backends.base of Celery 5.7 (``_get_result_meta``, ``prepare_exception``, ``exception_to_python``).
+The format follows celery.backends.base of Celery 5.7 (``_get_result_meta``, ``prepare_exception``,
+``exception_to_python``).
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ READY_STATES = frozenset({SUCCESS, FAILURE, REVOKED})
 EXCEPTION_STATES = frozenset({RETRY, FAILURE, REVOKED})
 
 _MAX_NAME_CHARS = 200
-MAX_ARGUMENT_CHARS = 100_000  # of one argument of an exception; a longer one is stored in short
+MAX_ARGUMENT_CHARS = 100_000  # per exception argument; longer ones are shortened
 
-#: Exceptions that Celery's clients know under names of their own: ours, and where theirs stand.
-_CELERYS_NAMES: Mapping[type[BaseException], tuple[str, str]] = {
+# Our exceptions that have a Celery equivalent, with the module and name under which Celery's clients know it.
+_CELERY_NAMES: Mapping[type[BaseException], tuple[str, str]] = {
     errors.SoftTimeLimitExceeded: ("billiard.exceptions", "SoftTimeLimitExceeded"),
     errors.TimeLimitExceeded: ("billiard.exceptions", "TimeLimitExceeded"),
     errors.WorkerLostError: ("billiard.exceptions", "WorkerLostError"),
@@ -48,15 +49,14 @@ _CELERYS_NAMES: Mapping[type[BaseException], tuple[str, str]] = {
     errors.Reject: ("celery.exceptions", "Reject"),
     errors.Retry: ("celery.exceptions", "Retry"),
 }
-_OURS = {names: cls for cls, names in _CELERYS_NAMES.items()}
+_BY_CELERY_NAME = {names: cls for cls, names in _CELERY_NAMES.items()}
 
 
 @dataclass(slots=True)
 class ResultMeta:
-    """A task's result as it is stored. ``result`` is the value or, in a state of EXCEPTION_STATES, the exception.
+    """A task's stored result. ``result`` is the return value, or the exception if the state is in EXCEPTION_STATES.
 
-    ``reply_to`` and ``correlation_id`` are no part of the document: they say where a store that sends results to those
-    who wait for them (rpc) sends this one.
+    ``reply_to`` and ``correlation_id`` are not part of the document. They tell the rpc store where to send it.
     """
 
     task_id: str
@@ -72,7 +72,7 @@ class ResultMeta:
 
     @classmethod
     def of(cls, message: TaskMessage, status: str, result: Any, **more: Any) -> ResultMeta:
-        """The result of the task that ``message`` asked for; ``more``: other fields."""
+        """Return a result for the task of ``message``. ``more`` sets further fields."""
         return cls(
             message.id,
             status,
@@ -86,10 +86,10 @@ class ResultMeta:
 
 
 def encode_meta(meta: ResultMeta, serializer: str = "json") -> dict[str, Any]:
-    """Celery's document of ``meta``, its keys in Celery's order. date_done is None unless the state is a final one.
+    """Return Celery's document for ``meta``, with the keys in Celery's order. date_done is set only in a final state.
 
-    ``serializer`` is the one that the document will be encoded with; what it cannot encode of an exception's arguments
-    becomes text. A result that it cannot encode is found when the document is encoded.
+    ``serializer`` is the one the document will be encoded with; exception arguments that it cannot encode are converted
+    to text. An unserializable return value is only detected when the document is encoded.
     """
     result = meta.result
     if isinstance(result, BaseException) and meta.status in EXCEPTION_STATES:
@@ -111,7 +111,7 @@ def encode_meta(meta: ResultMeta, serializer: str = "json") -> dict[str, Any]:
 
 
 def decode_meta(document: Any) -> ResultMeta:
-    """The result in a document that Celery or greenworker stored. Raises ResultsError for one that is none."""
+    """Parse a result document stored by Celery or greenworker. Raise ResultsError if it is invalid."""
     if not isinstance(document, Mapping):
         raise ResultsError(f"stored result: expected a mapping, got {shown(document)}")
     try:
@@ -132,13 +132,13 @@ def decode_meta(document: Any) -> ResultMeta:
 
 
 def encode_exception(exc: BaseException, serializer: str = "json") -> dict[str, Any]:
-    """``exc`` as Celery stores it: exc_type, exc_message (the list of its arguments), exc_module.
+    """Return ``exc`` in Celery's format: exc_type, exc_message (the list of its arguments) and exc_module.
 
-    Arguments that ``serializer`` cannot encode become text. Exceptions of ours that Celery has too get Celery's names,
-    so that its clients can catch them.
+    Arguments that ``serializer`` cannot encode are converted to text. Our exceptions that have a Celery equivalent are
+    stored under Celery's names, so that its clients can catch them.
     """
     cls = type(exc)
-    module, name = _CELERYS_NAMES.get(cls, (cls.__module__, cls.__qualname__))
+    module, name = _CELERY_NAMES.get(cls, (cls.__module__, cls.__qualname__))
     return {
         "exc_type": name,
         "exc_message": [_encodable(arg, serializer) for arg in _arguments(exc)],
@@ -147,25 +147,25 @@ def encode_exception(exc: BaseException, serializer: str = "json") -> dict[str, 
 
 
 def decode_exception(document: Mapping[str, Any]) -> Exception:
-    """The exception in a stored document, of its own class where this process has it already, else of one by its name.
+    """Rebuild a stored exception. If its class is not loaded in this process, use a placeholder of the same name.
 
-    Nothing is imported, and nothing but a subclass of Exception is ever made: a document is data from outside, it must
-    not be able to call ``os.system``, nor to raise SystemExit or GreenletExit in whoever reads it. Never raises.
+    The document is untrusted, so nothing is imported and only subclasses of Exception are instantiated: it must not be
+    able to call ``os.system``, or to raise SystemExit or GreenletExit in the reader. Never raises.
     """
     module, name = document.get("exc_module"), document.get("exc_type")
-    cls = _find_class(module, name) or _stand_in(module, name)
+    cls = _find_class(module, name) or _placeholder_class(module, name)
     message = document.get("exc_message", "")
     args = message if isinstance(message, (list, tuple)) else (message,)
     try:
         return cls(*args)
-    except Exception:  # its __init__ wants other arguments, or is anyone's code; as Celery does, tell what there was
+    except Exception:  # __init__ is user code and may take other arguments; fall back as Celery does
         return Exception(f"{cls}({bounded_repr(message)})")
 
 
 def _decode_result(result: Any, status: str, traceback: str | None) -> Any:
     if status in EXCEPTION_STATES and isinstance(result, Mapping) and "exc_type" in result:
         exc = decode_exception(result)
-        if isinstance(exc, errors.NotRegistered):  # there are no frames, so that field has what the worker says of it
+        if isinstance(exc, errors.NotRegistered):  # it has no frames, so ``traceback`` holds the worker's explanation
             exc.explanation = traceback or f"no task is named {', '.join(map(bounded_repr, exc.args))}"
         return exc
     return result
@@ -174,18 +174,18 @@ def _decode_result(result: Any, status: str, traceback: str | None) -> Any:
 def _find_class(module: Any, name: Any) -> type[Exception] | None:
     if not isinstance(module, str) or not isinstance(name, str):
         return None
-    if (module, name) in _OURS:
-        found: Any = _OURS[module, name]
+    if (module, name) in _BY_CELERY_NAME:
+        found: Any = _BY_CELERY_NAME[module, name]
     else:
         found = builtins if module == "builtins" else sys.modules.get(module)
         for part in name.split("."):
-            # vars(), not getattr(): a module's __getattr__ may import
+            # vars(), not getattr(): a module's __getattr__ may import something
             found = vars(found).get(part) if isinstance(found, (ModuleType, type)) else None
     return found if isinstance(found, type) and issubclass(found, Exception) else None
 
 
-def _stand_in(module: Any, name: Any) -> type[Exception]:
-    """A class that carries the name of one that is not here."""
+def _placeholder_class(module: Any, name: Any) -> type[Exception]:
+    """Create an exception class with the name of one that is not loaded here."""
     return type(_identifier(name, "Exception"), (Exception,), {"__module__": _identifier(module, errors.__name__)})
 
 
@@ -198,12 +198,12 @@ def _identifier(name: Any, default: str) -> str:
 def _arguments(exc: BaseException) -> tuple[Any, ...]:
     try:
         return tuple(exc.args)
-    except Exception:  # a subclass may have made args a property of its own
+    except Exception:  # a subclass may override args with a property
         return (bounded_repr(exc),)
 
 
 def _encodable(arg: Any, serializer: str) -> Any:
-    if isinstance(arg, str):  # here, since to encode 50 MB takes a second
+    if isinstance(arg, str):  # shorten before encoding, which takes a second for 50 MB
         return shortened(arg, MAX_ARGUMENT_CHARS)
     if isinstance(arg, (bytes, bytearray)) and len(arg) > MAX_ARGUMENT_CHARS:
         return bounded_repr(arg)

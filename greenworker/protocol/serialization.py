@@ -1,13 +1,13 @@
-"""Serializers, both ways: values to bytes and back, by kombu's names and content types, its registry underneath.
+"""Serialization through kombu's registry, with fast paths for JSON.
 
-JSON is kombu's dialect (datetimes, UUIDs, decimals, bytes are ``{"__type__": ..., "__value__": ...}``) by short cuts:
+JSON is kombu's dialect, which writes datetimes, UUIDs, decimals and bytes as ``{"__type__": ..., "__value__": ...}``.
 
-* A body in which no such object can be is decoded without the hook that looks at every object, and by msgspec, where
-  the extra ``fast`` has installed it, in a third of the time of the standard library.
-* It is written by the standard library's own C code, made once and not for each value, as ``JSONEncoder`` does.
+* A body that cannot contain such a type marker is decoded without the object hook. If the ``fast`` extra has
+  installed msgspec, that decodes it, in a third of the standard library's time.
+* Encoding uses the standard library's C encoder, created once instead of once per value as in ``JSONEncoder``.
 
-The outcome is the same. On what a faster way refuses (when reading: NaN, numbers beyond a float, lone surrogates, and
-what is no JSON), the standard way has the last word.
+The results are identical. Whatever msgspec rejects (NaN, numbers too large for a float, lone surrogates, invalid JSON)
+is passed on to the standard decoder, which has the last word.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ _dumps: Callable[..., Any] = dumps
 _loads: Callable[..., Any] = loads
 
 Decode = Callable[[str], Any]
-#: What msgspec raises for what it does not read.
+# The exceptions that msgspec raises for input it cannot decode.
 QUICK_REFUSALS = () if msgspec is None else (msgspec.DecodeError, UnicodeError, RecursionError)
 
-_make_writer = getattr(json.encoder, "c_make_encoder", None)  # CPython has it
+_make_encoder = getattr(json.encoder, "c_make_encoder", None)  # CPython only
 
 
 def faster(plain: Decode) -> Decode:
-    """A decoder that gives and raises what ``plain`` does, sooner where it can; else ``plain`` itself."""
+    """Return a decoder that tries msgspec first and falls back to ``plain``, or ``plain`` if msgspec is missing."""
     if msgspec is None:
         return plain
     quick = msgspec.json.Decoder().decode
@@ -60,11 +60,14 @@ def faster(plain: Decode) -> Decode:
 
 
 def faster_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
-    """``encoder.encode``, in two thirds of the time. ``encoder`` must have no options, but may have its own class."""
-    if _make_writer is None:
+    """Return an equivalent of ``encoder.encode`` that takes a third less time.
+
+    ``encoder`` may be a subclass, but must use the default options.
+    """
+    if _make_encoder is None:
         return encoder.encode
-    write = _make_writer(
-        None,  # does not look for circles: they end in a RecursionError, and then below
+    write = _make_encoder(
+        None,  # no check for circular references: they raise RecursionError, which is handled below
         encoder.default,
         json.encoder.encode_basestring_ascii,
         encoder.indent,
@@ -88,7 +91,7 @@ _encode_json = faster_encode(JSONEncoder())
 _json = json.JSONDecoder()
 _typed_json = json.JSONDecoder(object_hook=object_hook)
 
-# Few, and none whose codec takes long for some inputs (idna, punycode). "binary" is what kombu sends for bytes.
+# An allowlist, because some codecs (idna, punycode) are very slow on certain inputs. kombu sends "binary" for bytes.
 _ENCODINGS: Mapping[str, str] = {
     "utf-8": "utf-8",
     "utf8": "utf-8",
@@ -102,7 +105,7 @@ _ENCODINGS: Mapping[str, str] = {
 }
 
 
-#: Reads bytes of JSON in which nothing is typed (see above). None: msgspec is not installed.
+# msgspec's decoder, for JSON without type markers. None if msgspec is not installed.
 quick_json: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
 
 
@@ -121,10 +124,10 @@ def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
         raise EncodeError(
             f"serializer {bounded_text(serializer, 80)!r}: not available here, expected one of {names}"
         ) from None
-    except Exception as exc:  # values bring their own code (__json__, __reduce__), which may raise anything
+    except Exception as exc:  # __json__ and __reduce__ are user code and may raise anything
         _reraise_time_limit(exc)
-        why = bounded_text(str(exc.__cause__ or exc), 300)
-        raise EncodeError(f"cannot be encoded as {serializer}: {why}; the value is {shown(value)}") from exc
+        reason = bounded_text(str(exc.__cause__ or exc), 300)
+        raise EncodeError(f"cannot be encoded as {serializer}: {reason}; the value is {shown(value)}") from exc
     return body.encode() if isinstance(body, str) else bytes(body), content_type, content_encoding
 
 
@@ -142,65 +145,65 @@ def decode(
     accept: Collection[str],
     max_depth: int = MAX_DEPTH,
 ) -> Any:
-    """The value in ``body``, whose nesting is at most ``max_depth``.
+    """Deserialize ``body``. ``accept`` lists the allowed serializers, by name or content type.
 
-    ``accept`` has names or content types of serializers; nothing else is decoded. Raises MalformedMessage.
+    Raise MalformedMessage if the body is invalid, its type is not accepted, or it is nested deeper than ``max_depth``.
     """
     if content_type != JSON or not ("json" in accept or JSON in accept):
         check_accepted(content_type, accept)
     encoding = _ENCODINGS.get(content_encoding or "utf-8") if isinstance(content_encoding, (str, type(None))) else None
-    # All other decoders take bytes. Serializers that a project has registered may name any encoding, and read it.
+    # Only JSON needs the encoding here. Other decoders take bytes, and a custom serializer may use any encoding.
     if encoding is None and (content_type == JSON or not registry._decoders.get(content_type)):
-        encoding = _other_encoding(content_encoding)
+        encoding = _lookup_encoding(content_encoding)
     if not body:
-        raise MalformedMessage(f"body: expected {content_type}, got no byte")
+        raise MalformedMessage(f"body: expected {content_type}, got an empty body")
     try:
         if content_type == JSON:
             return _decode_json(body, encoding or "utf-8", max_depth)
         value = _loads(body, content_type, content_encoding, accept=(content_type,))
     except MalformedMessage:
         raise
-    except Exception as exc:  # decoders raise what they like: ValueError, RecursionError, MemoryError, kombu's, yaml's
+    except Exception as exc:  # decoders raise anything: ValueError, RecursionError, MemoryError, their own errors
         _reraise_time_limit(exc)
-        why = bounded_text(str(exc.__cause__ or exc) or type(exc).__name__, 300)
-        raise MalformedMessage(f"body: expected {content_type}, but {why}; got {shown(body)}") from None
+        reason = bounded_text(str(exc.__cause__ or exc) or type(exc).__name__, 300)
+        raise MalformedMessage(f"body: expected {content_type}, but {reason}; got {shown(body)}") from None
     check_depth(value, max_depth)
     return value
 
 
 def check_accepted(content_type: Any, accept: Collection[str]) -> None:
-    """Raises MalformedMessage unless ``accept`` has the content type or its serializer's name, and it is installed."""
+    """Raise MalformedMessage unless ``accept`` allows the content type and its serializer is installed."""
     if not isinstance(content_type, str) or not content_type:
-        raise MalformedMessage(f"content_type: expected one that [broker] accept names ({_names(accept)}), got none")
+        raise MalformedMessage(f"content_type: expected one of [broker] accept ({_names(accept)}), got none")
     name = registry.type_to_name.get(content_type)
     if content_type not in accept and name not in accept:
         raise MalformedMessage(
-            f"content_type {bounded_text(content_type, 80)!r} is not accepted: [broker] accept names {_names(accept)}"
+            f"content_type {bounded_text(content_type, 80)!r} is not accepted: [broker] accept lists {_names(accept)}"
         )
     if name is None:
         raise MalformedMessage(f"content_type {bounded_text(content_type, 80)!r}: no decoder for it is installed")
 
 
 def serializer_names() -> list[str]:
-    """The names of the serializers that can encode here."""
+    """Return the names of the serializers that are available for encoding."""
     return sorted(name for name in registry.name_to_type if registry._encoders.get(name))
 
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
     text = body if isinstance(body, str) else bytes(body).decode(encoding)
-    value = _typed_json.decode(text) if _may_be_typed(text) else _decode_plain_json(text)
+    value = _typed_json.decode(text) if _may_have_markers(text) else _decode_plain_json(text)
     if text.count("[") + text.count("{") > max_depth:
         check_depth(value, max_depth, is_tree=True)
     return value
 
 
-def _may_be_typed(text: str) -> bool:
-    return "__type__" in text or "\\u00" in text  # its letters may be escaped, too
+def _may_have_markers(text: str) -> bool:
+    return "__type__" in text or "\\u00" in text  # the letters of the marker may be escaped
 
 
 @faster
 def _decode_plain_json(text: str) -> Any:
-    """As ``JSONDecoder.decode``, which looks for white space on both sides: that takes as long as a small body."""
+    """Like ``JSONDecoder.decode``, but skip its whitespace scans, which take as long as decoding a small body."""
     if text[:1] in "[{":
         value, end = _json.raw_decode(text)
         if end == len(text):
@@ -227,7 +230,7 @@ def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:
     raise MalformedMessage(f"body: expected at most {max_depth} levels of nesting ([worker] max_depth), got more")
 
 
-def _other_encoding(content_encoding: Any) -> str:
+def _lookup_encoding(content_encoding: Any) -> str:
     encoding = _ENCODINGS.get(content_encoding.lower()) if isinstance(content_encoding, str) else None
     if encoding is None:
         raise MalformedMessage(

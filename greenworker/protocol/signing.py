@@ -1,8 +1,8 @@
-"""Signed messages: who has a key of ``[security] keys`` can send tasks, who can only write to the broker cannot.
+"""Message signing: sending a task requires one of ``[security] keys``, not just write access to the broker.
 
-The signature is HMAC-SHA256 over the body as it is sent, how it is encoded, and every header and property that decides
-what a worker does with it. It says nothing about the queue, nor about time: whoever can read a signed message can send
-the same one again.
+The signature is an HMAC-SHA256 over the body as sent, its encoding, and every header and property that affects what a
+worker does with the message. It covers neither the queue nor the time, so anyone who can read a signed message can
+replay it.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from greenworker.protocol.message import PROTOCOL_HEADERS, Envelope
 
 SIGNATURE_HEADER = "x-greenworker-signature"
 
-_SIGNED_PROPERTIES = ("correlation_id", "reply_to")  # where the result goes, and under which name
+_SIGNED_PROPERTIES = ("correlation_id", "reply_to")  # they determine where the result goes, and under which id
 
 
 def sign(envelope: Envelope, keys: Sequence[str]) -> Envelope:
-    """``envelope``, signed with the first of ``keys``; as it is if there is none. Raises EncodeError."""
+    """Return ``envelope`` signed with the first of ``keys``, or unchanged if there are none. Raises EncodeError."""
     if not keys:
         return envelope
     try:
@@ -34,23 +34,23 @@ def sign(envelope: Envelope, keys: Sequence[str]) -> Envelope:
 
 
 def check_signature(envelope: Envelope, keys: Sequence[str]) -> None:
-    """Raises UnsignedMessage unless one of ``keys`` has signed ``envelope`` as it is. Decodes nothing of its body."""
-    import hmac  # 0.6 MB with what it needs, which workers without keys can do without
+    """Raise UnsignedMessage unless ``envelope`` has a valid signature by one of ``keys``. The body is not decoded."""
+    import hmac  # takes 0.6 MB with its dependencies, and workers without keys never need it
 
     given = envelope.headers.get(SIGNATURE_HEADER)
     if given is None:
         raise UnsignedMessage(
-            f"not signed: expected the header {SIGNATURE_HEADER}, for [security] keys is set; "
-            "does its sender have the key?"
+            f"not signed: expected the header {SIGNATURE_HEADER}, because [security] keys is set; "
+            "does the sender have the key?"
         )
     try:
         signatures = [_signature(envelope, key) for key in keys]
     except (TypeError, ValueError, RecursionError) as exc:
-        raise UnsignedMessage(f"headers that nobody can have signed: {exc}") from None
-    told = given.encode("ascii", "replace") if isinstance(given, str) else b""
-    if not any(hmac.compare_digest(told, each.encode()) for each in signatures):
+        raise UnsignedMessage(f"the headers cannot have been signed: {exc}") from None
+    received = given.encode("ascii", "replace") if isinstance(given, str) else b""
+    if not any(hmac.compare_digest(received, each.encode()) for each in signatures):
         raise UnsignedMessage(
-            "its signature is of none of [security] keys: it was altered on its way, or its sender has another key"
+            "the signature matches none of [security] keys: the message was altered, or the sender uses another key"
         )
 
 
@@ -61,10 +61,10 @@ def sign_before_publish(
     key: str,
     serializer: str = "json",
 ) -> None:
-    """Sign a task that Celery's client is about to send, in a receiver of its signal ``before_task_publish``.
+    """Sign a task that Celery's client is about to send. Call it from a ``before_task_publish`` receiver.
 
-    ``body``, ``headers`` and ``properties`` are what the receiver is given; the signature is put into ``headers``.
-    ``serializer`` is that of the message. A message that Celery compresses cannot be signed.
+    Pass the ``body``, ``headers`` and ``properties`` that the receiver got, and the message's ``serializer``. The
+    signature is added to ``headers``. A message that Celery compresses cannot be signed.
     """
     content_type, content_encoding, data = dumps(body, serializer=serializer)  # type: ignore[no-untyped-call]
     data = data.encode() if isinstance(data, str) else data
@@ -80,14 +80,14 @@ def _signature(envelope: Envelope, key: str) -> str:
         [
             envelope.content_type,
             envelope.content_encoding,
-            # None is left out: to a worker it is the same as none at all
+            # None is skipped: workers treat it like a missing header
             {name: headers[name] for name in PROTOCOL_HEADERS if headers.get(name) is not None},
             {name: properties[name] for name in _SIGNED_PROPERTIES if properties.get(name)},
         ],
         sort_keys=True,
     ).encode()
     body = envelope.body.encode() if isinstance(envelope.body, str) else envelope.body
-    code = hmac.new(key.encode(), len(head).to_bytes(8, "big"), "sha256")
-    code.update(head)
-    code.update(body)
-    return code.hexdigest()
+    mac = hmac.new(key.encode(), len(head).to_bytes(8, "big"), "sha256")
+    mac.update(head)
+    mac.update(body)
+    return mac.hexdigest()

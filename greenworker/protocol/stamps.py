@@ -1,4 +1,4 @@
-"""Stamps: headers that mark tasks, so that all of one mark can be revoked. Written ``header=value``, as Celery does."""
+"""Stamps: headers that tag tasks so that they can be revoked together. Written as ``header=value``, as in Celery."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from greenworker.protocol.message import TaskMessage
 
 
 def stamps_of(message: TaskMessage) -> list[str]:
-    """The stamps that ``message`` carries."""
+    """Return the stamps of ``message``."""
     return stamps_in({header: (message.stamps or {}).get(header) for header in message.stamped_headers or ()})
 
 
 def stamps_in(headers: Mapping[Any, Any]) -> list[str]:
-    """``{header: value or list of values}``, as Celery's messages and its command have it, as ``header=value`` each."""
+    """Flatten Celery's ``{header: value or list of values}`` into a list of ``header=value``."""
     return [
         f"{header}={value}"
         for header, values in headers.items()

@@ -1,7 +1,7 @@
-"""The traceback of an exception as text, for results, events and logs: Python's own, unless that would be endless.
+"""Traceback formatting for results, events and logs: Python's own format, abridged if it would be huge.
 
-What it would leave out is told there. The rule this file keeps: neither the text nor the time grows with the exception,
-be it a message of 50 MB, 100,000 frames of a recursion, as many causes, or a group of as many exceptions.
+Rule: neither the output nor the time grows with the exception, whether it has a 50 MB message, 100,000 frames, as many
+causes, or as many members in a group. An abridged traceback says what was omitted.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from types import TracebackType
 
 from greenworker.protocol.display import MAX_TEXT_CHARS, arguments_of, shortened, text_of
 
-MOST_FRAMES = 200  # of one exception; the first and the last of more
-MOST_EXCEPTIONS = 50  # with their causes, and those of groups
-KEPT_FRAMES = 25  # first ones, and as many last ones
-KEPT_CAUSES = 5  # of more, the last ones
-KEPT_OF_GROUP = 10
+MAX_FRAMES = 200  # per exception; more than this, and the traceback is abridged
+MAX_EXCEPTIONS = 50  # including causes and members of groups
+KEPT_FRAMES = 25  # at each end of an abridged traceback
+KEPT_CAUSES = 5  # the most recent ones
+KEPT_MEMBERS = 10
 MAX_TRACEBACK_CHARS = 100_000
 
 _CAUSED = "\nThe above exception was the direct cause of the following exception:\n\n"
@@ -25,37 +25,37 @@ _DURING = "\nDuring handling of the above exception, another exception occurred:
 
 
 def traceback_text(exc: BaseException, trace: TracebackType | None) -> str:
-    """What Python prints for ``exc``, raised at ``trace``."""
-    if not _is_ordinary(exc, trace):
-        return _outline(exc, trace)
+    """Return what Python would print for ``exc`` with the traceback ``trace``, abridged if necessary."""
+    if not _is_small(exc, trace):
+        return _abridged(exc, trace)
     try:
         text = "".join(traceback.format_exception(type(exc), exc, trace))
-    except Exception:  # it asks attributes of the exception, which are anyone's code
-        return _outline(exc, trace)
+    except Exception:  # formatting reads attributes of the exception, which may run user code
+        return _abridged(exc, trace)
     return shortened(text, MAX_TRACEBACK_CHARS)
 
 
-def _is_ordinary(exc: BaseException, trace: TracebackType | None) -> bool:
-    """Whether all that Python would look at is of an ordinary size."""
-    left, seen = [(exc, trace)], {id(exc)}
-    while left:
-        each, frames = left.pop()
-        others = [*_reasons(each)]
+def _is_small(exc: BaseException, trace: TracebackType | None) -> bool:
+    """Return whether everything that Python would format is of a reasonable size."""
+    pending, seen = [(exc, trace)], {id(exc)}
+    while pending:
+        each, frames = pending.pop()
+        others = [*_causes(each)]
         if isinstance(each, BaseExceptionGroup):
-            others += each.exceptions[: MOST_EXCEPTIONS + 1]
-        left += [(other, other.__traceback__) for other in others if id(other) not in seen]
+            others += each.exceptions[: MAX_EXCEPTIONS + 1]
+        pending += [(other, other.__traceback__) for other in others if id(other) not in seen]
         seen |= {*map(id, others)}
-        if len(seen) > MOST_EXCEPTIONS or next(itertools.islice(_frames(frames), MOST_FRAMES, None), None):
+        if len(seen) > MAX_EXCEPTIONS or next(itertools.islice(_frames(frames), MAX_FRAMES, None), None):
             return False
         if any(isinstance(arg, (str, bytes)) and len(arg) > MAX_TEXT_CHARS for arg in arguments_of(each)):
             return False
-        if len(text_of(each)) > MAX_TEXT_CHARS or len(getattr(each, "__notes__", ())) > KEPT_OF_GROUP:
+        if len(text_of(each)) > MAX_TEXT_CHARS or len(getattr(each, "__notes__", ())) > KEPT_MEMBERS:
             return False
     return True
 
 
-def _reasons(exc: BaseException) -> Iterator[BaseException]:
-    """What Python prints above ``exc``, if anything."""
+def _causes(exc: BaseException) -> Iterator[BaseException]:
+    """Yield the cause or context that Python prints above ``exc``, if there is one."""
     if exc.__cause__ is not None:
         yield exc.__cause__
     elif exc.__context__ is not None and not exc.__suppress_context__:
@@ -68,41 +68,41 @@ def _frames(trace: TracebackType | None) -> Iterator[TracebackType]:
         trace = trace.tb_next
 
 
-def _outline(exc: BaseException, trace: TracebackType | None) -> str:
-    """The same in short: some frames of each exception, some causes, some exceptions of a group."""
-    parts = [_one(exc, trace)]
+def _abridged(exc: BaseException, trace: TracebackType | None) -> str:
+    """Return an abridged traceback, limited in its frames per exception, its causes, and its members per group."""
+    parts = [_format_one(exc, trace)]
     for _ in range(KEPT_CAUSES):
-        reason = next(_reasons(exc), None)
-        if reason is None:
+        cause = next(_causes(exc), None)
+        if cause is None:
             break
-        parts[:0] = [_one(reason, reason.__traceback__), _CAUSED if exc.__cause__ is not None else _DURING]
-        exc = reason
+        parts[:0] = [_format_one(cause, cause.__traceback__), _CAUSED if exc.__cause__ is not None else _DURING]
+        exc = cause
     else:
-        if next(_reasons(exc), None) is not None:
-            parts.insert(0, "[earlier causes are left out here]\n\n")
+        if next(_causes(exc), None) is not None:
+            parts.insert(0, "[earlier causes omitted]\n\n")
     return shortened("".join(parts), MAX_TRACEBACK_CHARS)
 
 
-def _one(exc: BaseException, trace: TracebackType | None) -> str:
+def _format_one(exc: BaseException, trace: TracebackType | None) -> str:
     frames = [*_frames(trace)]
     lines = ["Traceback (most recent call last):\n"] if frames else []
     if len(frames) <= 2 * KEPT_FRAMES:
-        lines += _described(frames)
+        lines += _format_frames(frames)
     else:
-        left_out = len(frames) - 2 * KEPT_FRAMES
-        lines += _described(frames[:KEPT_FRAMES])
-        lines.append(f"  [{left_out:,} more frames are left out here]\n")
-        lines += _described(frames[-KEPT_FRAMES:])
+        omitted = len(frames) - 2 * KEPT_FRAMES
+        lines += _format_frames(frames[:KEPT_FRAMES])
+        lines.append(f"  [{omitted:,} more frames omitted]\n")
+        lines += _format_frames(frames[-KEPT_FRAMES:])
     lines.append(_last_line(exc))
-    lines += [f"{shortened(text_of(note))}\n" for note in getattr(exc, "__notes__", ())[:KEPT_OF_GROUP]]
+    lines += [f"{shortened(text_of(note))}\n" for note in getattr(exc, "__notes__", ())[:KEPT_MEMBERS]]
     if isinstance(exc, BaseExceptionGroup):
-        lines += [f"  | {_last_line(each)}" for each in exc.exceptions[:KEPT_OF_GROUP]]
-        if len(exc.exceptions) > KEPT_OF_GROUP:
-            lines.append(f"  | [{len(exc.exceptions) - KEPT_OF_GROUP:,} more exceptions are left out here]\n")
+        lines += [f"  | {_last_line(each)}" for each in exc.exceptions[:KEPT_MEMBERS]]
+        if len(exc.exceptions) > KEPT_MEMBERS:
+            lines.append(f"  | [{len(exc.exceptions) - KEPT_MEMBERS:,} more exceptions omitted]\n")
     return "".join(lines)
 
 
-def _described(frames: list[TracebackType]) -> list[str]:
+def _format_frames(frames: list[TracebackType]) -> list[str]:
     return traceback.StackSummary.extract((each.tb_frame, each.tb_lineno) for each in frames).format()
 
 

@@ -1,1 +1,1 @@
-"""What all stores of results have in common. The stores themselves are in the folders of ``broker``."""
+"""Code that all result stores share. The stores themselves are in the subpackages of ``broker``."""

@@ -1,4 +1,4 @@
-"""Records, the encoded results that the writer handles, and what replaces a result that cannot be stored."""
+"""Records, the encoded results that the writer handles, and the replacements for results that cannot be stored."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.results import EXCEPTION_STATES, FAILURE, SUCCESS, ResultMeta, encode_meta
 from greenworker.protocol.serialization import encode
 
-LONGEST_REASON = 1_000  # characters
+MAX_REASON_CHARS = 1_000
 
 
 class RefusedRecordError(ResultsError):
-    """The store will never accept this one record; ``args[0]`` says why."""
+    """The store has permanently rejected this record. ``args[0]`` is the reason."""
 
 
 @dataclass(slots=True, eq=False)
 class Record:
-    """A result, encoded: ``document``, of ``size`` bytes, is None while it is in the spill file.
+    """An encoded result. ``document`` has ``size`` bytes, and is None while it is in the spill file.
 
-    ``meta`` lacks the result and the traceback, which are in the document. ``stored`` is called by the writer when the
-    store has the record.
+    ``meta`` omits the result and the traceback, which are in the document. The writer calls ``stored`` once the record
+    is in the store.
     """
 
     meta: ResultMeta
@@ -33,9 +33,9 @@ class Record:
     content_type: str
     content_encoding: str
     stored: Callable[[], None] | None
-    place: int = 0  # position in the spill file
-    unreadable: OSError | None = None  # why the document could not be read back from there
-    in_place_of: bool = False  # whether it replaces a record that was refused
+    offset: int = 0  # in the spill file
+    unreadable: OSError | None = None  # set if the document could not be read back from the spill file
+    is_replacement: bool = False  # whether it replaces a rejected record
 
     @property
     def task_id(self) -> str:
@@ -51,7 +51,7 @@ class Record:
 def make_record(meta: ResultMeta, serializer: str, stored: Callable[[], None] | None = None) -> Record:
     """Encode ``meta``. Raises EncodeError."""
     document, content_type, content_encoding = encode(encode_meta(meta, serializer), serializer)
-    kept = ResultMeta(
+    summary = ResultMeta(
         meta.task_id,
         meta.status,
         date_done=meta.date_done,
@@ -60,33 +60,33 @@ def make_record(meta: ResultMeta, serializer: str, stored: Callable[[], None] | 
         reply_to=meta.reply_to,
         correlation_id=meta.correlation_id,
     )
-    return Record(kept, document, len(document), content_type, content_encoding, stored)
+    return Record(summary, document, len(document), content_type, content_encoding, stored)
 
 
 def unstorable(meta: ResultMeta, reason: object) -> ResultMeta:
-    """A small result that says why ``meta`` could not be stored. SUCCESS becomes FAILURE, since the value is lost."""
-    was = f"{bounded_repr(meta.result)}: " if meta.result is not None else ""
+    """Return a small result that says why ``meta`` could not be stored. SUCCESS becomes FAILURE: the value is lost."""
+    prefix = f"{bounded_repr(meta.result)}: " if meta.result is not None else ""
     return dataclasses.replace(
         meta,
         status=FAILURE if meta.status == SUCCESS else meta.status,
-        result=UnstorableResultError(f"{was}{bounded_text(str(reason), LONGEST_REASON)}"),
+        result=UnstorableResultError(f"{prefix}{bounded_text(str(reason), MAX_REASON_CHARS)}"),
         traceback=None,
         children=[],
     )
 
 
 def stand_in(record: Record, reason: object, serializer: str) -> Record | None:
-    """What to store in place of a record that was refused; None if nothing should be.
+    """Return the record to store instead of a rejected one, or None if it should just be dropped.
 
-    States such as STARTED and PROGRESS are not replaced by a failure, since the task still runs.
+    States such as STARTED and PROGRESS are not replaced with a failure, because the task is still running.
     """
-    if record.in_place_of or record.meta.status not in EXCEPTION_STATES | {SUCCESS}:
+    if record.is_replacement or record.meta.status not in EXCEPTION_STATES | {SUCCESS}:
         return None
     meta = unstorable(record.meta, reason)
     meta.date_done = meta.date_done or datetime.now(UTC)
     try:
-        made = make_record(meta, serializer, record.stored)
-    except EncodeError:  # not even the reason can be encoded; the other records must go on
+        replacement = make_record(meta, serializer, record.stored)
+    except EncodeError:  # not even the reason can be encoded; this must not block the other records
         return None
-    made.in_place_of = True
-    return made
+    replacement.is_replacement = True
+    return replacement

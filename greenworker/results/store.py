@@ -1,11 +1,11 @@
-"""The interface of results stores, the base of all that keep something, and the one that keeps nothing.
+"""The result store interface, the base class of the real stores, and the null store.
 
-What all stores have in common:
+All stores guarantee:
 
-* ``store`` encodes the result at once, so that it raises for a value that cannot be encoded. The writer writes it
-  later, together with others (writer.py).
-* A result that was accepted is never dropped while the process lives. ``stored`` is called only when the store has it.
-* SUCCESS is final: no later state overwrites it. Only ``forget`` removes it.
+* ``store`` encodes the result immediately, so it raises if the value cannot be encoded. The writer writes it later,
+  in a batch (see writer.py).
+* An accepted result is never dropped while the process lives. ``stored`` is called only once it is in the store.
+* SUCCESS is final: no later state overwrites it, and only ``forget`` removes it.
 """
 
 from __future__ import annotations
@@ -21,85 +21,86 @@ from greenworker.protocol.serialization import decode, encode
 from greenworker.results.record import Record, make_record
 from greenworker.results.writer import IDLE_LIMIT, ResultsWriter, Spill
 
-DEEPEST_RESULT = 900  # levels of nesting: what a task returned could be encoded, and must be read again
+MAX_RESULT_DEPTH = 900  # generous, because any return value that could be encoded must be readable again
 
 
 @record
 class ResultsOptions:
-    """How results are kept. ``[results]`` in the settings describes most of these."""
+    """Options of a result store. Most are documented under ``[results]`` in the settings."""
 
     expires: float | None = 86_400.0  # seconds; None: never
     serializer: str = "json"
     persistent: bool = False  # rpc: results survive a restart of the broker
 
-    # Stores in a file
-    create: bool = False  # create a missing file; only workers do, for a reader would wait for results in an empty one
+    # File-based stores
+    create: bool = False  # create a missing file; only workers do, since a client would wait in vain on an empty one
     synchronous: str = "normal"
     file_group: str | None = None
 
-    connections: int = 10  # to a server, at most
+    connections: int = 10  # maximum number of connections to a server
 
-    # While the store is away
-    buffer_limit: int = 1_000  # results that wait in memory
-    spill_bytes: int = 64 * 1024 * 1024  # size of the file for the others
+    # Buffering while the store is unavailable
+    buffer_limit: int = 1_000  # results buffered in memory
+    spill_bytes: int = 64 * 1024 * 1024  # size of the spill file for the rest
     spill_folder: Path | None = None
 
 
 class ResultStore(Protocol):
-    """Stores and reads results. Any greenlet or thread may use it between ``start`` and ``stop``."""
+    """Stores and reads results. Safe to use from any greenlet or thread between ``start`` and ``stop``."""
 
     @property
     def keeps(self) -> bool:
-        """Whether ``store`` keeps anything. If not, it need not be called."""
+        """Whether ``store`` saves anything. If not, callers can skip it."""
 
     @property
     def full(self) -> bool:
-        """Whether so many results wait to be written that no new tasks should be taken for now."""
+        """Backpressure: whether so many results are unwritten that the worker should stop taking new tasks."""
 
     @property
     def waiting(self) -> int:
-        """How many results are not written yet."""
+        """The number of results that are not written yet."""
 
     def start(self) -> None:
-        """Open the store and start its writer. Raises StateFolderError or ResultsError if it cannot be used."""
+        """Open the store and start its writer. Raise StateFolderError or ResultsError if it is unusable."""
 
     def store(self, meta: ResultMeta, stored: Callable[[], None] | None = None) -> None:
-        """Have a result written. ``stored`` is called in the writer's thread when the store has it, and must not block.
+        """Queue a result for writing. Raise EncodeError if it cannot be encoded.
 
-        With ``stored`` this never waits: such results belong to a message, and the prefetch limits how many of these
-        there are. Without ``stored`` it waits while the store is ``full``. Raises EncodeError if the result cannot be
-        encoded.
+        ``stored`` is called in the writer's thread once the result is in the store, and must not block. With
+        ``stored``, this method never blocks: such a result belongs to a message, so the prefetch limits their number.
+        Without it, the method blocks while the store is ``full``.
         """
 
     def reply_to(self) -> str | None:
-        """The queue for results that are sent to this process over rpc, after making sure that it is read.
+        """Return this process's rpc reply queue, after making sure that it is being consumed.
 
-        None if results are stored. Raises BrokerError.
+        Return None for all other stores. Raises BrokerError.
         """
 
     def get(self, task_id: str) -> ResultMeta | None:
-        """The last state of a task; None if the store has none. Raises ResultsError."""
+        """Return the latest state of a task, or None if there is none. Raises ResultsError."""
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
-        """Wait until the task has ended; returns its result. Raises ResultTimeoutError, ResultsError."""
+        """Wait for a task to finish and return its result. Raises ResultTimeoutError or ResultsError."""
 
     def forget(self, task_id: str) -> None:
-        """Remove everything about a task. Raises ResultsError."""
+        """Delete everything stored for a task. Raises ResultsError."""
 
     def flush(self, timeout: float) -> bool:
-        """Wait until everything is written; False if that takes more than ``timeout`` seconds."""
+        """Wait until all results are written. Return False if that takes more than ``timeout`` seconds."""
 
     def stop(self) -> None:
-        """Write what still waits, for a few seconds at most, and close. Harmless before ``start`` and twice."""
+        """Flush for a few seconds at most, then close. Idempotent, and safe to call before ``start``."""
 
 
 class WrittenResults:
-    """A store that writes through a ResultsWriter. Subclasses open it, read from it, and write batches, as the writer's
-    Backend.
+    """Base class of stores that write through a ResultsWriter.
+
+    Subclasses open and read the store, and implement ``BatchSink`` for the writer.
     """
 
     def __init__(self, place: str, options: ResultsOptions) -> None:
-        """``place``: the store's name in logs and errors, without secrets."""
+        """``location`` names the store in logs and errors, and must not contain secrets."""
         self.options = options
         self.place = place
         _, self.content_type, self.content_encoding = encode(None, options.serializer)
@@ -126,11 +127,11 @@ class WrittenResults:
         return None
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
-        """See writer.Backend."""
+        """See ``BatchSink.write``."""
         raise NotImplementedError
 
     def upkeep(self) -> float:
-        """See writer.Backend."""
+        """See ``BatchSink.maintain``."""
         return IDLE_LIMIT
 
     def decoded(
@@ -141,13 +142,13 @@ class WrittenResults:
         content_encoding: str,
         accept: Sequence[str] | None = None,
     ) -> ResultMeta:
-        """The result in a stored document. Raises ResultsError if the document cannot be read.
+        """Decode a stored document. Raise ResultsError if it is invalid.
 
-        ``accept``: the content types that are allowed; by default only that of ``[results] serializer``.
+        ``accept`` lists the allowed content types, by default only that of ``[results] serializer``.
         """
         try:
             accepted = accept or (self.content_type,)
-            return decode_meta(decode(document, content_type, content_encoding, accepted, DEEPEST_RESULT))
+            return decode_meta(decode(document, content_type, content_encoding, accepted, MAX_RESULT_DEPTH))
         except MalformedMessage as exc:
             raise ResultsError(
                 f"results store {self.place}: the result of task {task_id} cannot be read: {exc.reason} "
@@ -156,7 +157,7 @@ class WrittenResults:
 
 
 class NullResults:
-    """For ``[results] url = none``. ``stored`` is called at once, so that acks do not wait."""
+    """The store for ``[results] url = none``. It calls ``stored`` immediately, so that acks are not delayed."""
 
     keeps = full = False
     waiting = 0
@@ -178,7 +179,7 @@ class NullResults:
         raise ResultsError(f"no result of task {task_id}: results are switched off ([results] url = none)")
 
     def forget(self, task_id: str) -> None:
-        """Nothing is kept, so nothing is left to forget."""
+        """Nothing to delete."""
 
     def flush(self, timeout: float) -> bool:
         return True
@@ -188,12 +189,12 @@ class NullResults:
 
 
 def is_final(meta: ResultMeta | None) -> bool:
-    """Whether the task has ended; False for a state such as STARTED, and for None."""
+    """Return whether the task has finished. False for None, and for states such as STARTED."""
     return meta is not None and meta.status in READY_STATES
 
 
 def final(meta: ResultMeta | None, task_id: str, timeout: float) -> ResultMeta:
-    """Returns ``meta``, which was found after waiting, if it is final; otherwise raises ResultTimeoutError."""
+    """Return ``meta``, the state found after waiting, if it is final. Otherwise raise ResultTimeoutError."""
     if meta is not None and is_final(meta):
         return meta
     found = ": no record of it" if meta is None else f": its state is {meta.status}"

@@ -1,11 +1,11 @@
-"""Parses Redis URLs: where the server or its sentinels are, who logs in, which database.
+"""Parsing of Redis URLs: the server or its sentinels, the credentials, and the database.
 
-    redis://[[user]:password@]host[:port][/database]          rediss:// the same over TLS
+    redis://[[user]:password@]host[:port][/database]          rediss:// is the same over TLS
     redis+socket://[[user]:password@]/path/to/socket[?virtual_host=database]
     sentinel://[[user]:password@]host[:port];host[:port][/database]?master_name=NAME[&tls=yes]
 
-A sentinel URL's user and password are those of Redis; the sentinels' own are ``sentinel_username`` and
-``sentinel_password`` in the query.
+In a sentinel URL, the user and password are for Redis itself. The sentinels' credentials are the query parameters
+``sentinel_username`` and ``sentinel_password``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ REDIS_PORT, SENTINEL_PORT = 6379, 26379
 
 @record
 class Login:
-    """A user of Redis' ACL, or a password alone."""
+    """The credentials of a Redis ACL user, or just a password."""
 
     username: str | None = None
     password: str | None = None
@@ -41,24 +41,24 @@ class Address:
 
 
 def parse_address(url: str) -> Address:
-    """Parse a URL of one of connection.REDIS_SCHEMES. Raises ValueError, whose text holds no part of the URL."""
+    """Parse a Redis URL. Raise ValueError if it is invalid; the error never quotes the URL."""
     scheme, _, rest = url.partition("://")
-    user_part, _, place = rest.rpartition("@")  # as in mask_url: a password may hold anything
-    place, _, query_text = place.partition("?")
+    user_part, _, location = rest.rpartition("@")  # as in mask_url: a password may contain any character
+    location, _, query_text = location.partition("?")
     query = dict(parse_qsl(query_text))
     login = _login(*user_part.partition(":")[::2])
     if scheme.lower() == "redis+socket":
-        if not place.startswith("/"):
+        if not location.startswith("/"):
             raise ValueError("expected the absolute path of a socket: redis+socket:///path/to/socket")
         database = _database(query.get("virtual_host") or query.get("db") or "")
-        return Address((), database, login, path=unquote(place))
-    hosts_text, _, path = place.partition("/")
+        return Address((), database, login, path=unquote(location))
+    hosts_text, _, path = location.partition("/")
     if scheme.lower() != "sentinel":
         host = _host(hosts_text, REDIS_PORT)
         return Address((host,), _database(path or query.get("db", "")), login, tls=scheme.lower() == "rediss")
     master_name = query.get("master_name")
     if not master_name:
-        raise ValueError("expected ?master_name=NAME, the name that the sentinels know the server by, at its end")
+        raise ValueError("expected it to end in ?master_name=NAME, the name of the master in the sentinels")
     return Address(
         tuple(_host(text, SENTINEL_PORT) for text in re.split("[;,]", hosts_text)),
         _database(path),
@@ -83,5 +83,5 @@ def _host(text: str, default_port: int) -> tuple[str, int]:
 def _database(path: str) -> int:
     number = unquote(path).strip("/")
     if number and not number.isdecimal():
-        raise ValueError("expected the number of a database behind the last /, such as redis://host:6379/0")
+        raise ValueError("expected a database number after the last /, such as redis://host:6379/0")
     return int(number or 0)

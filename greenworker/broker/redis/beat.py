@@ -1,9 +1,9 @@
-"""Keeps beat's lease and progress in Redis. One script publishes messages and records that they were sent.
+"""Beat's lease and progress in Redis. One script both publishes messages and records that they were sent.
 
 The keys of an app:
 
 * ``greenworker:beat:APP:lease``, a string that expires with the lease: the node that holds it
-* ``greenworker:beat:APP:progress``, a hash: a periodic task's name -> its progress (broker/beat.Progress, as text)
+* ``greenworker:beat:APP:progress``, a hash: name of a periodic task -> its progress (broker/beat.Progress, as text)
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from greenworker.broker.redis.scripts import Argument, Script
 from greenworker.errors import BrokerError, PublishError
 
 # KEYS: lease. ARGV: node, lease (ms).
-# Takes or renews the lease, unless another node holds it. Returns the node that held it before, '' if none did.
+# Acquires or renews the lease, unless another node holds it. Returns the previous holder, or '' if there was none.
 LEAD = Script("""
 local holder = redis.call('GET', KEYS[1]) or ''
 if holder == '' or holder == ARGV[1] then redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) end
 return holder
 """)
 
-# KEYS: lease. ARGV: node. Gives up the lease.
+# KEYS: lease. ARGV: node. Releases the lease.
 RESIGN = Script("if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('DEL', KEYS[1]) end")
 
-# KEYS: lease, progress. ARGV: node, then the name and the progress of each periodic task.
-# Replaces all progress. Returns 0, and changes nothing, if the node does not hold the lease.
+# KEYS: lease, progress. ARGV: node, then the name and progress of each periodic task.
+# Replaces all progress. Returns 0 and changes nothing if the node does not hold the lease.
 BEGIN = Script("""
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
 redis.call('DEL', KEYS[2])
@@ -45,11 +45,11 @@ for index = 2, #ARGV, 2 do redis.call('HSET', KEYS[2], ARGV[index], ARGV[index +
 return 1
 """)
 
-# KEYS: lease, progress, then the lists that the messages are put on, message by message.
-# ARGV: node; the number of periodic tasks, and for each its name and progress; then for each message: its text, after
-# how long its lists expire (ms, 0: never), its number of lists, and the channel that it is broadcast on ('': none).
-# Publishes the messages and stores the progress. Returns 0, and does neither, if the node does not hold the lease. It
-# may be called again if the reply was lost: progress that is stored already means that the messages were sent, too.
+# KEYS: lease, progress, then the target lists of each message in turn.
+# ARGV: node; the number of periodic tasks, and the name and progress of each; then for each message: its text, the TTL
+# of its lists (ms, 0: none), its number of lists, and its broadcast channel ('': none).
+# Publishes the messages and stores the progress. Returns 0 and does neither if the node does not hold the lease.
+# Idempotent, so it can be retried after a lost reply: if the progress is already stored, the messages were sent too.
 SEND = Script("""
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
 local function done(progress) return tonumber(string.match(progress, '^%d+')) end
@@ -57,7 +57,7 @@ local before = redis.call('HGET', KEYS[2], ARGV[3])
 if before and done(before) >= done(ARGV[4]) then return 1 end
 for list = 3, #KEYS do
   local kind = redis.call('TYPE', KEYS[list]).ok
-  if kind ~= 'list' and kind ~= 'none' then return redis.error_reply('WRONGTYPE ' .. KEYS[list] .. ' is no list') end
+  if kind ~= 'list' and kind ~= 'none' then return redis.error_reply('WRONGTYPE ' .. KEYS[list] .. ' is not a list') end
 end
 local first = 3 + 2 * ARGV[2]
 for index = 3, first - 1, 2 do redis.call('HSET', KEYS[2], ARGV[index], ARGV[index + 1]) end
@@ -89,19 +89,19 @@ class RedisBeatStore:
         self._lease_key = f"{OWN_PREFIX}beat:{options.app}:lease"
         self._progress_key = f"{OWN_PREFIX}beat:{options.app}:progress"
         self._node = uuid4().hex
-        self._link: Link | None = None
-        self._led = False  # whether the last ``lead`` found the lease to be ours
+        self._conn: Link | None = None
+        self._is_leader = False  # whether the last ``lead`` found that we hold the lease
 
     def lead(self) -> bool:
         holder = self._ask(LEAD([self._lease_key], self._node, self._lease_ms)).decode()
-        led, self._led = self._led, holder in ("", self._node)
-        if led and not holder:
+        was_leader, self._is_leader = self._is_leader, holder in ("", self._node)
+        if was_leader and not holder:
             raise LeaseOverError
-        return self._led
+        return self._is_leader
 
     def progress(self) -> dict[str, Progress]:
-        found = self._ask(("HGETALL", self._progress_key))
-        pairs = zip(found[::2], found[1::2], strict=True)
+        reply = self._ask(("HGETALL", self._progress_key))
+        pairs = zip(reply[::2], reply[1::2], strict=True)
         return {name.decode(): Progress.parse(text.decode()) for name, text in pairs}
 
     def begin(self, progress: Mapping[str, Progress]) -> bool:
@@ -114,54 +114,54 @@ class RedisBeatStore:
         lists: list[str] = []
         arguments: list[Argument] = []
         try:
-            for each in addressed(self._opened(), messages, self._timeout):
+            for each in addressed(self._connection(), messages, self._timeout):
                 lists += each.lists
                 arguments += [each.text, each.expires, len(each.lists), each.channel]
         except LINK_ERRORS as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost(exc) from exc
         except PublishError as exc:
             exc.unpublished = messages
             raise
         keys = [self._lease_key, self._progress_key, *lists]
         try:
             return bool(self._ask(SEND(keys, self._node, len(ticks), *progress, *arguments)))
-        except RefusedError as exc:
+        except _PermanentError as exc:
             raise not_published(str(exc), messages) from exc
 
     def close(self) -> None:
-        self._led = False
-        link, self._link = self._link, None
-        if link is None:
+        self._is_leader = False
+        conn, self._conn = self._conn, None
+        if conn is None:
             return
         try:
-            link.ask(RESIGN([self._lease_key], self._node), 1.0)
+            conn.ask(RESIGN([self._lease_key], self._node), 1.0)
         except (*LINK_ERRORS, ResponseError):
-            pass  # the lease expires by itself
+            pass  # the lease will expire anyway
         finally:
-            link.drop()
+            conn.drop()
 
-    def _opened(self) -> Link:
-        if self._link is None:
+    def _connection(self) -> Link:
+        if self._conn is None:
             deadline = time.monotonic() + self._timeout
-            self._link = open_first(self._urls, self._connecting, deadline, open_link)
-        return self._link
+            self._conn = open_first(self._urls, self._connecting, deadline, open_link)
+        return self._conn
 
     def _ask(self, command: Command) -> Any:
         try:
-            return self._opened().ask(command, self._timeout)
+            return self._connection().ask(command, self._timeout)
         except LINK_ERRORS as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost(exc) from exc
         except ResponseError as exc:
-            kind = BrokerError if code_of(exc) in TEMPORARY else RefusedError
-            raise kind(f"Redis refuses: {meaning_of(exc)}") from exc
+            error_class = BrokerError if code_of(exc) in TEMPORARY else _PermanentError
+            raise error_class(f"Redis refused a command: {meaning_of(exc)}") from exc
 
-    def _lost(self, exc: Exception) -> BrokerError:
-        """Close the connection, which broke with ``exc``, and return the error to raise."""
-        link, self._link = self._link, None
-        if link is not None:
-            link.drop()
-        return BrokerError(f"the connection to Redis is lost: {exc}")
+    def _connection_lost(self, exc: Exception) -> BrokerError:
+        """Close the connection, which failed with ``exc``, and return the error to raise."""
+        conn, self._conn = self._conn, None
+        if conn is not None:
+            conn.drop()
+        return BrokerError(f"lost the connection to Redis: {exc}")
 
 
-class RefusedError(BrokerError):
-    """Redis refuses a command for a reason that does not pass by itself."""
+class _PermanentError(BrokerError):
+    """Redis refused a command, and retrying will not help."""

@@ -1,7 +1,7 @@
-"""One connection to Redis, which sends several commands in one write; and explanations of Redis' errors.
+"""A single pipelining connection to Redis, and readable explanations of Redis errors.
 
-redis-py connects, logs in and writes the commands; ``replies`` reads. Its clients are not used, because they reconnect
-and repeat commands by themselves: a script that takes messages would then take twice.
+redis-py connects, authenticates and writes the commands; ``replies`` reads the replies. redis-py's clients are not used
+because they reconnect and retry on their own: a script that takes messages would then run twice.
 """
 
 from __future__ import annotations
@@ -12,13 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from redis.backoff import NoBackoff
-from redis.connection import (  # type: ignore[attr-defined]
-    Connection,
-    Encoder,
-    PythonRespSerializer,
-    SSLConnection,
-    UnixDomainSocketConnection,
-)
+from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
@@ -45,38 +39,35 @@ from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
 
 CLIENT_NAME = "greenworker"
-_Sentinel: Any = Sentinel  # annotated in some of redis-py's releases, and not in others
-# It leaves texts of more than 6,000 bytes as they are. Where hiredis is installed, redis-py would have that copy them
-# twice, which stops everything else for a second if one has 140 MB.
-_PACKER = PythonRespSerializer(6_000, Encoder("utf-8", "strict", False).encode)  # type: ignore[no-untyped-call]
-SILENCE_LIMIT = 30.0  # seconds to wait for a reply before a connection counts as broken, if heartbeats are off
+_Sentinel: Any = Sentinel  # only some releases of redis-py annotate it
+SILENCE_LIMIT = 30.0  # seconds without a reply after which a connection counts as broken, if heartbeats are off
 
 Command = ScriptCall | tuple[Argument, ...]
 
-# A connection that raised one of these is of no use any more. Redis may or may not have run the commands sent last.
+# After one of these, a connection is unusable. Redis may or may not have run the last commands.
 LINK_ERRORS = (OSError, RedisConnectionError, RedisTimeoutError, InvalidResponse)
 
-_CODE = re.compile(r"^(?:.*[:\s]-)?([A-Z]{3,}) ")  # in a script's error, Redis before 7 has other text before the code
+_CODE = re.compile(r"^(?:.*[:\s]-)?([A-Z]{3,}) ")  # Redis < 7 puts other text before the code in a script's error
 _ADVICE = {
-    "OOM": "its memory is full: raise maxmemory, or make room",
+    "OOM": "its memory is full: raise maxmemory, or free some memory",
     "READONLY": "it is a read-only replica",
-    "MISCONF": "it cannot save to its disk, and is configured to take no writes then",
-    "NOREPLICAS": "it has fewer replicas than min-replicas-to-write asks for",
-    "BUSY": "it is busy with somebody's script",
+    "MISCONF": "it cannot save to disk, and is configured to reject writes in that case",
+    "NOREPLICAS": "it has fewer replicas than min-replicas-to-write requires",
+    "BUSY": "it is busy running a script",
     "MASTERDOWN": "it is a replica that has lost its master",
-    "NOPERM": "the user's rights (ACL) do not allow it; greenworker needs +@all -@dangerous, and all its keys and "
+    "NOPERM": "the user's ACL does not allow it; greenworker needs +@all -@dangerous, and access to all its keys and "
     "channels (~* &*)",
-    "MOVED": "it is a node of a Redis Cluster, which kombu and greenworker do not work on",
-    "CLUSTERDOWN": "it is a node of a Redis Cluster, which kombu and greenworker do not work on",
+    "MOVED": "it is a Redis Cluster node, which kombu and greenworker do not support",
+    "CLUSTERDOWN": "it is a Redis Cluster node, which kombu and greenworker do not support",
 }
-# Codes of errors that pass by themselves, or when the operator mends their cause. The command is then tried again.
+# Codes of errors that are transient, or that an operator can fix. The command is retried.
 TEMPORARY = frozenset({"OOM", "READONLY", "MISCONF", "NOREPLICAS", "BUSY", "MASTERDOWN", "TRYAGAIN"})
-_CODES_OF_CLASSES = {OutOfMemoryError: "OOM", ReadOnlyError: "READONLY", NoPermissionError: "NOPERM"}
+_CODE_BY_CLASS = {OutOfMemoryError: "OOM", ReadOnlyError: "READONLY", NoPermissionError: "NOPERM"}
 
 
 def code_of(error: ResponseError) -> str:
-    """The code of an error reply, such as OOM; an empty text where it has none."""
-    for kind, code in _CODES_OF_CLASSES.items():  # redis-py removes the code from errors that it has a class for
+    """Return the code of an error reply, such as OOM, or an empty string if it has none."""
+    for kind, code in _CODE_BY_CLASS.items():  # redis-py strips the code from errors that have their own class
         if isinstance(error, kind):
             return code
     match = _CODE.match(f"{error} ")
@@ -84,46 +75,44 @@ def code_of(error: ResponseError) -> str:
 
 
 def is_from_replica(reply: Any) -> bool:
-    """Whether ``reply`` is the refusal of a read-only replica. After a failover the old master answers so."""
+    """Return whether ``reply`` is a READONLY error, which the old master returns after a failover."""
     return isinstance(reply, ResponseError) and code_of(reply) == "READONLY"
 
 
 def meaning_of(error: ResponseError) -> str:
-    """The text of an error reply for people, with what to do about it if that is known."""
+    """Return a readable description of an error reply, with advice if there is any."""
     advice = _ADVICE.get(code_of(error))
     return f"{advice} ({error})" if advice else str(error)
 
 
 def checked(replies: Sequence[Any]) -> Sequence[Any]:
-    """Return ``replies``, or raise the first of them that is an error."""
+    """Return ``replies``, or raise the first error among them."""
     for reply in replies:
         if isinstance(reply, ResponseError):
             raise reply
     return replies
 
 
-_WITHOUT_KEY = frozenset({"CLIENT", "CONFIG", "INFO", "PING", "SCAN", "SUBSCRIBE"})  # all others begin with a key
+_KEYLESS_COMMANDS = frozenset({"CLIENT", "CONFIG", "INFO", "PING", "SCAN", "SUBSCRIBE"})  # others start with a key
 
 
 class Link:
-    """A connection, used by one caller at a time. After one of LINK_ERRORS it must be dropped."""
+    """A connection for one caller at a time. It must be dropped after one of CONNECTION_ERRORS."""
 
     def __init__(self, connection: Any, layout: Layout = KOMBUS) -> None:
         self.layout = layout
         self._connection = connection
         self._replies = Replies(connection._sock)
-        self._lifeline = Lifeline()
-        self._lifeline.attach(connection._sock)
+        self._heartbeat_writer = Lifeline()
+        self._heartbeat_writer.attach(connection._sock)
 
     def call(
         self, commands: Sequence[Command], timeout: float, meanwhile: Callable[[], object] = lambda: None
     ) -> list[Any]:
-        """Send all commands in one write; returns their replies. For a command that failed, that is a ResponseError.
+        """Pipeline the commands and return their replies. The reply to a failed command is a ResponseError.
 
-        ``meanwhile`` is called while Redis works on them.
-
-        A script is sent by its hash, and with its text if Redis does not know the hash. Raises one of LINK_ERRORS, also
-        if no reply comes for ``timeout`` seconds.
+        ``meanwhile`` is called while Redis executes them. Scripts are sent by hash, and resent as text if Redis does
+        not know the hash. Raise one of CONNECTION_ERRORS if the connection fails or is silent for ``timeout`` seconds.
         """
         if self.layout.prefix:
             commands = [self._prefixed(command) for command in commands]
@@ -143,10 +132,10 @@ class Link:
             keys = [prefix + str(key) for key in rest[: int(count)]]
             return ScriptCall(command.script, (count, *keys, *rest[int(count) :]))
         name, *rest = command
-        return command if name in _WITHOUT_KEY else (name, prefix + str(rest[0]), *rest[1:])
+        return command if name in _KEYLESS_COMMANDS else (name, prefix + str(rest[0]), *rest[1:])
 
     def ask(self, command: Command, timeout: float) -> Any:
-        """Send one command and return its reply. Raises as ``call``, and ResponseError if Redis refuses it."""
+        """Send one command and return its reply. Like ``call``, but raise an error reply as ResponseError."""
         return checked(self.call([command], timeout))[0]
 
     @property
@@ -156,44 +145,44 @@ class Link:
 
     @property
     def socket(self) -> Any:
-        """The socket, for callers that read it themselves. Raises one of LINK_ERRORS if it is closed."""
-        socket = self._connection._sock  # redis-py has no public name for it
+        """The socket, for callers that read it directly. Raises one of CONNECTION_ERRORS if it is closed."""
+        socket = self._connection._sock  # redis-py has no public accessor
         if socket is None:
             raise RedisConnectionError("the connection is closed")
         return socket
 
     def send(self, command: tuple[Argument, ...]) -> None:
-        """Send a command without waiting for its reply. One caller at a time; another one may be in ``receive``."""
+        """Send a command without waiting for the reply. One sender at a time, but ``receive`` may run concurrently."""
         _ = self.socket
         self._connection.send_packed_command(self._connection.pack_command(*command), check_health=False)
 
     def receive(self, timeout: float) -> Any:
-        """The next reply or message; None if none came for ``timeout`` seconds. Raises one of LINK_ERRORS."""
+        """Return the next reply or pub/sub message, or None after ``timeout`` seconds. Raises CONNECTION_ERRORS."""
         _ = self.socket
         return self._replies.read() if self._replies.begin_within(timeout) else None
 
     def do_unanswered(self, command: ScriptCall) -> None:
-        """Have Redis run a script and send no reply. A native thread may call it at any time; it never waits.
+        """Run a script with its reply suppressed. Never blocks, and is safe to call from a native thread at any time.
 
-        It may come between the commands and the replies of a ``call``, which is why there must be no reply.
+        It may be sent between the commands and the replies of a ``call``, which is why there must be no reply.
         """
         prefixed = self._prefixed(command)
         assert isinstance(prefixed, ScriptCall)
         packed = self._connection.pack_commands([("CLIENT", "REPLY", "SKIP"), prefixed.by_sha])
-        self._lifeline.send(b"".join(packed))
+        self._heartbeat_writer.send(b"".join(packed))
 
     def drop(self) -> None:
-        """Close the connection. Harmless twice."""
-        self._lifeline.detach()
+        """Close the connection. Idempotent."""
+        self._heartbeat_writer.detach()
         self._connection.disconnect()
 
     def is_lost(self) -> bool:
-        """See Lifeline."""
-        return self._lifeline.is_lost()
+        """See ``HeartbeatWriter.is_lost``."""
+        return self._heartbeat_writer.is_lost()
 
     def __del__(self) -> None:
-        if hasattr(self, "_lifeline"):
-            self.is_lost()  # before redis-py closes what has the socket's number now
+        if hasattr(self, "_heartbeat_writer"):
+            self.is_lost()  # before redis-py closes the descriptor, which may have been reused
 
     def _exchange(
         self,
@@ -202,33 +191,33 @@ class Link:
         meanwhile: Callable[[], object] = lambda: None,
     ) -> list[Any]:
         connection = self._connection
-        self.socket.settimeout(timeout)  # raises if the socket is closed, where redis-py would silently reconnect
-        with self._lifeline:
+        self.socket.settimeout(timeout)  # raises if the socket is closed; redis-py would silently reconnect
+        with self._heartbeat_writer:
             connection.send_packed_command(connection.pack_commands(commands), check_health=False)
         try:
             meanwhile()
             return [self._replies.read() for _ in commands]
         except BaseException:
-            self.drop()  # or the next caller would take our replies for its own
+            self.drop()  # otherwise the next caller would read our replies
             raise
 
 
 def open_link(url: str, options: ConnectionOptions) -> Link:
-    """Connect and log in.
+    """Connect and authenticate.
 
-    Raises BrokerError if Redis cannot be reached, and LoginRefusedError if it refuses the login or its certificate is
-    not trusted. The texts of these errors do not contain the password.
+    Raise BrokerError if Redis is unreachable, and LoginRefusedError if it refuses the login or its certificate is not
+    trusted. The errors never contain the password.
     """
     try:
         address = parse_address(url)
     except ValueError as exc:
-        raise BrokerError(f"{options.section} {mask_url(url)}: not a URL that can be read: {exc}") from None
+        raise BrokerError(f"{options.section} {mask_url(url)}: invalid URL: {exc}") from None
     try:
         connection = _connection(address, with_parameters(options, url))
         connection.connect()
     except MasterNotFoundError as exc:
         raise BrokerError(
-            f"{options.section} {mask_url(url)}: no sentinel knows a master {address.master_name!r} that is up: {exc}"
+            f"{options.section} {mask_url(url)}: no sentinel knows a live master {address.master_name!r}: {exc}"
         ) from exc
     except (OSError, RedisError) as exc:
         raise refusal(url, options, exc) from exc
@@ -236,53 +225,56 @@ def open_link(url: str, options: ConnectionOptions) -> Link:
 
 
 def refusal(url: str, options: ConnectionOptions, exc: Exception) -> BrokerError:
-    """The error to raise when redis-py could not connect to ``url``, or was refused, by ``exc``."""
+    """Return the error to raise when redis-py failed to connect or log in to ``url`` with ``exc``."""
     reason = _reason(exc, options.section, tls=parse_address(url).tls)
-    return _kind(exc)(f"{options.section} {mask_url(url)}: {reason}")
+    return _error_class(exc)(f"{options.section} {mask_url(url)}: {reason}")
 
 
 def _connection(address: Address, options: ConnectionOptions) -> Any:
-    """redis-py's connection, not connected yet."""
+    """Create a redis-py connection, without connecting it."""
     arguments: dict[str, Any] = {
         "db": address.database,
         "client_name": CLIENT_NAME,
-        "command_packer": _PACKER,
-        "protocol": 2,  # with 3, Redis would send CLIENT TRACKING's messages among the replies
-        **_connecting(options, address.login),
+        "protocol": 2,  # with RESP3, CLIENT TRACKING messages would be interleaved with replies
+        **_connect_arguments(options, address.login),
     }
     if address.path is not None:
         return UnixDomainSocketConnection(path=address.path, **arguments)  # type: ignore[no-untyped-call, abstract]
-    host, port = address.hosts[0] if address.master_name is None else _master(address, options)
+    host, port = address.hosts[0] if address.master_name is None else _discover_master(address, options)
     kind = SSLConnection if address.tls else Connection
-    return kind(host=host, port=port, socket_keepalive=True, **arguments, **_tls(address, options))
+    return kind(host=host, port=port, socket_keepalive=True, **arguments, **_tls_arguments(address, options))
 
 
-def _connecting(options: ConnectionOptions, login: Login) -> dict[str, Any]:
+def _connect_arguments(options: ConnectionOptions, login: Login) -> dict[str, Any]:
     return {
         "username": login.username,
         "password": login.password,
         "socket_connect_timeout": options.connect_timeout,
-        "socket_timeout": options.connect_timeout,  # for the login; later each call sets its own
+        "socket_timeout": options.connect_timeout,  # for the login; after that, each call sets its own
         "retry": Retry(NoBackoff(), 0),
     }
 
 
-def _tls(address: Address, options: ConnectionOptions) -> dict[str, Any]:
+def _tls_arguments(address: Address, options: ConnectionOptions) -> dict[str, Any]:
     if not address.tls:
         return {}
     return {
         "ssl_cert_reqs": "required" if options.tls_verify else "none",
         "ssl_check_hostname": options.tls_verify,
-        "ssl_ca_certs": options.tls_ca,  # None means the system's
+        "ssl_ca_certs": options.tls_ca,  # None: the system's CA certificates
         "ssl_certfile": options.tls_cert,
         "ssl_keyfile": options.tls_key,
     }
 
 
-def _master(address: Address, options: ConnectionOptions) -> tuple[str, int]:
-    """Host and port of the master, as the sentinels tell them."""
+def _discover_master(address: Address, options: ConnectionOptions) -> tuple[str, int]:
+    """Ask the sentinels for the master's host and port."""
     assert address.master_name is not None
-    arguments = {**_connecting(options, address.sentinel_login), **_tls(address, options), "protocol": 2}
+    arguments = {
+        **_connect_arguments(options, address.sentinel_login),
+        **_tls_arguments(address, options),
+        "protocol": 2,
+    }
     if address.tls:
         arguments["ssl"] = True
     sentinel = _Sentinel(address.hosts, sentinel_kwargs=arguments)
@@ -294,7 +286,7 @@ def _master(address: Address, options: ConnectionOptions) -> tuple[str, int]:
     return host, port
 
 
-def _kind(exc: Exception) -> type[BrokerError]:
+def _error_class(exc: Exception) -> type[BrokerError]:
     refused = isinstance(exc, (AuthenticationError, NoPermissionError))
     untrusted = any(isinstance(cause, ssl.SSLCertVerificationError) for cause in (exc.__cause__, exc.__context__))
     return LoginRefusedError if refused or untrusted else BrokerError
@@ -302,18 +294,18 @@ def _kind(exc: Exception) -> type[BrokerError]:
 
 def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     if isinstance(exc, BusyLoadingError):
-        return "it is starting, and loads its data from the disk"
+        return "it is still starting and loading its data from disk"
     if isinstance(exc, AuthenticationError):
         return f"login refused: check the user and password in [{section}] url ({exc})"
     if isinstance(exc, ResponseError):
         return meaning_of(exc)
     if isinstance(exc, RedisTimeoutError):
         reason = reason_of(TimeoutError(), section)
-        # A port without TLS does not answer the TLS handshake: it waits for the rest of what it takes for a command.
+        # A plaintext port never answers the TLS handshake: it takes it for the start of a command.
         return f"{reason} Is this Redis' TLS port?" if tls else reason
     if isinstance(exc, InvalidResponse):
-        return "what answers there is no Redis: is this its port, 6379?"
-    cause = exc.__cause__ or exc.__context__  # the operating system's error, which redis-py rewords
+        return "the server there is not Redis: check the port (usually 6379)"
+    cause = exc.__cause__ or exc.__context__  # the underlying OS error, which redis-py rewords
     if "closed by server" in str(exc):
         cause = ConnectionResetError("no answer")
     return reason_of(cause if isinstance(cause, OSError) else exc, section)

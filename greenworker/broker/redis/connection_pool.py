@@ -1,4 +1,4 @@
-"""Calls to a Redis server that keeps something, over a limited number of connections (broker/connection_pool.py)."""
+"""A bounded pool of connections for the stores in Redis, built on broker/connection_pool.py."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from greenworker.broker.connection_pool import Links
 from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, is_from_replica, meaning_of, open_link
 from greenworker.errors import BrokerError, GreenworkerError
 
-LEAST_TIMEOUT = 1.0  # seconds that Redis always gets to answer, even if the caller's timeout is shorter
+MIN_TIMEOUT = 1.0  # seconds that Redis always gets to reply, even if the caller's timeout is shorter
 
 
 class RedisLinks:
-    """Up to ``count`` connections, opened when they are needed. Any greenlet or thread may use it.
+    """Up to ``count`` connections, opened on demand. Safe to use from any greenlet or thread.
 
-    Errors begin with ``name``, what is kept there. ``away`` is raised if Redis cannot be reached, and ``refused`` if it
-    refuses our login or a command. ``setting`` is the one for the number of connections.
+    ``name`` says what is stored, and prefixes error messages. ``unavailable`` is the exception to raise if Redis is
+    unreachable, ``refused`` if it refuses the login or a command. ``setting`` names the setting behind ``count``.
     """
 
     def __init__(
@@ -39,76 +39,77 @@ class RedisLinks:
         self._urls = urls
         self._options = options
         self._count = count
-        self._name, self._away, self._refused = name, away, refused
+        self._name, self._unavailable, self._refused = name, away, refused
         self._setting = setting or f"{count} at most"
         self.reopen()
 
     def reopen(self) -> None:
-        """Take calls, after a ``close``."""
-        self._links: Links[Link] = Links(self._count, error=self._away, refusal=self._name, setting=self._setting)
+        """Accept calls again after ``close``."""
+        self._links: Links[Link] = Links(
+            self._count, error=self._unavailable, refusal=self._name, setting=self._setting
+        )
 
     def close(self) -> None:
-        """Take no more calls, and close the connections."""
+        """Close the connections and reject further calls."""
         self._links.close()
 
     def open(self) -> Link:
-        """Open a connection that does not count, and that the caller has to close. Raises BrokerError."""
-        return self._opened(math.inf, self._options)
+        """Open a connection outside the pool, which the caller must close. Raises BrokerError."""
+        return self._connect(math.inf, self._options)
 
-    def _opened(self, deadline: float, options: ConnectionOptions) -> Link:
-        link: Link = open_first(self._urls, options, deadline, open_link)
-        return link
+    def _connect(self, deadline: float, options: ConnectionOptions) -> Link:
+        conn: Link = open_first(self._urls, options, deadline, open_link)
+        return conn
 
     def call(self, commands: Sequence[Command], timeout: float) -> list[Any]:
-        """Send all commands in one write; returns a reply for each, including errors (see Link.call).
+        """Pipeline the commands and return their replies, including error replies (see ``RedisConnection.call``).
 
-        The commands must be harmless when they are done twice: if the connection has died while it was idle, they are
-        sent again over another one. Raises ``away`` also if Redis does not answer in ``timeout`` seconds (but see
-        LEAST_TIMEOUT).
+        The commands must be idempotent: if the connection died while idle, they are resent on another one. Raise
+        ``unavailable`` if Redis does not reply within ``timeout`` seconds, or MIN_TIMEOUT if that is longer.
         """
-        timeout = max(LEAST_TIMEOUT, timeout)
+        timeout = max(MIN_TIMEOUT, timeout)
         deadline = time.monotonic() + timeout
-        link = self._links.take(deadline)
-        if link is not None:
+        conn = self._links.take(deadline)
+        if conn is not None:
             try:
-                return self._call(link, commands, timeout)
+                return self._call(conn, commands, timeout)
             except LINK_ERRORS:
-                other = self._links.take(time.monotonic() + _left(deadline))
-                if other is not None:  # it was idle for as long, so it is probably dead, too
+                other = self._links.take(time.monotonic() + _time_left(deadline))
+                if other is not None:  # idle for just as long, so probably dead too
                     other.drop()
         try:
-            return self._call(self._open_in_place(_left(deadline)), commands, _left(deadline))
+            return self._call(self._open_reserved(_time_left(deadline)), commands, _time_left(deadline))
         except LINK_ERRORS as exc:
-            raise self._away(f"{self._name}: Redis does not answer: {exc}") from exc
+            raise self._unavailable(f"{self._name}: Redis is not responding: {exc}") from exc
 
     def ask(self, command: Command, timeout: float) -> Any:
-        """Send one command. Raises ``refused`` also for an error reply."""
+        """Send one command and return its reply. Raise ``refused`` for an error reply."""
         [reply] = self.call([command], timeout)
         if isinstance(reply, ResponseError):
-            raise self._refused(f"{self._name}: Redis refuses: {meaning_of(reply)}")
+            raise self._refused(f"{self._name}: Redis refused a command: {meaning_of(reply)}")
         return reply
 
-    def _open_in_place(self, timeout: float) -> Link:
-        """Open a connection in the place that ``take`` has reserved. If that fails, the place is given back."""
+    def _open_reserved(self, timeout: float) -> Link:
+        """Open a connection for the pool slot that ``acquire`` reserved. Release the slot if that fails."""
         connect_timeout = min(self._options.connect_timeout, timeout)
         try:
-            return self._opened(time.monotonic() + timeout, replace(self._options, connect_timeout=connect_timeout))
+            return self._connect(time.monotonic() + timeout, replace(self._options, connect_timeout=connect_timeout))
         except BrokerError as exc:
             self._links.give_back(None, usable=False)
-            raise (self._refused if isinstance(exc, LoginRefusedError) else self._away)(str(exc)) from exc
-        except BaseException:  # a time limit of the calling task, for example
+            raise (self._refused if isinstance(exc, LoginRefusedError) else self._unavailable)(str(exc)) from exc
+        except BaseException:  # for example, the calling task's time limit
             self._links.give_back(None, usable=False)
             raise
 
-    def _call(self, link: Link, commands: Sequence[Command], timeout: float) -> list[Any]:
+    def _call(self, conn: Link, commands: Sequence[Command], timeout: float) -> list[Any]:
         usable = False
         try:
-            replies = link.call(commands, timeout)
+            replies = conn.call(commands, timeout)
             usable = not any(map(is_from_replica, replies))
             return replies
         finally:
-            self._links.give_back(link, usable=usable)
+            self._links.give_back(conn, usable=usable)
 
 
-def _left(deadline: float) -> float:
-    return max(LEAST_TIMEOUT, deadline - time.monotonic())
+def _time_left(deadline: float) -> float:
+    return max(MIN_TIMEOUT, deadline - time.monotonic())

@@ -1,4 +1,4 @@
-"""A dead-letter queue on Redis. Reading leaves its lists as they are; moving a letter is one script."""
+"""A dead-letter queue in Redis. Browsing does not modify its lists, and each message is moved by one atomic script."""
 
 from __future__ import annotations
 
@@ -17,68 +17,68 @@ from greenworker.broker.redis.message import pack, priority_of, unpack
 from greenworker.broker.redis.scripts import MOVE
 from greenworker.errors import BrokerError
 
-CHUNK = 100  # letters read at once
+CHUNK = 100  # messages per read
 
 
 class RedisDeadQueue:
-    """Implements broker/dead_letters.DeadQueue. The handle of a letter is the key of its list and its text in it."""
+    """Implements broker/dead_letters.DeadQueue. A dead letter's handle is the key of its list and its raw text."""
 
     def __init__(self, urls: Sequence[str], name: str, connecting: ConnectionOptions, timeout: float) -> None:
         self._name = name
         self._timeout = timeout
-        self._link: Link = open_first(urls, connecting, math.inf, open_link)
-        self._read = 0  # of the list that is being read: letters that were read and are still in it
+        self._conn: Link = open_first(urls, connecting, math.inf, open_link)
+        self._offset = 0  # messages of the current list that were read and are still in it
 
     def letters(self) -> Iterator[Letter]:
-        for key in queue_keys(self._name, self._link.layout):
-            [left] = self._ask(("LLEN", key))
-            self._read = 0
-            while left > 0:
-                # Counted from the end that has the oldest letters: new ones are added at the other end.
-                [texts] = self._ask(("LRANGE", key, -self._read - min(CHUNK, left), -self._read - 1))
+        for key in queue_keys(self._name, self._conn.layout):
+            [remaining] = self._ask(("LLEN", key))
+            self._offset = 0
+            while remaining > 0:
+                # Index from the oldest end, because new messages are pushed onto the other one.
+                [texts] = self._ask(("LRANGE", key, -self._offset - min(CHUNK, remaining), -self._offset - 1))
                 if not texts:
                     break
-                self._read += len(texts)
-                left -= len(texts)
+                self._offset += len(texts)
+                remaining -= len(texts)
                 for text in reversed(texts):
                     yield Letter(unpack(text, self._name).envelope, (key, text))
 
     def put_back(self) -> None:
-        """Nothing to do: reading takes no letter away."""
+        """Nothing to do: browsing removes no messages."""
 
     def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
-        return letters  # whoever is gone is noticed when it is moved
+        return letters  # a message that is gone is detected when it is moved
 
     def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
         calls: list[Command] = []
         for letter, successor in zip(letters, successors, strict=True):
             key, text = letter.handle
             envelope, queue = successor.envelope, successor.routing_key
-            target = queue_key(queue, priority_of(envelope.properties), self._link.layout)
+            target = queue_key(queue, priority_of(envelope.properties), self._conn.layout)
             calls.append(MOVE([key, target], text, pack(envelope, "", queue)))
-        return self._taken(self._ask(*calls))
+        return self._count_removed(self._ask(*calls))
 
     def drop(self, letters: Sequence[Letter]) -> int:
-        return self._taken(self._ask(*(("LREM", *_place(letter)) for letter in letters)))
+        return self._count_removed(self._ask(*(("LREM", *_lrem_arguments(letter)) for letter in letters)))
 
     def close(self) -> None:
-        self._link.drop()
+        self._conn.drop()
 
-    def _taken(self, counts: Sequence[int]) -> int:
-        """Note how many letters have left the list that is being read; returns their number."""
-        self._read -= sum(counts)
+    def _count_removed(self, counts: Sequence[int]) -> int:
+        """Adjust the read offset for the messages that were removed, and return their number."""
+        self._offset -= sum(counts)
         return sum(counts)
 
     def _ask(self, *commands: Command) -> Sequence[Any]:
         try:
-            return checked(self._link.call(commands, self._timeout))
+            return checked(self._conn.call(commands, self._timeout))
         except ResponseError as exc:
-            raise BrokerError(f"dead letters of {self._name}: Redis refuses: {meaning_of(exc)}") from exc
+            raise BrokerError(f"dead letters of {self._name}: Redis refused a command: {meaning_of(exc)}") from exc
         except LINK_ERRORS as exc:
-            raise BrokerError(f"dead letters of {self._name}: the connection to Redis broke: {exc}") from exc
+            raise BrokerError(f"dead letters of {self._name}: lost the connection to Redis: {exc}") from exc
 
 
-def _place(letter: Letter) -> tuple[str, int, bytes]:
-    """Arguments for LREM: remove one letter, searching from the end that has the oldest."""
+def _lrem_arguments(letter: Letter) -> tuple[str, int, bytes]:
+    """Return the LREM arguments that remove one dead letter, searching from the oldest end."""
     key, text = letter.handle
     return key, -1, text

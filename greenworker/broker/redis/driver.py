@@ -1,4 +1,4 @@
-"""The driver for Redis, which needs the package redis, an extra."""
+"""The Redis driver. It requires the optional package redis."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class RedisDriver(Driver):
 
     @staticmethod
     def reply_queue(name: str, expires: float) -> QueueSpec | None:
-        """Redis creates a queue when a message is put on it, even if nobody waits for the reply any more."""
+        """Return a queue that expires: a push creates the list even if the caller no longer waits for the reply."""
         return QueueSpec(name, declare=False, arguments={"x-expires": int(expires * 1_000)})
 
     def purger(self, options: PublisherOptions) -> Purger:
@@ -107,7 +107,7 @@ class RedisDriver(Driver):
 
 
 def _check_package(url: str, section: str) -> None:
-    """Raises an error if the package redis is not installed. ``section`` is the one of the settings that names it."""
+    """Raise an error if redis is not installed. ``section`` is the settings section that ``url`` comes from."""
     if importlib.util.find_spec("redis") is not None:
         return
     needs = "needs a package that is not installed: redis (pip install 'redis>=5' packaging)"

@@ -1,14 +1,13 @@
-"""The names of keys in Redis: kombu's, so that greenworker and Celery can share queues, and greenworker's own.
+"""Redis key names: kombu's, so that greenworker and Celery can share queues, and greenworker's own.
 
-greenworker's own keys all have the prefix ``greenworker:``. The main ones:
+greenworker's keys all start with ``greenworker:``. The main ones are:
 
-* ``sessions``, a sorted set: a consumer's session -> when its lease runs out (milliseconds of Redis' clock)
-* ``held:SESSION``, a sorted set: the tag of each message that the session has taken and not settled -> its number,
-  counted in the order of taking
-* ``parked``, a sorted set: a queue's key, NUL, a message -> when the message is due (milliseconds)
-* ``published:ID``, a string: the result of a publish, kept for a while so that a second try does not publish twice
-* ``start:ID:RETRIES``, a string: a redelivered task that runs, or was running when its process died (task_stores.py)
-* ``sweeper``, a string: a lock, held by the consumer that is looking for messages of dead consumers
+* ``sessions``, a sorted set: consumer session -> expiry of its lease (milliseconds, by Redis' clock)
+* ``held:SESSION``, a sorted set: tag of each unsettled message of the session -> its sequence number
+* ``parked``, a sorted set of messages that are delayed on the broker: list key, NUL, message -> due time (milliseconds)
+* ``published:ID``, a string: the receipt of a publish, kept for a while so that a retry does not publish twice
+* ``start:ID:RETRIES``, a string: a redelivered task that is running, or was when its process died (task_stores.py)
+* ``sweeper``, a string: the lock of the consumer that is restoring the messages of dead consumers
 """
 
 from __future__ import annotations
@@ -19,25 +18,25 @@ from collections.abc import Sequence
 from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions
 
-PRIORITY_STEPS = (0, 3, 6, 9)  # kombu's: a queue has a list for each, and 0 is delivered first
-SEPARATOR = "\x06\x16"  # kombu's, between parts of a key or of a binding
+PRIORITY_STEPS = (0, 3, 6, 9)  # kombu's default: a queue has one list per step, and 0 is delivered first
+SEPARATOR = "\x06\x16"  # kombu's default, between the parts of a key or a binding
 UNACKED = "unacked"  # a hash: tag -> JSON of [message, exchange, routing key]
-UNACKED_INDEX = "unacked_index"  # a sorted set: tag -> when it was taken (seconds)
+UNACKED_INDEX = "unacked_index"  # a sorted set: tag -> time of delivery (seconds)
 
 OWN_PREFIX = "greenworker:"
 SESSIONS = f"{OWN_PREFIX}sessions"
 PARKED = f"{OWN_PREFIX}parked"
 SWEEPER = f"{OWN_PREFIX}sweeper"
 HELD_PREFIX = f"{OWN_PREFIX}held:"
-TAG_PREFIX = "gw:"  # marks greenworker's tags in ``unacked``, where Celery's are plain UUIDs
+TAG_PREFIX = "gw:"  # distinguishes greenworker's tags in ``unacked`` from Celery's, which are plain UUIDs
 
 
 @record
 class Layout:
-    """How kombu's clients name their keys: by the transport options ``global_keyprefix``, ``sep``, ``priority_steps``.
+    """The key layout that kombu's transport options ``global_keyprefix``, ``sep`` and ``priority_steps`` define.
 
-    Each Link puts the ``prefix`` before all keys, greenworker's own included. Only what stands in the arguments of a
-    script, or in patterns, has to be given it by others.
+    RedisConnection adds ``prefix`` to all keys, including greenworker's own. Callers need to add it only to keys in
+    script arguments and patterns.
     """
 
     prefix: str = ""
@@ -46,7 +45,7 @@ class Layout:
 
     @classmethod
     def of(cls, options: ConnectionOptions) -> Layout:
-        """The layout of a broker; a results store has no such options."""
+        """Return the layout for these options. Result stores always use the default."""
         if options.section != "broker":
             return KOMBUS
         steps = tuple(sorted(options.priority_steps)) or PRIORITY_STEPS
@@ -57,51 +56,51 @@ KOMBUS = Layout()
 
 
 def queue_key(queue: str, priority: int, layout: Layout = KOMBUS) -> str:
-    """The list of ``queue`` for messages of this priority."""
+    """Return the key of the list of ``queue`` for this priority."""
     step = layout.steps[bisect(layout.steps, priority) - 1]
     return f"{queue}{layout.separator}{step}" if step else queue
 
 
 def queue_keys(queue: str, layout: Layout = KOMBUS) -> tuple[str, ...]:
-    """All lists of a queue, in the order in which they are emptied."""
+    """Return the keys of all lists of a queue, in the order in which they are consumed."""
     return tuple(queue_key(queue, step, layout) for step in layout.steps)
 
 
 def held_key(session: str) -> str:
-    """The set of the tags that a session holds."""
+    """Return the key of the set of tags that a session holds."""
     return f"{HELD_PREFIX}{session}"
 
 
 def tag_of(session: str, number: int) -> str:
-    """The tag of the ``number``-th message that a session took. It is never used for another one."""
+    """Return the tag of a session's ``number``-th message. Tags are never reused."""
     return f"{TAG_PREFIX}{session}:{number}"
 
 
 def number_of(tag: str) -> int:
-    """The number in a tag made by ``tag_of``."""
+    """Return the sequence number in a tag from ``tag_of``."""
     return int(tag.rpartition(":")[2])
 
 
 def published_key(publish_id: str) -> str:
-    """The key that holds the result of a publish."""
+    """Return the key of a publish receipt."""
     return f"{OWN_PREFIX}published:{publish_id}"
 
 
 def start_key(key: str) -> str:
-    """The key for the start of a redelivered task; ``key`` is the task's id and retries."""
+    """Return the key of a redelivered task's start record. ``key`` is the task's id and retry count."""
     return f"{OWN_PREFIX}start:{key}"
 
 
 def bindings_key(exchange: str) -> str:
-    """kombu's binding table of an exchange, a set."""
+    """Return the key of kombu's binding table for an exchange, a set."""
     return f"_kombu.binding.{exchange}"
 
 
 def permanent_bindings_key(exchange: str) -> str:
-    """The set of an exchange's bindings whose queues do not expire. kombu keeps the binding table while it has any."""
+    """Return the key of the bindings whose queues never expire. kombu keeps the binding table while there are any."""
     return f"_kombu.binding_permanent.{exchange}"
 
 
 def fanout_channel(database: int, exchange: str, routing_key: str) -> str:
-    """The channel on which kombu broadcasts the messages of a fanout exchange."""
+    """Return the pub/sub channel on which kombu broadcasts the messages of a fanout exchange."""
     return f"/{database}.{exchange}" + (f"/{routing_key}" if routing_key else "")

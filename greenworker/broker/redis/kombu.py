@@ -1,4 +1,4 @@
-"""Opens a kombu connection to Redis, for everything that goes through kombu: purging, remote control, events."""
+"""kombu connections to Redis, for everything that goes through kombu: purging, remote control and events."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from greenworker.broker.redis.connection import open_link, refusal
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
 
-REPLY_TIMEOUT = 60.0  # seconds until a message that was taken comes again, if its reply has not arrived
-READ_TIMEOUT = 0.1  # seconds that a BRPOP waits. Closing a channel waits for it to end; kombu's own value is 1 s
+REPLY_TIMEOUT = 60.0  # seconds until a popped message is redelivered if the reply that carried it was lost
+READ_TIMEOUT = 0.1  # seconds that a BRPOP blocks. Closing a channel has to wait for it; kombu's default is 1 s
 
 
 class KombuConnection(Connection):
-    """A kombu connection that closes all its sockets, also if Redis is gone.
+    """A kombu connection that closes all its sockets even if Redis is down.
 
-    kombu's own leaves them open then: its channels stop closing at the first command that fails.
+    kombu's own class leaks them, because its channels abort closing at the first command that fails.
     """
 
     def collect(self, socket_timeout: float | None = None) -> None:
@@ -39,20 +39,20 @@ class KombuConnection(Connection):
             channel._disconnect_pools()
 
 
-def careful(channel: type[Any]) -> type[Any]:
-    """A class of kombu's channels for Redis whose consumers lose no message.
+def lossless_channel(channel: type[Any]) -> type[Any]:
+    """Return a subclass of kombu's Redis ``channel`` whose consumers never lose a message.
 
-    kombu takes a message with BRPOP, and notes in a second step that it is unacked. If the connection is lost between
-    the two, or with the reply on its way, the message is gone. Here a script does both at once. Since a script cannot
-    wait, BLMOVE does: it moves the last message of a list to where it is.
+    kombu pops a message with BRPOP and records it as unacked in a second step. If the connection fails between the two,
+    or while the reply is in flight, the message is lost. Here a script does both atomically. Scripts cannot block, so
+    the script alternates with a BLMOVE that only waits: it moves the last message of a list onto itself.
     """
 
-    class CarefulChannel(channel):  # type: ignore[misc]
-        _waits = False  # the command on its way only waits
-        _may_move = True  # else it waits for nothing in particular: Redis before 6.2, or rights that lack BLMOVE
+    class LosslessChannel(channel):  # type: ignore[misc]
+        _is_waiting = False  # whether the pending command is the wait, not the script
+        _has_blmove = True  # False before Redis 6.2 or without permission for BLMOVE; the wait is then a plain sleep
 
         def __init__(self, *args: Any, **options: Any) -> None:
-            self._unacked_queues: set[str] = set()  # those whose messages are to be acked
+            self._unacked_queues: set[str] = set()  # the queues whose messages need an ack
             super().__init__(*args, **options)
 
         def basic_consume(self, queue: str, no_ack: bool, *args: Any, **options: Any) -> Any:
@@ -66,58 +66,58 @@ def careful(channel: type[Any]) -> type[Any]:
             lists = [(self._q_for_pri(queue, step), queue) for step in self.priority_steps for queue in queues]
             self._in_poll = self.client.connection
             self._brpop_sent_at = time.monotonic()
-            self._waits = not self._waits
+            self._is_waiting = not self._is_waiting
             command: Sequence[Any]
-            if self._waits:
+            if self._is_waiting:
                 key = self.global_keyprefix + lists[0][0]
                 seconds = timeout or getattr(self, "brpop_timeout", 1)  # since kombu 5.6
                 moves = ("BLMOVE", key, key, "RIGHT", "RIGHT", seconds)
-                command = moves if self._may_move else ("BRPOP", f"{key}{self.sep}none", seconds)
+                command = moves if self._has_blmove else ("BRPOP", f"{key}{self.sep}none", seconds)
             else:
                 names = [self.unacked_key, self.unacked_index_key, *(key for key, _ in lists)]
-                noted_at = time.time() - self.visibility_timeout + REPLY_TIMEOUT
+                score = time.time() - self.visibility_timeout + REPLY_TIMEOUT
                 queued = [f"{'' if queue in self._unacked_queues else '-'}{json.dumps(queue)}" for _, queue in lists]
-                command = TAKE_ONE([self.global_keyprefix + name for name in names], noted_at, *queued).by_text
+                command = TAKE_ONE([self.global_keyprefix + name for name in names], score, *queued).by_text
             self.client.connection.send_command(*command)
 
         def _brpop_read(self, **options: Any) -> bool:
             try:
                 reply = self.client.parse_response(self.client.connection, "EVAL", **options)
             except self.connection_errors:
-                self.client.connection.disconnect()  # the next turn connects again
+                self.client.connection.disconnect()  # the next poll reconnects
                 raise
             except self.ResponseError:
-                if not self._waits or not self._may_move:
+                if not self._is_waiting or not self._has_blmove:
                     raise
-                self._may_move = False
+                self._has_blmove = False
                 raise Empty from None
             finally:
                 self._in_poll = None
                 if hasattr(self, "_flush_brpop_reauth"):  # since kombu 5.7
                     self._flush_brpop_reauth()
-            if not reply:  # kombu looks for messages that were never acked only if no reply has come at all
+            if not reply:  # kombu itself restores unacked messages only when a poll gets no reply at all
                 self.connection.cycle.maybe_restore_messages()
-            if self._waits or not reply:
+            if self._is_waiting or not reply:
                 raise Empty
             queue, item = json.loads(reply[0].removeprefix(b"-")), json.loads(reply[1])
             self._queue_cycle.rotate(queue)
             self.connection._deliver(item, queue)
             return True
 
-    return CarefulChannel
+    return LosslessChannel
 
 
 class RedisListening(ListeningConnection):
-    """See ListeningConnection. ``kombu`` may be a connection of kombu's own, too."""
+    """See ListeningConnection. ``kombu`` may also be a plain kombu connection."""
 
     copies_by_consumer = True
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
-        return (*super().errors, AttributeError)  # kombu may use the connection that redis-py has just given up
+        return (*super().errors, AttributeError)  # kombu may use a connection that redis-py has just closed
 
     def claim(self, channel: Any, queue: Any) -> bool:
-        """Bind the queue to its fanout exchange. Redis binds and answers in one step, so only one is the first."""
+        """Bind the queue to its fanout exchange. SADD is atomic, so only one caller is the first."""
         member = channel.sep.join(["", "", queue.name])
         with channel.conn_or_acquire() as client:
             return bool(client.sadd(channel.keyprefix_queue % queue.exchange.name, member))
@@ -126,26 +126,26 @@ class RedisListening(ListeningConnection):
         self.kombu.transport.cycle.on_poll_start()
 
     def count_others(self, mailbox: Any) -> int:
-        """Redis tells how many have received a message. kombu passes over an empty one."""
+        """Count the subscribers by publishing an empty message, which kombu ignores."""
         channel = self.kombu.default_channel
         with channel.conn_or_acquire() as client:
             return int(client.publish(channel._get_publish_topic(mailbox.exchange.name, ""), ""))
 
     def check_life(self) -> float:
-        self.kombu.transport.cycle.maybe_check_subclient_health()  # kombu does so by itself only if it has a Hub
+        self.kombu.transport.cycle.maybe_check_subclient_health()  # kombu does this itself only if it has a Hub
         return TURN
 
     def sockets(self) -> list[Any]:
-        opened = self.kombu._connection  # its property ``connection`` would connect again
+        opened = self.kombu._connection  # the ``connection`` property would reconnect
         channels = [] if opened is None else opened.channels
-        links = [link for channel in channels for link in (channel.subclient.connection, channel._in_poll)]
-        return [link._sock for link in links if link and link._sock]
+        conns = [conn for channel in channels for conn in (channel.subclient.connection, channel._in_poll)]
+        return [conn._sock for conn in conns if conn and conn._sock]
 
 
 def open_kombu(url: str, options: ConnectionOptions) -> Any:
-    """Connect, and return the ``kombu.Connection``. Raises BrokerError and LoginRefusedError, as ``open_link`` does."""
+    """Connect and return a ``kombu.Connection``. Raises the same errors as ``open_connection``."""
     options = with_parameters(options, url)
-    open_link(url, options).drop()  # tried first, because its errors say what to do, and kombu's do not
+    open_link(url, options).drop()  # try our own connection first: its errors are more helpful than kombu's
     address = parse_address(url)
     connection = KombuConnection(  # type: ignore[no-untyped-call]
         kombu_redis_url(address),
@@ -153,14 +153,14 @@ def open_kombu(url: str, options: ConnectionOptions) -> Any:
         connect_timeout=options.connect_timeout,
         transport_options=_transport_options(address, options),
     )
-    connection.transport.Channel = careful(connection.transport.Channel)
+    connection.transport.Channel = lossless_channel(connection.transport.Channel)
     try:
         connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)  # type: ignore[no-untyped-call]
-    except (OSError, RedisError) as exc:  # kombu asks for more than a login, or Redis has ended just now
+    except (OSError, RedisError) as exc:  # kombu needs more than a login, or Redis has just gone down
         connection.collect()
         raise refusal(url, options, exc) from exc
     transport = connection.transport
-    for reader in (transport, *transport._avail_channels):  # the first channel was made while connecting
+    for reader in (transport, *transport._avail_channels):  # the first channel was created while connecting
         reader.brpop_timeout = READ_TIMEOUT
     return connection
 
@@ -174,9 +174,9 @@ def address_for_kombu(urls: Sequence[str], options: ConnectionOptions) -> KombuA
 
 
 def sentinel_options(address: Address, options: ConnectionOptions) -> dict[str, Any]:
-    """The transport options with which kombu and Celery's result backend find the master; empty without sentinels.
+    """Return the transport options that kombu and Celery's result backend need to find the master via sentinels.
 
-    ``sentinel_kwargs`` are passed to ``redis.Redis``, which rejects kombu's own options.
+    The result is empty without sentinels. ``sentinel_kwargs`` go to ``redis.Redis``, which rejects kombu's own options.
     """
     if address.master_name is None:
         return {}
@@ -191,7 +191,7 @@ def sentinel_options(address: Address, options: ConnectionOptions) -> dict[str, 
 
 
 def kombu_redis_url(address: Address) -> str:
-    """The URL in the form that kombu reads. It has a URL for each sentinel."""
+    """Return the address as a kombu URL. With sentinels, that is a list with one URL for each."""
     login = _user_part(address.login)
     if address.path is not None:
         return f"redis+socket://{login}{quote(address.path)}?virtual_host={address.database}"
@@ -212,7 +212,7 @@ def _in_url(host: str) -> str:
 
 
 def tls_options(options: ConnectionOptions) -> dict[str, Any]:
-    """The TLS options of kombu's transport for Redis."""
+    """Return the TLS options for kombu's Redis transport."""
     return {
         "ssl_cert_reqs": ssl.CERT_REQUIRED if options.tls_verify else ssl.CERT_NONE,
         "ssl_check_hostname": options.tls_verify,
@@ -224,11 +224,11 @@ def tls_options(options: ConnectionOptions) -> dict[str, Any]:
 
 def _transport_options(address: Address, options: ConnectionOptions) -> dict[str, Any]:
     layout = Layout.of(options)
-    silence = options.heartbeat or options.reply_timeout
+    timeout = options.heartbeat or options.reply_timeout
     return {
         "socket_connect_timeout": options.connect_timeout,
-        "socket_timeout": silence,
-        "health_check_interval": silence / 3,  # a listening connection is closed after two unanswered checks
+        "socket_timeout": timeout,
+        "health_check_interval": timeout / 3,  # a listening connection is closed after two missed checks
         "global_keyprefix": layout.prefix,
         "sep": layout.separator,
         "priority_steps": list(layout.steps),

@@ -1,15 +1,16 @@
-"""The limits store in Redis. Each call is one script, which uses Redis' own clock. Keys, after ``greenworker:``:
+"""The limit store in Redis. Each operation is one script, which uses Redis' own clock.
 
-* ``places:NAME``, a sorted set: holder -> when its lease runs out (milliseconds)
-* ``rate:NAME``, a string: when the next start is free (microseconds)
-* ``side_queues``, a sorted set: entry of a side queue -> its mark (microseconds of the last change)
-* ``work:NAME``, a hash: the Work of the holder of a unique task's place, and when that was told and is true from
-* ``emptied`` and ``given_up``, sorted sets: a queue, or a revoked task's id -> when that was told
-  (microseconds)
+Keys, after the prefix ``greenworker:``:
 
-If Redis is not the broker, it may keep the limits of several. The first of them, which ``broker`` names, has the keys
-above. Each of the others has a digest before their names, and in ``adopted:DIGEST`` what it has taken over of the side
-queues that its workers wrote to the plain list before they knew of that.
+* ``places:NAME``, a sorted set of permits: holder -> expiry of its lease (milliseconds)
+* ``rate:NAME``, a string: the time of the next free start (microseconds)
+* ``side_queues``, a sorted set: entry of a side queue -> its mark (the time of its last change, in microseconds)
+* ``work:NAME``, a hash: the TaskLocation of a unique lock's holder, when it was reported, and from when it applies
+* ``emptied`` and ``given_up``, sorted sets: purged queue, or id of a revoked task -> time of the report (microseconds)
+
+If Redis is not the broker, it may hold the limits of several brokers. The first of them, named in the key ``broker``,
+uses the keys above. Each other one prefixes them with a digest of its name, and tracks in ``adopted:DIGEST`` which side
+queues it has copied from the unprefixed list, where its workers of older versions still register them.
 """
 
 from __future__ import annotations
@@ -41,17 +42,17 @@ from greenworker.limits.store import (
 )
 
 CONNECTIONS = 4
-CALL_TIMEOUT = 5.0  # seconds that Redis may take to answer
+CALL_TIMEOUT = 5.0  # seconds to wait for a reply
 SIDE_QUEUES = f"{OWN_PREFIX}side_queues"
-EMPTIED = f"{OWN_PREFIX}emptied"
-GIVEN_UP = f"{OWN_PREFIX}given_up"  # revokes are also in ``revoked``, but only if Redis is the broker
-RENEWED = 1_000  # places renewed in one write
-NOTED = 1_000  # names in one script
+PURGED = f"{OWN_PREFIX}emptied"
+REVOKED = f"{OWN_PREFIX}given_up"  # revocations are also in ``revoked``, but only if Redis is the broker
+RENEW_CHUNK = 1_000  # permits renewed per round trip
+RECORD_CHUNK = 1_000  # names per script call
 BROKER = f"{OWN_PREFIX}broker"
 DIGEST_LENGTH = 12  # hexadecimal digits
-ASK_INTERVAL = 60.0  # seconds after which it is asked again which broker is the first: Redis may have lost its data
-ADOPTED_FOR = units.DAY  # that much time there is between the first new worker and the last old one
-KEPT = 30 * units.DAY  # names are forgotten when none was added for so long
+RECHECK_INTERVAL = 60.0  # seconds until the first broker is looked up again, because Redis may have lost its data
+ADOPTION_PERIOD = units.DAY  # the time allowed between the first new worker and the last old one
+RECORD_TTL = 30 * units.DAY  # purges and revocations expire when none was added for this long
 
 _CLOCK = """
 local time = redis.call('TIME')
@@ -66,22 +67,23 @@ local function mark(key, side)
 end
 """
 
-_TELL = """
-local function tell(state, queue, delay)
+_LOCATE = """
+local function locate(state, queue, delay)
   if state == '' then return end
   redis.call('HMSET', KEYS[3], 'holder', ARGV[1], 'state', state, 'queue', queue, 'told', now_us, 'from', now + delay)
   redis.call('PEXPIRE', KEYS[3], ARGV[3])
 end
 """
 
-# KEYS: places, side queues, work, emptied, given up. ARGV: holder, how many places, lease (ms), side queue or '',
-# whether its mark changes if there is no place; the work's state or '', its queue, and in how many ms it is there.
-# Returns who holds a place, and the mark; for another's work also its state, queue and age (ms), whether the queue was
-# emptied since, and whether the work was revoked.
-TAKE = Script(
+# KEYS: permits, side queues, location, purged, revoked.
+# ARGV: holder, number of permits, lease (ms), side queue or '', whether to change its mark if no permit is free; the
+# location's state or '', its queue, and the delay until it applies (ms).
+# Returns a holder of a permit, and the mark. If that is another holder, also its task's state, queue and age (ms),
+# whether the queue was purged since, and whether the task was revoked.
+ACQUIRE = Script(
     _CLOCK
     + _MARK
-    + _TELL
+    + _LOCATE
     + """
 redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)
 local holder = ARGV[1]
@@ -96,18 +98,19 @@ if not redis.call('ZSCORE', KEYS[1], holder) and redis.call('ZCARD', KEYS[1]) >=
 end
 redis.call('ZADD', KEYS[1], now + ARGV[3], holder)
 redis.call('PEXPIRE', KEYS[1], math.max(redis.call('PTTL', KEYS[1]), ARGV[3]))
-tell(ARGV[6], ARGV[7], ARGV[8])
+locate(ARGV[6], ARGV[7], ARGV[8])
 return {holder, ARGV[4] ~= '' and redis.call('ZSCORE', KEYS[2], ARGV[4]) or ''}
 """
 )
 
-# KEYS: places, side queues, work. ARGV: holder, how many places, lease (ms), side queue or '', how old its mark may be
-# (us), the work's state or '', its queue.
-# Returns whether the holder has a place.
+# KEYS: permits, side queues, location.
+# ARGV: holder, number of permits, lease (ms), side queue or '', maximum age of its mark (us), the location's state or
+# '', its queue.
+# Returns whether the holder has a permit.
 RENEW = Script(
     _CLOCK
     + _MARK
-    + _TELL
+    + _LOCATE
     + """
 if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then
   if ARGV[4] ~= '' then mark(KEYS[2], ARGV[4]) end
@@ -117,22 +120,22 @@ end
 redis.call('ZADD', KEYS[1], now + ARGV[3], ARGV[1])
 redis.call('PEXPIRE', KEYS[1], math.max(redis.call('PTTL', KEYS[1]), ARGV[3]))
 if now_us - (redis.call('ZSCORE', KEYS[2], ARGV[4]) or now_us) > tonumber(ARGV[5]) then mark(KEYS[2], ARGV[4]) end
-tell(ARGV[6], ARGV[7], 0)
+locate(ARGV[6], ARGV[7], 0)
 return 1
 """
 )
 
-# KEYS: places, side queues, work. ARGV: holder, side queue or '', its mark as the holder knows it.
-# Returns the mark if it is another one, else nothing, and the place is free.
-GIVE = Script("""
+# KEYS: permits, side queues, location. ARGV: holder, side queue or '', the mark that the holder last saw.
+# Releases the permit and returns nothing. If the mark has changed, keeps the permit and returns the new mark instead.
+RELEASE = Script("""
 local mark = ARGV[2] ~= '' and redis.call('ZSCORE', KEYS[2], ARGV[2]) or ''
 if mark ~= ARGV[3] then return mark end
 redis.call('ZREM', KEYS[1], ARGV[1])
 if redis.call('HGET', KEYS[3], 'holder') == ARGV[1] then redis.call('DEL', KEYS[3]) end
 """)
 
-# KEYS: emptied or given up. ARGV: how many are remembered, how long (ms), and the names.
-NOTE = Script(
+# KEYS: purged or revoked. ARGV: maximum number of names to keep, TTL (ms), then the names to add.
+RECORD = Script(
     _CLOCK
     + """
 for index = 3, #ARGV do
@@ -144,10 +147,10 @@ redis.call('PEXPIRE', KEYS[1], ARGV[2])
 )
 
 # KEYS: side queues. ARGV: side queue.
-PUT_ASIDE = Script(_CLOCK + _MARK + "mark(KEYS[1], ARGV[1])")
+MARK_SIDE_QUEUE = Script(_CLOCK + _MARK + "mark(KEYS[1], ARGV[1])")
 
-# KEYS: side queues. ARGV: how long ago their last change may be (us), how many to skip, how many at most. Returns each
-# with the time since then.
+# KEYS: side queues. ARGV: maximum time since their last change (us), offset, limit.
+# Returns each side queue with the time since its last change.
 LIST = Script(
     _CLOCK
     + """
@@ -163,8 +166,8 @@ if redis.call('ZSCORE', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
 return redis.call('ZREM', KEYS[1], ARGV[1])
 """)
 
-# KEYS: rate. ARGV: interval and horizon (us), how many at most. The arithmetic is that of limits/store.next_starts.
-# Returns the microseconds to the first start, and how many there are.
+# KEYS: rate. ARGV: interval and horizon (us), maximum number of starts. Same arithmetic as limits/store.next_starts.
+# Returns the microseconds until the first start, and the number of starts.
 STARTS = Script(
     _CLOCK
     + """
@@ -181,11 +184,11 @@ return {math.floor(free - now_us), count}
 )
 
 
-# KEYS: broker. ARGV: the name of ours. Returns the name of the first.
+# KEYS: broker. ARGV: our broker's name. Returns the name of the first broker.
 FIRST = Script("redis.call('SETNX', KEYS[1], ARGV[1]) return redis.call('GET', KEYS[1])")
 
-# KEYS: our side queues, the first broker's, adopted. ARGV: for how long they are taken over (us).
-# Puts what has changed on the first broker's list since the last call on ours.
+# KEYS: our side queues, the first broker's, adopted. ARGV: for how long to keep adopting (us).
+# Copies the entries of the first broker's list that have changed since the last call to ours.
 ADOPT = Script(
     _CLOCK
     + _MARK
@@ -201,42 +204,42 @@ if #found > 0 then redis.call('HSET', KEYS[3], 'last', found[#found]) end
 
 
 class RedisLimits:
-    """The LimitStore (limits/store.py) of a Redis server, over a few connections of its own."""
+    """The LimitStore (limits/store.py) on a Redis server, with a small connection pool of its own."""
 
     def __init__(self, url: str, connecting: ConnectionOptions, broker: Callable[[], str] | None = None) -> None:
-        """``broker``: see LimitStoreOptions."""
+        """See LimitStoreOptions for ``broker``."""
         self._broker = broker
-        self._name = ""  # what ``broker`` has returned
-        self._digest = ""  # before the names of our keys
+        self._name = ""  # the cached result of ``broker``
+        self._digest = ""  # the prefix of our keys
         self._known_until = 0.0 if broker else math.inf  # monotonic
-        self._links = RedisLinks(
+        self._pool = RedisLinks(
             [url], connecting, CONNECTIONS, name="limits", away=LimitStoreError, refused=LimitStoreError
         )
 
     def start(self) -> None:
-        """Does nothing: a server that is away now may come back."""
+        """Do nothing: a server that is down now may come back."""
 
     def take(self, claims: Sequence[Claim]) -> list[Answer]:
         replies = self._call(
             [
-                TAKE(
-                    [*self._keys_of(claim), *map(self._own, (EMPTIED, GIVEN_UP))],
+                ACQUIRE(
+                    [*self._keys_of(claim), *map(self._our_key, (PURGED, REVOKED))],
                     claim.holder,
                     claim.places,
                     _milliseconds(claim.lease),
                     claim.side,
                     int(claim.puts_aside),
-                    *_told(claim),
+                    *_location_arguments(claim),
                     0 if claim.work is None else int(-1000 * claim.work.age),
                 )
                 for claim in claims
             ]
         )
-        return [_answer(reply) for reply in replies]
+        return [_parse_result(reply) for reply in replies]
 
     def renew(self, claims: Sequence[Claim]) -> list[bool]:
         held: list[bool] = []
-        for start in range(0, len(claims), RENEWED):
+        for start in range(0, len(claims), RENEW_CHUNK):
             replies = self._call(
                 [
                     RENEW(
@@ -246,88 +249,88 @@ class RedisLimits:
                         _milliseconds(claim.lease),
                         claim.side,
                         int(IN_USE_AFTER * 1e6),
-                        *_told(claim),
+                        *_location_arguments(claim),
                     )
-                    for claim in claims[start : start + RENEWED]
+                    for claim in claims[start : start + RENEW_CHUNK]
                 ]
             )
             held += map(bool, replies)
         return held
 
     def give(self, places: Sequence[tuple[Claim, str]]) -> list[str | None]:
-        replies = self._call([GIVE(self._keys_of(claim), claim.holder, claim.side, mark) for claim, mark in places])
+        replies = self._call([RELEASE(self._keys_of(claim), claim.holder, claim.side, mark) for claim, mark in places])
         return [None if mark is None else mark.decode() for mark in replies]
 
     def emptied(self, queues: Sequence[str]) -> None:
-        self._note(EMPTIED, queues)
+        self._record(PURGED, queues)
 
     def revoked(self, ids: Sequence[str]) -> None:
-        self._note(GIVEN_UP, ids)
+        self._record(REVOKED, ids)
 
-    def _note(self, key: str, names: Sequence[str]) -> None:
-        for start in range(0, len(names), NOTED):
-            some = names[start : start + NOTED]
-            self._call([NOTE([self._own(key)], REMEMBERED, _milliseconds(KEPT), *some)])
+    def _record(self, key: str, names: Sequence[str]) -> None:
+        for start in range(0, len(names), RECORD_CHUNK):
+            chunk = names[start : start + RECORD_CHUNK]
+            self._call([RECORD([self._our_key(key)], REMEMBERED, _milliseconds(RECORD_TTL), *chunk)])
 
     def put_aside(self, side: SideQueue) -> None:
-        self._call([PUT_ASIDE([self._own(SIDE_QUEUES)], side.entry)])
+        self._call([MARK_SIDE_QUEUE([self._our_key(SIDE_QUEUES)], side.entry)])
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
-        own = self._own(SIDE_QUEUES)
+        own = self._our_key(SIDE_QUEUES)
         if self._digest:
-            self._call([ADOPT([own, SIDE_QUEUES, f"{OWN_PREFIX}adopted:{self._digest}"], int(ADOPTED_FOR * 1e6))])
+            self._call([ADOPT([own, SIDE_QUEUES, f"{OWN_PREFIX}adopted:{self._digest}"], int(ADOPTION_PERIOD * 1e6))])
         [found] = self._call([LIST([own], int(within * 1e6), skip, LISTED)])
         return [SideQueue.of(entry, idle / 1e6) for entry, idle in zip(found[::2], found[1::2], strict=True)]
 
     def forget(self, side: SideQueue, mark: str) -> bool:
-        return bool(self._call([FORGET([self._own(SIDE_QUEUES)], side.entry, mark)])[0])
+        return bool(self._call([FORGET([self._our_key(SIDE_QUEUES)], side.entry, mark)])[0])
 
     def starts(self, name: str, rate: float, wanted: int) -> Starts:
         [(delay, count)] = self._call(
-            [STARTS([self._own(f"{OWN_PREFIX}rate:{name}")], 1e6 / rate, HORIZON * 1e6, wanted)]
+            [STARTS([self._our_key(f"{OWN_PREFIX}rate:{name}")], 1e6 / rate, HORIZON * 1e6, wanted)]
         )
         return Starts(delay / 1e6, count)
 
     def close(self) -> None:
-        self._links.close()
-        self._links.reopen()
+        self._pool.close()
+        self._pool.reopen()
 
     def _keys_of(self, claim: Claim) -> tuple[str, str, str]:
-        places, work = f"{OWN_PREFIX}places:{claim.name}", f"{OWN_PREFIX}work:{claim.name}"
-        return self._own(places), self._own(SIDE_QUEUES), self._own(work)
+        permits, location = f"{OWN_PREFIX}places:{claim.name}", f"{OWN_PREFIX}work:{claim.name}"
+        return self._our_key(permits), self._our_key(SIDE_QUEUES), self._our_key(location)
 
-    def _own(self, key: str) -> str:
-        """What we call ``key``. Raises LimitStoreError."""
+    def _our_key(self, key: str) -> str:
+        """Return our broker's version of ``key``. Raises LimitStoreError."""
         if time.monotonic() > self._known_until:
             self._digest = self._find_digest()
-            self._known_until = time.monotonic() + ASK_INTERVAL
+            self._known_until = time.monotonic() + RECHECK_INTERVAL
         return f"{OWN_PREFIX}{self._digest}:{key.removeprefix(OWN_PREFIX)}" if self._digest else key
 
     def _find_digest(self) -> str:
         try:
             self._name = name = self._name or (self._broker() if self._broker else "")
         except BrokerError as exc:
-            raise LimitBrokerError(f"limits: not known whose they are: {exc}") from exc
+            raise LimitBrokerError(f"limits: cannot tell which broker they belong to: {exc}") from exc
         [first] = self._call([FIRST([BROKER], name)])
-        import hashlib  # as in limits/notation
+        import hashlib  # imported lazily, as in limits/notation
 
         return "" if first.decode() == name else hashlib.sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]
 
     def _call(self, calls: Sequence[ScriptCall]) -> list[Any]:
-        """Returns a reply for each. All scripts may safely run twice, which happens if a connection breaks."""
-        replies = self._links.call(calls, CALL_TIMEOUT)
+        """Run the scripts and return their replies. They are all idempotent, since a failed call is resent."""
+        replies = self._pool.call(calls, CALL_TIMEOUT)
         for reply in replies:
             if isinstance(reply, ResponseError):
-                raise LimitStoreError(f"limits: Redis refuses: {meaning_of(reply)}")
+                raise LimitStoreError(f"limits: Redis refused a command: {meaning_of(reply)}")
         return replies
 
 
-def _told(claim: Claim) -> tuple[str, str]:
+def _location_arguments(claim: Claim) -> tuple[str, str]:
     return ("", "") if claim.work is None else (claim.work.state, claim.work.queue)
 
 
-def _answer(reply: Sequence[Any]) -> Answer:
-    """What a reply of TAKE means. It is longer if another has the place."""
+def _parse_result(reply: Sequence[Any]) -> Answer:
+    """Parse a reply of ACQUIRE, which is longer if another holder has the permit."""
     holder, mark, *others = reply
     if not others:
         return Answer(holder.decode(), mark.decode())

@@ -1,4 +1,4 @@
-"""Encodes and decodes messages as kombu keeps them in Redis: in the queues' lists and in ``unacked``."""
+"""kombu's message format in Redis, both in the lists of queues and in ``unacked``."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ logger = logging.getLogger(__name__)
 
 MAX_PRIORITY = 9
 _BASE64 = "base64"
-_REDELIVERED = "redelivered"  # the mark of a redelivery. kombu sets it in the headers and in delivery_info
+_REDELIVERED = "redelivered"  # kombu sets this flag both in the headers and in delivery_info
 
 
 @record
 class Received:
-    """A message that was taken off a queue's list."""
+    """A decoded message from a queue's list."""
 
     envelope: Envelope
     exchange: str
@@ -33,7 +33,7 @@ class Received:
 
 
 class KeptText(ReadBefore):
-    """Keeps a message as the text from its list, which takes half the memory of the decoded message."""
+    """Holds a message as its raw text, which takes half the memory of the decoded form."""
 
     __slots__ = ("_queue", "_raw")
 
@@ -83,7 +83,7 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
 def unpack(raw: bytes, queue: str) -> Received:
     """Decode a message from a list of ``queue``.
 
-    If it cannot be decoded, the result has all of ``raw`` as its body and no headers, and is later treated as any other
+    If that fails, return an envelope with ``raw`` as its body and no headers, which is later handled like any other
     malformed message.
     """
     try:
@@ -92,29 +92,29 @@ def unpack(raw: bytes, queue: str) -> Received:
         properties = message["properties"]
         origin = properties.get("delivery_info") or {}
         headers = message.get("headers") or {}
-        # Removed from the headers, because a retry copies them and is not a redelivery.
+        # Remove the flag from the headers: a retry copies them, and is not a redelivery.
         redelivered = bool(headers.pop(_REDELIVERED, False) or origin.get(_REDELIVERED))
         received = envelope_of(message, body)
         return Received(received, origin.get("exchange") or "", origin.get("routing_key") or queue, redelivered)
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
-        logger.error("A message of queue %s is none of kombu's: %r", queue, exc)
+        logger.error("A message in queue %s is not in kombu's format: %r", queue, exc)
         return Received(Envelope(raw, None, None, {}, {}), "", queue, False)
 
 
 def _body(message: Mapping[str, Any]) -> str | bytes:
     body = message["body"]
     if not isinstance(body, str):
-        raise TypeError(f"expected a body of text, got {type(body).__name__}")
+        raise TypeError(f"expected a string as the body, got {type(body).__name__}")
     if message["properties"].get("body_encoding") != _BASE64:
         return body
     try:
         return b64decode(body)
     except binascii.Error as exc:
-        raise ValueError(f"its body is no base64: {exc}") from exc
+        raise ValueError(f"the body is not valid base64: {exc}") from exc
 
 
 def priority_of(properties: Mapping[str, Any]) -> int:
-    """The priority as kombu's Redis transport reads it: 0 to 9, where 0 is delivered first and is the default."""
+    """Return the priority as kombu's Redis transport reads it: 0 to 9, where 0 is the highest and the default."""
     try:
         return max(0, min(int(properties["priority"]), MAX_PRIORITY))
     except (KeyError, TypeError, ValueError, OverflowError):
@@ -125,13 +125,13 @@ def priority_of(properties: Mapping[str, Any]) -> int:
 
 
 def entry_end(queue: str) -> str:
-    """The part of an entry after the message. It names ``queue``, where kombu, too, would restore the message to."""
+    """Return the part of an entry that follows the message. It names ``queue``, so kombu can restore it too."""
     return f', "", {json.dumps(queue)}]'
 
 
 @record
 class Entry:
-    """A message from ``unacked``, to be put back on its queues."""
+    """A message from ``unacked`` that is to be requeued."""
 
     message: str | bytes  # marked as redelivered if it could be decoded
     exchange: str
@@ -139,19 +139,19 @@ class Entry:
     priority: int
 
     def list_of(self, queue: str, layout: Layout = KOMBUS) -> str:
-        """The list of ``queue`` that the message belongs on, by its priority."""
+        """Return the key of the list of ``queue`` for this message's priority."""
         return queue_key(queue, self.priority, layout)
 
 
 def read_entry(raw: bytes) -> Entry:
-    """Decode an entry of ``unacked``. Raises ValueError for text that neither kombu nor greenworker has written."""
+    """Decode an entry of ``unacked``. Raise ValueError if neither kombu nor greenworker wrote it."""
     try:
         parts: Any = decode_message(raw.decode())
         message, exchange, routing_key = parts
         _mark_redelivered(message)
         priority = priority_of(message["properties"])
         return Entry(encode_message(message), exchange or "", routing_key or "", priority)
-    except Exception:  # whatever the message has in it, it must be possible to put it back
+    except Exception:  # a message must be restorable whatever it contains
         return _read_foreign(raw)
 
 
@@ -163,9 +163,9 @@ def _mark_redelivered(message: Any) -> None:
 
 
 def _read_foreign(raw: bytes) -> Entry:
-    """Read an entry of ours whose message is not in kombu's format, and so goes back unchanged.
+    """Read one of our entries whose message is not in kombu's format, and is therefore requeued unchanged.
 
-    The end of the entry is as ``entry_end`` wrote it, whatever the message is.
+    Whatever the message is, the entry ends as ``entry_end`` wrote it.
     """
     end = raw.rfind(b', "", "')
     if not (raw.startswith(b"[") and end > 0 and raw.endswith(b'"]')):

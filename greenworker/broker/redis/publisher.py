@@ -1,19 +1,18 @@
-"""Publishes to Redis. One script publishes a batch of messages; once Redis has replied, they are on their queues.
-Callers that publish at the same moment share a batch (``round_trips``).
+"""The Redis publisher. One script publishes a batch of messages; once Redis has replied, they are on their queues.
 
-If the reply is lost, it is not known whether the script was run. So the script stores its result in a note, a key with
-the batch's id, and when the same batch is sent again, the script only returns that note. The note is deleted with the
-next batch over the same connection. If there were several tries, it is left to expire, since one of them may still
-arrive.
+Concurrent callers share a batch (``round_trips``).
 
-The same script replaces deliveries: it takes a delivery out of ``unacked`` and puts the new message on its queue, or
-does neither.
+If the reply is lost, there is no telling whether the script ran. To make retries idempotent, the script stores its
+result in a receipt, a key named after the batch's id, and only returns that receipt if the batch is sent again. The
+receipt is deleted with the next batch on the same connection. After several attempts it is left to expire instead,
+because one of them may still arrive.
 
-Messages to a fanout exchange are broadcast, as kombu does: only those who listen at that moment get them.
+The same script replaces deliveries: it removes a delivery from ``unacked`` and queues the new message, atomically.
 
-If there are several URLs, all connections lead to the server that worked last. One that was away may come back as a
-replica, or without what has happened meanwhile. Deliveries are replaced on the server that they came from, since no
-other one knows their tags.
+Messages to a fanout exchange are broadcast, as in kombu: only current subscribers get them.
+
+With several URLs, all connections go to the server that worked last, because a server that was down may return as a
+replica or with stale data. Deliveries are replaced on the server they came from, since no other knows their tags.
 """
 
 from __future__ import annotations
@@ -63,15 +62,15 @@ from greenworker.errors import BrokerError, PublishError
 
 logger = logging.getLogger(__name__)
 
-CHUNK = 500  # messages in one script
+CHUNK = 500  # messages per script call
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
-SHORTEST_TRY = 0.1  # seconds that a try may take even if the deadline has passed
-MAX_TRY = 30.0  # seconds of silence after which another connection is tried, however much time is left
-NOTE_TIMEOUT = 60  # seconds that a batch's note is kept after its deadline
+MIN_ATTEMPT_TIMEOUT = 0.1  # seconds that an attempt gets even if the deadline has passed
+MAX_ATTEMPT_TIMEOUT = 30.0  # seconds of silence before switching connections, however much time is left
+RECEIPT_TTL = 60  # seconds that a batch's receipt outlives its deadline
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Parcel:
+class _BatchEntry:
     """A message, its encoded text, and the delivery that it replaces, if any.
 
     ``text`` is empty if the delivery's message is moved unchanged: the script then takes it from ``unacked``.
@@ -84,78 +83,78 @@ class _Parcel:
 
 @dataclass(slots=True)
 class _Batch:
-    """Parcels that are published by one script, and the key of the note for its result.
+    """The messages that one script call publishes, and the key of its receipt.
 
-    ``origin``: the URL of the server that the deliveries to replace came from, None if there are none.
+    ``origin`` is the URL of the server that the replaced deliveries came from, or None if there are none.
     """
 
-    parcels: Sequence[_Parcel]
+    entries: Sequence[_BatchEntry]
     deadline: float  # monotonic
     origin: str | None
-    note: str = field(default_factory=lambda: published_key(uuid4().hex))
-    tries: int = 0
-    in_doubt: bool = False  # whether a try got no reply, so that Redis may have run the script, or may still run it
+    receipt: str = field(default_factory=lambda: published_key(uuid4().hex))
+    attempts: int = 0
+    in_doubt: bool = False  # whether an attempt got no reply, so that Redis may have run the script, or may yet
 
     @property
     def timeout(self) -> float:
-        """Seconds for the next try: half of the time that is left, so that there is time for another connection."""
-        left = self.deadline - time.monotonic()
-        return max(SHORTEST_TRY, min(left, max(1.0, left / 2), MAX_TRY))
+        """Seconds for the next attempt: half of the remaining time, which leaves time to try another connection."""
+        remaining = self.deadline - time.monotonic()
+        return max(MIN_ATTEMPT_TIMEOUT, min(remaining, max(1.0, remaining / 2), MAX_ATTEMPT_TIMEOUT))
 
     def error(self, reason: str) -> PublishError:
-        """The error with which the batch is given up."""
+        """Return the error with which the batch fails."""
         return (not_confirmed if self.in_doubt else not_published)(reason, ())
 
 
 class _Producer:
-    """A link to ``url``, and the key of its last batch's note if that may be deleted, because the reply arrived."""
+    """A connection to ``url``, and the receipt of its last batch if that is safe to delete."""
 
     def __init__(self, url: str, options: ConnectionOptions) -> None:
         self.url = url
-        self.link = open_link(url, options)
-        self.answered_note: str | None = None
+        self.conn = open_link(url, options)
+        self.confirmed_receipt: str | None = None
 
     def drop(self) -> None:
-        self.link.drop()
+        self.conn.drop()
 
     def is_lost(self) -> bool:
-        return self.link.is_lost()
+        return self.conn.is_lost()
 
 
 class RedisPublisher:
-    """Implements broker/publisher.Publisher for a failover list of Redis URLs. Any greenlet or thread may call it."""
+    """Implements broker/publisher.Publisher for a failover list of Redis URLs. Thread-safe and greenlet-safe."""
 
     can_park = True
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
-        self._urls = list(urls)  # the one that worked last comes first; replaced as a whole, never changed
+        self._urls = list(urls)  # the last one that worked comes first; replaced, never mutated
         self._connecting = connecting
         self._timeout = options.timeout
         self._links: Links[_Producer] = Links(options.connections)
-        self._trips = RoundTrips(options.connections, self._publish_together)
-        self._blockade = Blockade()
+        self._batcher = RoundTrips(options.connections, self._publish_batch)
+        self._blocked_state = Blockade()
 
     @property
     def blocked(self) -> str | None:
-        return self._blockade.reason
+        return self._blocked_state.reason
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         if messages := list(messages):
-            self._trips.publish(messages, self._timeout if timeout is None else timeout)
+            self._batcher.publish(messages, self._timeout if timeout is None else timeout)
 
-    def _publish_together(self, messages: Sequence[Outgoing], deadline: float) -> None:
+    def _publish_batch(self, messages: Sequence[Outgoing], deadline: float) -> None:
         timeout = deadline - time.monotonic()
-        self._publish([_Parcel(message, _pack(message)) for message in messages], timeout)
+        self._publish([_BatchEntry(message, _pack(message)) for message in messages], timeout)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
-        """As Publisher.replace, in one script.
+        """Like ``Publisher.replace``, in one script.
 
-        If a delivery's lease has run out and another consumer has its message, it is not replaced and stays unsettled:
-        that consumer decides what becomes of it.
+        If a delivery's lease has expired and another consumer has the message, it is not replaced and stays unsettled:
+        its fate is up to that consumer.
         """
         self._publish(
             [
-                _Parcel(each.outgoing, b"" if _only_moves(each) else _pack(each.outgoing), each.delivery)
+                _BatchEntry(each.outgoing, b"" if _only_moves(each) else _pack(each.outgoing), each.delivery)
                 for each in replacements
             ],
             self._timeout if timeout is None else timeout,
@@ -169,12 +168,12 @@ class RedisPublisher:
             producer = idle
             try:
                 producer = self._connected(idle, batch)
-                empty = _is_empty(producer.link, queue, batch.timeout)
+                empty = _is_empty(producer.conn, queue, batch.timeout)
             except LINK_ERRORS as exc:
                 self._links.give_back(producer, usable=False)
-                if producer is not idle or idle is None:  # else it may have died while it was idle
-                    raise BrokerError(f"queue {queue!r}: Redis does not answer: {exc}") from exc
-            except BaseException:  # as in ``_try``
+                if producer is not idle or idle is None:  # otherwise it may just have died while idle
+                    raise BrokerError(f"queue {queue!r}: Redis is not responding: {exc}") from exc
+            except BaseException:  # as in ``_attempt``
                 self._links.give_back(producer, usable=False)
                 raise
             else:
@@ -184,29 +183,28 @@ class RedisPublisher:
     def close(self) -> None:
         self._links.close()
 
-    def _publish(self, parcels: Sequence[_Parcel], timeout: float, origin: str | None = None) -> None:
-        for start in range(0, len(parcels), CHUNK):
-            chunk = parcels[start : start + CHUNK]
+    def _publish(self, entries: Sequence[_BatchEntry], timeout: float, origin: str | None = None) -> None:
+        for start in range(0, len(entries), CHUNK):
+            chunk = entries[start : start + CHUNK]
             try:
                 result = self._deliver(_Batch(chunk, time.monotonic() + timeout, origin))
             except PublishError as exc:
-                exc.unpublished = [parcel.outgoing for parcel in parcels[start:]]
+                exc.unpublished = [entry.outgoing for entry in entries[start:]]
                 raise
-            for parcel, done in zip(chunk, result, strict=True):
-                _settle(parcel, done)
+            for entry, done in zip(chunk, result, strict=True):
+                _settle(entry, done)
 
     def _deliver(self, batch: _Batch) -> list[bool]:
-        """Publish a batch, with as many tries as needed until its deadline.
+        """Publish a batch, retrying until its deadline. Raises PublishError.
 
-        Returns for each parcel whether it was published; False if the delivery that it was to replace is not ours any
-        more. Raises PublishError.
+        Return whether each message was published: False if the delivery it was to replace is no longer ours.
         """
         for delay in backoff(RETRY_DELAY, RETRY_DELAY_MAX):
             try:
-                result = self._try(batch)
+                result = self._attempt(batch)
             except LINK_ERRORS as exc:
                 self._raise_if_late(batch, exc)
-                logger.debug("Publishing failed, trying again: %s", exc)
+                logger.debug("Publishing failed, retrying: %s", exc)
             except PublishError:
                 raise
             except BrokerError as exc:
@@ -218,37 +216,40 @@ class RedisPublisher:
             except ResponseError as exc:
                 if code_of(exc) not in TEMPORARY:
                     raise batch.error(meaning_of(exc)) from exc
-                self._blockade.begin(meaning_of(exc))
+                self._blocked_state.begin(meaning_of(exc))
                 self._raise_if_late(batch, exc)
             else:
-                self._blockade.end()
+                self._blocked_state.end()
                 return result
             time.sleep(min(delay, max(0.0, batch.deadline - time.monotonic())))
-        raise AssertionError("delays never end")
+        raise AssertionError("unreachable: backoff is infinite")
 
-    def _try(self, batch: _Batch) -> list[bool]:
-        """One try of ``_deliver``, over one connection. Raises LINK_ERRORS, ResponseError, BrokerError."""
-        timeout = batch.timeout  # now: what waiting for a connection takes on a busy event loop is not Redis's silence
+    def _attempt(self, batch: _Batch) -> list[bool]:
+        """Make one attempt on one connection. Raises CONNECTION_ERRORS, ResponseError or BrokerError."""
+        timeout = batch.timeout  # read first: waiting for the pool on a busy event loop must not shorten it
         producer = self._links.take(batch.deadline)
         try:
             producer = self._connected(producer, batch)
             result = _send(producer, batch, timeout)
         except ResponseError as exc:
-            # The connection can still be used, unless the server is not the master any more.
+            # The connection is still usable, unless the server is no longer the master.
             replica = is_from_replica(exc)
             if replica and producer is not None:
                 refused = producer.url
                 self._urls = sorted(self._urls, key=lambda url: url == refused)  # try it last
             self._links.give_back(producer, usable=not replica)
             raise
-        except BaseException:  # the link broke, or a time limit was thrown into this greenlet in the middle of a write
+        except BaseException:  # the connection failed, or a time limit interrupted this greenlet in mid-write
             self._links.give_back(producer, usable=False)
             raise
         self._links.give_back(producer, usable=True)
         return result
 
     def _connected(self, producer: _Producer | None, batch: _Batch) -> _Producer:
-        """Return ``producer`` if it leads to the right server for ``batch``, else a new one. Raises BrokerError."""
+        """Return ``producer`` if it is connected to the right server for ``batch``, else a new one.
+
+        Raises BrokerError.
+        """
         urls = [batch.origin] if batch.origin in self._urls else self._urls
         if producer is not None:
             if producer.url == urls[0]:
@@ -261,7 +262,7 @@ class RedisPublisher:
     def _raise_if_late(self, batch: _Batch, exc: Exception) -> None:
         if time.monotonic() < batch.deadline:
             return
-        reason = str(exc) if isinstance(exc, BrokerError) else f"Redis did not answer in time: {exc}"
+        reason = str(exc) if isinstance(exc, BrokerError) else f"Redis did not respond in time: {exc}"
         if self.blocked is not None:
             reason = f"the broker takes no messages at the moment ({self.blocked})"
         raise batch.error(reason) from exc
@@ -271,28 +272,28 @@ def _pack(message: Outgoing) -> bytes:
     return pack(message.envelope, message.exchange, message.routing_key)
 
 
-def _is_empty(link: Link, queue: str, timeout: float) -> bool:
+def _is_empty(conn: Link, queue: str, timeout: float) -> bool:
     """Return True if the queue's lists are empty and no parked message is due. Raises LINK_ERRORS and BrokerError.
 
     A due message stays parked until a worker moves it to its queue. All queues share one set of parked messages.
     """
     due = ("ZCOUNT", PARKED, "-inf", int(time.time() * 1000))
     try:
-        return not any(checked(link.call([due, *(("LLEN", key) for key in queue_keys(queue, link.layout))], timeout)))
+        return not any(checked(conn.call([due, *(("LLEN", key) for key in queue_keys(queue, conn.layout))], timeout)))
     except ResponseError as exc:
         raise BrokerError(f"queue {queue!r}: Redis refused the command: {meaning_of(exc)}") from exc
 
 
 def _origin(replacements: Sequence[Replacement]) -> str | None:
-    """The URL of the server that has the messages of these deliveries; None if none is to be settled on a Redis."""
+    """Return the URL of the server that holds these deliveries, or None if none is unsettled on Redis."""
     sources = (each.delivery.channel for each in replacements if each.delivery.settled is None)
     return next((source.url for source in sources if isinstance(source, RedisSource)), None)
 
 
 def _only_moves(replacement: Replacement) -> bool:
-    """Whether the message goes to another queue with its text unchanged, so that the script can take it from Redis.
+    """Return whether the message only moves to another queue, so that the script can reuse its text in Redis.
 
-    The text of a redelivered message has a mark that it must lose, so it is encoded anew.
+    A redelivered message must lose its redelivery flag, so it is encoded again.
     """
     delivery, outgoing = replacement.delivery, replacement.outgoing
     return (
@@ -302,13 +303,13 @@ def _only_moves(replacement: Replacement) -> bool:
     )
 
 
-def _settle(parcel: _Parcel, done: bool) -> None:
-    """Settle the delivery that ``parcel`` replaces, if any. ``done``: whether the script has replaced it."""
-    delivery = parcel.delivery
+def _settle(entry: _BatchEntry, done: bool) -> None:
+    """Settle the delivery that ``entry`` replaces, if any. ``done`` is whether the script replaced it."""
+    delivery = entry.delivery
     if delivery is None:
         return
     if not done:
-        logger.warning("A message of %s is not replaced: it is no longer ours", delivery.queue)
+        logger.warning("A message from %s was not replaced: this worker no longer holds it", delivery.queue)
         if isinstance(delivery.channel, RedisSource):
             delivery.channel.disown(delivery)
     elif isinstance(delivery.channel, RedisSource):
@@ -317,50 +318,52 @@ def _settle(parcel: _Parcel, done: bool) -> None:
         delivery.ack()
 
 
-# --- one batch over one connection
+# --- sending one batch on one connection
 
 
 def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
-    """Send a batch once; returns as ``_deliver``. Raises LINK_ERRORS, ResponseError, PublishError."""
-    routes = _Routes(producer.link, timeout)
+    """Send a batch once. Returns like ``_deliver``. Raises CONNECTION_ERRORS, ResponseError or PublishError."""
+    router = _Router(producer.conn, timeout)
     lists: list[str] = []
     arguments: list[Argument] = []
     broadcasts: list[Command] = []
-    for parcel in batch.parcels:
-        message = parcel.outgoing
+    for entry in batch.entries:
+        message = entry.outgoing
         priority = priority_of(message.envelope.properties)
         if _is_fanout(message):
-            channel = fanout_channel(producer.link.database, message.exchange, message.routing_key)
-            broadcasts.append(("PUBLISH", channel, parcel.text))
+            channel = fanout_channel(producer.conn.database, message.exchange, message.routing_key)
+            broadcasts.append(("PUBLISH", channel, entry.text))
             targets = []
         else:
-            targets = [queue_key(queue, priority, producer.link.layout) for queue in routes.queues(message)]
+            targets = [queue_key(queue, priority, producer.conn.layout) for queue in router.queues(message)]
         lists += targets
-        held, tag = _replaced(parcel)
-        arguments += [held, tag, int(message.delay * 1000), _expires(message), parcel.text, len(targets)]
-    keys = [batch.note, PARKED, UNACKED, UNACKED_INDEX, *lists]
-    expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + NOTE_TIMEOUT
-    clean_up: list[Command] = [] if producer.answered_note is None else [("DEL", producer.answered_note)]
-    if not lists and len(broadcasts) == len(batch.parcels):  # only broadcasts: the script has nothing to do
-        checked(producer.link.call(broadcasts, timeout))
+        held, tag = _replaced(entry)
+        arguments += [held, tag, int(message.delay * 1000), _expires(message), entry.text, len(targets)]
+    keys = [batch.receipt, PARKED, UNACKED, UNACKED_INDEX, *lists]
+    expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + RECEIPT_TTL
+    clean_up: list[Command] = [] if producer.confirmed_receipt is None else [("DEL", producer.confirmed_receipt)]
+    if not lists and len(broadcasts) == len(batch.entries):  # only broadcasts: the script has nothing to do
+        checked(producer.conn.call(broadcasts, timeout))
         return [True] * len(broadcasts)
-    batch.tries += 1
+    batch.attempts += 1
     try:
-        replies = checked(producer.link.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], timeout))
+        replies = checked(producer.conn.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], timeout))
     except LINK_ERRORS:
         batch.in_doubt = True
         raise
-    producer.answered_note = batch.note if batch.tries == 1 else None  # an earlier try that arrives late must find it
+    producer.confirmed_receipt = (
+        batch.receipt if batch.attempts == 1 else None
+    )  # a late earlier attempt must still find it
     return [digit == ord("1") for digit in replies[0]]
 
 
-def _replaced(parcel: _Parcel) -> tuple[str, str]:
-    """The held key and the tag of the delivery to take out of ``unacked``; two empty texts if there is none."""
-    delivery = parcel.delivery
+def _replaced(entry: _BatchEntry) -> tuple[str, str]:
+    """Return the held key and tag of the delivery to remove from ``unacked``, or two empty strings."""
+    delivery = entry.delivery
     if delivery is None or not isinstance(delivery.channel, RedisSource):
         return "", ""
-    if parcel.text and delivery.settled is Settlement.ACK:
-        return "", ""  # acked when its task started
+    if entry.text and delivery.settled is Settlement.ACK:
+        return "", ""  # already acked when its task started
     return delivery.channel.held_key, str(delivery.tag)
 
 
@@ -371,33 +374,33 @@ def _is_fanout(message: Outgoing) -> bool:
 
 
 def _expires(message: Outgoing) -> int:
-    """After how many milliseconds without a new message its list expires, from the queue's ``x-expires``; 0: never."""
+    """Return the TTL of the message's list in milliseconds, from the queue's ``x-expires``, or 0 for none."""
     arguments = message.queue.arguments if message.queue is not None else {}
     return int(arguments.get("x-expires") or 0)
 
 
-class _Routes:
-    """Finds the queues for the messages of one batch. Each exchange and routing key is looked up once."""
+class _Router:
+    """Routes the messages of one batch, looking up each exchange and routing key only once."""
 
-    def __init__(self, link: Link, timeout: float) -> None:
-        self._link = link
+    def __init__(self, conn: Link, timeout: float) -> None:
+        self._conn = conn
         self._timeout = timeout
-        self._found: dict[tuple[str, str, str | None], list[str]] = {}
+        self._cache: dict[tuple[str, str, str | None], list[str]] = {}
 
     def queues(self, message: Outgoing) -> list[str]:
-        """The queues that ``message`` goes to. Raises PublishError if there are none and the message is mandatory."""
+        """Return the queues that ``message`` is routed to. Raise PublishError if it is mandatory and unroutable."""
         if not message.exchange:
             return [message.routing_key]
         target = (message.exchange, message.routing_key, message.queue.name if message.queue else None)
-        if target not in self._found:
-            self._found[target] = self._look_up(message)
-        return self._found[target]
+        if target not in self._cache:
+            self._cache[target] = self._look_up(message)
+        return self._cache[target]
 
     def _look_up(self, message: Outgoing) -> list[str]:
-        for call in bind_calls(message.queue, self._link.layout) if message.queue is not None else ():
-            self._link.ask(call, self._timeout)
-        bindings = self._link.ask(("SMEMBERS", bindings_key(message.exchange)), self._timeout)
-        queues = matching_queues(bindings, message.routing_key, self._link.layout)
+        for call in bind_calls(message.queue, self._conn.layout) if message.queue is not None else ():
+            self._conn.ask(call, self._timeout)
+        bindings = self._conn.ask(("SMEMBERS", bindings_key(message.exchange)), self._timeout)
+        queues = matching_queues(bindings, message.routing_key, self._conn.layout)
         if not queues and message.mandatory:
             raise PublishError(
                 f"not published: no queue takes exchange {message.exchange!r}, routing key {message.routing_key!r}: "
@@ -406,14 +409,14 @@ class _Routes:
         return queues
 
 
-# --- for callers that publish with a script of their own
+# --- for callers that publish with their own script
 
 
 @record
-class Addressed:
-    """An encoded message, and where it goes: to ``lists``, or to the ``channel`` of a fanout exchange ("": none).
+class RoutedMessage:
+    """An encoded message and its destination: ``lists``, or the ``channel`` of a fanout exchange ("": none).
 
-    ``expires``: milliseconds after which the lists expire, 0: never.
+    ``expires`` is the TTL of the lists in milliseconds, or 0 for none.
     """
 
     text: bytes
@@ -422,16 +425,16 @@ class Addressed:
     channel: str
 
 
-def addressed(link: Link, messages: Sequence[Outgoing], timeout: float) -> list[Addressed]:
-    """Encode and route ``messages``. Raises PublishError for one that no queue takes, EncodeError, LINK_ERRORS."""
-    routes = _Routes(link, timeout)
-    return [_addressed(message, link, routes) for message in messages]
+def addressed(conn: Link, messages: Sequence[Outgoing], timeout: float) -> list[RoutedMessage]:
+    """Encode and route ``messages``. Raises PublishError if one is unroutable, EncodeError, or CONNECTION_ERRORS."""
+    router = _Router(conn, timeout)
+    return [_route(message, conn, router) for message in messages]
 
 
-def _addressed(message: Outgoing, link: Link, routes: _Routes) -> Addressed:
+def _route(message: Outgoing, conn: Link, router: _Router) -> RoutedMessage:
     if _is_fanout(message):
-        channel = link.layout.prefix + fanout_channel(link.database, message.exchange, message.routing_key)
-        return Addressed(_pack(message), (), 0, channel)
+        channel = conn.layout.prefix + fanout_channel(conn.database, message.exchange, message.routing_key)
+        return RoutedMessage(_pack(message), (), 0, channel)
     priority = priority_of(message.envelope.properties)
-    lists = [queue_key(queue, priority, link.layout) for queue in routes.queues(message)]
-    return Addressed(_pack(message), lists, _expires(message), "")
+    lists = [queue_key(queue, priority, conn.layout) for queue in router.queues(message)]
+    return RoutedMessage(_pack(message), lists, _expires(message), "")

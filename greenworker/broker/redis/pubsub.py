@@ -1,10 +1,10 @@
-"""One connection to Redis for everybody in the process who waits for a result.
+"""One pub/sub connection, shared by everything in the process that waits for a result.
 
-A thread reads it. Whoever waits has to subscribe to the result's channel first and then read the key; the other way
-round, a result that comes in between would be missed. So each listener is told to look at the key as soon as its
-channel is subscribed to, and again after every reconnect.
+A background thread reads it. A waiter must subscribe to the result's channel first and read the key afterwards; in the
+other order it could miss a result that arrives in between. So each listener is notified to read the key once its
+subscription is confirmed, and again after every reconnect.
 
-When nobody has listened for a while, the thread closes the connection and ends.
+When there have been no listeners for a while, the thread closes the connection and exits.
 """
 
 from __future__ import annotations
@@ -22,54 +22,54 @@ from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
 
-TURN = 0.5  # seconds of one wait for messages
+POLL_TIMEOUT = 0.5  # seconds
 JOIN_TIMEOUT = 3.0
-PING_INTERVAL = 10.0  # seconds of silence before a ping; after as much again the connection counts as dead
+PING_INTERVAL = 10.0  # seconds of silence before a ping; after twice as long, the connection counts as dead
 IDLE_LIMIT = 60.0
 RECONNECT_DELAY, RECONNECT_DELAY_MAX = 0.1, 5.0
 
 
-class Listener:
-    """A caller that waits for a result. Written to by the thread, read by the caller."""
+class ResultWaiter:
+    """The mailbox of a caller that waits for a result. The thread writes it and the caller reads it."""
 
     def __init__(self) -> None:
-        self._heard: deque[bytes | None] = deque()
-        self._rang = threading.Event()
+        self._documents: deque[bytes | None] = deque()
+        self._arrived = threading.Event()
 
     def next(self, timeout: float) -> bytes | None:
-        """The next document on the channel.
+        """Return the next document published on the channel.
 
-        Returns None if the caller should look at the key itself: the channel was just subscribed to, or ``timeout``
-        seconds are over.
+        Return None if the caller should read the key itself: the subscription was just confirmed, or ``timeout``
+        seconds have passed.
         """
-        if not self._heard and not self._rang.wait(timeout):
+        if not self._documents and not self._arrived.wait(timeout):
             return None
-        self._rang.clear()
-        return self._heard.popleft() if self._heard else None
+        self._arrived.clear()
+        return self._documents.popleft() if self._documents else None
 
-    def tell(self, document: bytes | None) -> None:
-        """Pass on what came."""
-        self._heard.append(document)
-        self._rang.set()
+    def notify(self, document: bytes | None) -> None:
+        """Pass a document, or None, to the waiting caller."""
+        self._documents.append(document)
+        self._arrived.set()
 
 
 class RedisChannels:
-    """Any greenlet or thread may listen. ``_lock`` guards the fields below it, and writes to the connection."""
+    """Safe to use from any greenlet or thread. ``_lock`` guards the fields below it and writes to the connection."""
 
     def __init__(self, opener: Callable[[], Link]) -> None:
         """``opener`` opens a connection, or raises BrokerError."""
         self._open = opener
         self._lock = threading.Lock()
-        self._listeners: dict[str, list[Listener]] = {}
+        self._listeners: dict[str, list[ResultWaiter]] = {}
         self._link: Link | None = None
         self._thread = LoopThread("results-listener", self._serve)
-        self._heard_at = 0.0  # this and the next are the thread's own
+        self._received_at = 0.0  # this and the next field are used only by the thread
         self._pinged = False
 
     @contextmanager
-    def listening(self, channel: str) -> Iterator[Listener]:
-        """Listen for the length of the block."""
-        listener = Listener()
+    def listening(self, channel: str) -> Iterator[ResultWaiter]:
+        """Subscribe to ``channel`` for the duration of the block."""
+        listener = ResultWaiter()
         try:
             self._add(channel, listener)
             yield listener
@@ -77,20 +77,20 @@ class RedisChannels:
             self._remove(channel, listener)
 
     def close(self) -> None:
-        """End the thread. ``listening`` starts it again."""
+        """Stop the thread. ``listening`` restarts it."""
         self._thread.stop(JOIN_TIMEOUT)
 
-    def _add(self, channel: str, listener: Listener) -> None:
+    def _add(self, channel: str, listener: ResultWaiter) -> None:
         with self._lock:
             listeners = self._listeners.setdefault(channel, [])
             listeners.append(listener)
             if len(listeners) == 1:
                 self._send("SUBSCRIBE", channel)
             else:
-                listener.tell(None)  # the channel is subscribed to, or about to be; then the listener is told again
+                listener.notify(None)  # already subscribed, or about to be, in which case it is notified again
         self._thread.start()
 
-    def _remove(self, channel: str, listener: Listener) -> None:
+    def _remove(self, channel: str, listener: ResultWaiter) -> None:
         with self._lock:
             listeners = self._listeners[channel]
             listeners.remove(listener)
@@ -99,15 +99,15 @@ class RedisChannels:
                 self._send("UNSUBSCRIBE", channel)
 
     def _send(self, *command: str) -> None:
-        """Called under the lock. If the connection is dead, the thread notices it, reconnects, and subscribes again."""
+        """Send a command, with the lock held. If the connection is dead, the thread reconnects and resubscribes."""
         if self._link is None:
             return
         try:
             self._link.send(command)
         except LINK_ERRORS as exc:
-            logger.debug("Cannot tell Redis to %s: %s", command[0], exc)
+            logger.debug("Cannot send %s to Redis: %s", command[0], exc)
 
-    # --- the thread ---------------------------------------------------------------------------------------------
+    # --- the background thread
 
     def _serve(self) -> None:
         delay = RECONNECT_DELAY
@@ -116,62 +116,62 @@ class RedisChannels:
                 self._connect()
                 delay = RECONNECT_DELAY
                 self._listen()
-            except Exception as exc:  # a driver may raise anything, and everybody who waits depends on this thread
+            except Exception as exc:  # a driver may raise anything, and all waiters depend on this thread
                 logger.log(
                     logging.DEBUG if self._thread.stopping else logging.WARNING,
-                    "The connection on which results are waited for is gone, next try in %.1f s: %s",
+                    "Lost the pub/sub connection for results, retrying in %.1f s: %s",
                     *(delay, exc),
                 )
-                self._hang_up()
+                self._disconnect()
                 self._thread.pause(delay)
                 delay = min(delay * 2, RECONNECT_DELAY_MAX)
-        self._hang_up()
+        self._disconnect()
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         with self._lock:
-            link, self._link = self._link, None
-        if link is not None:
-            link.drop()
+            conn, self._link = self._link, None
+        if conn is not None:
+            conn.drop()
 
     def _connect(self) -> None:
         if self._link is not None:
             return
-        link = self._open()
+        conn = self._open()
         with self._lock:
-            self._link = link
+            self._link = conn
             if self._listeners:
-                link.send(("SUBSCRIBE", *self._listeners))
-        self._heard_at, self._pinged = time.monotonic(), False
+                conn.send(("SUBSCRIBE", *self._listeners))
+        self._received_at, self._pinged = time.monotonic(), False
 
     def _listen(self) -> None:
-        """Pass messages on until nobody has listened for IDLE_LIMIT seconds. Raises one of LINK_ERRORS."""
-        link = self._link
-        assert link is not None
+        """Dispatch messages until there has been no listener for IDLE_LIMIT seconds. Raises CONNECTION_ERRORS."""
+        conn = self._link
+        assert conn is not None
         used_at = time.monotonic()
         while not self._thread.stopping and time.monotonic() - used_at < IDLE_LIMIT:
-            reply = link.receive(TURN)
+            reply = conn.receive(POLL_TIMEOUT)
             if self._listeners:
                 used_at = time.monotonic()
             if reply is None:
                 self._keep_alive()
                 continue
-            self._heard_at, self._pinged = time.monotonic(), False
+            self._received_at, self._pinged = time.monotonic(), False
             if isinstance(reply, list):
                 self._on_reply(*reply)
             elif isinstance(reply, Exception):
-                raise BrokerError(f"Redis refuses to tell of results: {reply}")
+                raise BrokerError(f"Redis refused the subscription to results: {reply}")
 
     def _on_reply(self, kind: bytes, channel: bytes, payload: bytes | int | None = None) -> None:
         if kind in {b"message", b"subscribe"}:
             with self._lock:
                 listeners = list(self._listeners.get(channel.decode(), ()))
             for listener in listeners:
-                listener.tell(payload if isinstance(payload, bytes) else None)
+                listener.notify(payload if isinstance(payload, bytes) else None)
 
     def _keep_alive(self) -> None:
-        silence = time.monotonic() - self._heard_at
+        silence = time.monotonic() - self._received_at
         if silence > 2 * PING_INTERVAL:
-            raise BrokerError(f"no answer for {silence:.0f} s")
+            raise BrokerError(f"no response for {silence:.0f} s")
         if silence > PING_INTERVAL and not self._pinged:
             self._pinged = True
             with self._lock:

@@ -1,4 +1,4 @@
-"""Deletes what waits on Redis, in the lists of queues and among the parked messages, which all queues share."""
+"""Purging on Redis: the lists of queues, and their share of the parked messages, which all queues keep in one set."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ from greenworker.broker.redis.keys import PARKED, queue_keys
 from greenworker.broker.redis.scripts import CLEAR
 from greenworker.errors import BrokerError
 
-CHUNK = 500  # queues in one round trip
-SCANNED = 100  # parked messages that are looked at in one step; those to be deleted come here as a whole
+CHUNK = 500  # commands per round trip
+SCAN_COUNT = 100  # parked messages per ZSCAN; small, because each match is transferred in full
 _GLOB = re.compile(r"([*?\[\]\\^])")
 
 
 class RedisPurger:
-    """Implements broker/purger.Purger. An empty queue does not exist on Redis, so none is missing."""
+    """Implements broker/purger.Purger. Redis does not distinguish a missing queue from an empty one."""
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, timeout: float) -> None:
         self._timeout = timeout
-        self._link: Link = open_first(urls, connecting, math.inf, open_link)
+        self._conn: Link = open_first(urls, connecting, math.inf, open_link)
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
-        size = len(self._link.layout.steps)
-        lengths = self._ask([("LLEN", key) for queue in queues for key in queue_keys(queue, self._link.layout)])
+        size = len(self._conn.layout.steps)
+        lengths = self._ask([("LLEN", key) for queue in queues for key in queue_keys(queue, self._conn.layout)])
         return [sum(lengths[at : at + size]) for at in range(0, len(lengths), size)]
 
     def purge(self, queues: Sequence[str]) -> list[int]:
-        return [int(count) for count in self._ask([CLEAR(queue_keys(queue, self._link.layout)) for queue in queues])]
+        return [int(count) for count in self._ask([CLEAR(queue_keys(queue, self._conn.layout)) for queue in queues])]
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
         return Counter({queue.name: deleted for queue in queues if (deleted := self._purge_parked(queue.name))})
 
     def close(self) -> None:
-        self._link.drop()
+        self._conn.drop()
 
     def _purge_parked(self, queue: str) -> int:
-        layout = self._link.layout
-        beginnings = tuple(f"{layout.prefix}{key}\0".encode() for key in queue_keys(queue, layout))
-        pattern = _GLOB.sub(r"\\\1", f"{layout.prefix}{queue}") + "*"  # also those of queues with longer names
+        layout = self._conn.layout
+        prefixes = tuple(f"{layout.prefix}{key}\0".encode() for key in queue_keys(queue, layout))
+        pattern = _GLOB.sub(r"\\\1", f"{layout.prefix}{queue}") + "*"  # also matches queues with longer names
         deleted, cursor = 0, b"0"
         while True:
-            [(cursor, found)] = self._ask([("ZSCAN", PARKED, cursor, "MATCH", pattern, "COUNT", SCANNED)])
-            ours = [message for message in found[::2] if message.startswith(beginnings)]
+            [(cursor, found)] = self._ask([("ZSCAN", PARKED, cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)])
+            ours = [message for message in found[::2] if message.startswith(prefixes)]
             if ours:
                 deleted += sum(self._ask([("ZREM", PARKED, *ours)]))
             if cursor == b"0":
@@ -60,9 +60,9 @@ class RedisPurger:
         replies: list[Any] = []
         try:
             for start in range(0, len(commands), CHUNK):
-                replies += checked(self._link.call(commands[start : start + CHUNK], self._timeout))
+                replies += checked(self._conn.call(commands[start : start + CHUNK], self._timeout))
         except ResponseError as exc:
-            raise BrokerError(f"Redis did not delete all: {meaning_of(exc)}") from exc
+            raise BrokerError(f"purge incomplete: Redis refused a command: {meaning_of(exc)}") from exc
         except LINK_ERRORS as exc:
-            raise BrokerError(f"Redis did not delete all, the connection broke: {exc}") from exc
+            raise BrokerError(f"purge incomplete: lost the connection to Redis: {exc}") from exc
         return replies

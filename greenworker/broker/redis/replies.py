@@ -1,7 +1,7 @@
-"""Reads Redis' replies (RESP2) off a socket, and lets other green threads run while a large one comes.
+"""A reader for Redis replies (RESP2).
 
-Road not taken: redis-py's readers do not give way while data keeps coming, and then copy a text three times. For a
-message of 140 MB, that stopped everything else for a second.
+redis-py's parser is not used: without hiredis it takes 40 % longer for a batch of messages, and twice as long for a
+small reply.
 """
 
 from __future__ import annotations
@@ -15,42 +15,42 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, ResponseError
 
 CHUNK_BYTES = 65_536
-LONGEST_LINE = 1024 * 1024  # bytes; the longest are errors, which may quote a command
-DEEPEST = 16  # lists in lists; our scripts return two levels
+MAX_LINE_BYTES = 1024 * 1024  # the longest lines are errors, which may quote a command
+MAX_DEPTH = 16  # levels of nested arrays; our scripts return two
 
 _END = b"\r\n"
-_TEXT, _NUMBER, _LIST, _STATUS, _ERROR = b"$:*+-"
-_parse_error: Any = DefaultParser.parse_error  # annotated in some of redis-py's releases, and not in others
+_BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
+_parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
 
 
 class Replies:
-    """Of one socket, for one reader at a time. After an exception, it is not known where the next reply begins."""
+    """Reads one socket, for one caller at a time. After an exception, the position in the stream is undefined."""
 
     def __init__(self, socket: Any) -> None:
         self._socket = socket
         self._data = b""
-        self._at = 0  # what is before it in ``_data`` has been read
+        self._offset = 0  # read offset in ``_data``
 
     def begin_within(self, timeout: float) -> bool:
-        """Whether the next reply has begun to come, or does so within ``timeout`` seconds. Raises as ``read``."""
-        if self._at == len(self._data):
-            usual = self._socket.gettimeout()
+        """Return whether the next reply starts to arrive within ``timeout`` seconds. Raises like ``read``."""
+        if self._offset == len(self._data):
+            previous = self._socket.gettimeout()
             self._socket.settimeout(timeout)
             try:
-                self._data, self._at = self._receive(), 0
+                self._data, self._offset = self._receive(), 0
             except TimeoutError as exc:
-                if exc.errno is not None:  # it is the kernel's ETIMEDOUT, which ends the connection
+                if exc.errno is not None:  # the kernel's ETIMEDOUT: the connection is dead
                     raise
                 return False
             finally:
-                self._socket.settimeout(usual)
+                self._socket.settimeout(previous)
         return True
 
     def read(self, depth: int = 0) -> Any:
-        """The next reply: bytes, a number, None, a ResponseError, or a list of these.
+        """Return the next reply: bytes, an integer, None, a ResponseError, or a list of these.
 
-        Raises TimeoutError if nothing comes within the socket's timeout, other OSErrors, InvalidResponse, and
-        redis-py's ConnectionError, also for the refusals that it counts among these, such as LOADING.
+        Raise TimeoutError if the socket times out, or another OSError, InvalidResponse, or redis-py's ConnectionError.
+        The latter includes the error replies that redis-py classifies as such, like LOADING.
         """
         line = self._line()
         kind = line[0] if line else None
@@ -62,53 +62,53 @@ class Replies:
             number = int(line[1:])
         except ValueError:
             raise _invalid(line) from None
-        if kind == _TEXT:
-            return None if number < 0 else self._text(number)
-        if kind == _NUMBER:
+        if kind == _BULK:
+            return None if number < 0 else self._bulk(number)
+        if kind == _INTEGER:
             return number
-        if kind == _LIST and depth < DEEPEST:
+        if kind == _ARRAY and depth < MAX_DEPTH:
             return None if number < 0 else [self.read(depth + 1) for _ in range(number)]
         raise _invalid(line)
 
     def _line(self) -> bytes:
-        while (end := self._data.find(_END, self._at)) < 0:
-            if len(self._data) - self._at > LONGEST_LINE:
-                raise _invalid(self._data[self._at :])
-            self._data, self._at = self._data[self._at :] + self._receive(), 0
-        line, self._at = self._data[self._at : end], end + len(_END)
+        while (end := self._data.find(_END, self._offset)) < 0:
+            if len(self._data) - self._offset > MAX_LINE_BYTES:
+                raise _invalid(self._data[self._offset :])
+            self._data, self._offset = self._data[self._offset :] + self._receive(), 0
+        line, self._offset = self._data[self._offset : end], end + len(_END)
         return line
 
-    def _text(self, size: int) -> bytes:
-        start, end = self._at, self._at + size
+    def _bulk(self, size: int) -> bytes:
+        start, end = self._offset, self._offset + size
         if self._data.startswith(_END, end):
-            self._at = end + len(_END)
+            self._offset = end + len(_END)
             return self._data[start:end]
-        text = b"".join(self._pieces(size))
+        text = b"".join(self._chunks(size))
         if more := self._line():
-            raise InvalidResponse(f"expected the end of a text of {size} bytes, got {more[:50]!r}")
+            raise InvalidResponse(f"expected the end of a string of {size} bytes, got {more[:50]!r}")
         return text
 
-    def _pieces(self, size: int) -> Iterator[memoryview]:
-        """The next ``size`` bytes, as they come."""
-        while size > (there := len(self._data) - self._at):
-            yield memoryview(self._data)[self._at :]
-            size -= there
-            self._data, self._at = self._receive(), 0
-        start, self._at = self._at, self._at + size
-        yield memoryview(self._data)[start : self._at]
+    def _chunks(self, size: int) -> Iterator[memoryview]:
+        """Yield the next ``size`` bytes as they arrive."""
+        while size > (buffered := len(self._data) - self._offset):
+            yield memoryview(self._data)[self._offset :]
+            size -= buffered
+            self._data, self._offset = self._receive(), 0
+        start, self._offset = self._offset, self._offset + size
+        yield memoryview(self._data)[start : self._offset]
 
     def _receive(self) -> bytes:
         try:
             chunk: bytes = self._socket.recv(CHUNK_BYTES)
         except OSError as exc:
-            # Without an errno it is the socket's timeout, which green TLS sockets raise as an SSLError.
+            # No errno means the socket's own timeout, which green TLS sockets raise as an SSLError.
             if isinstance(exc, (BlockingIOError, ssl.SSLWantReadError)) or (
                 exc.errno is None and "timed out" in str(exc)
             ):
-                raise TimeoutError("Redis has not answered in time") from None
+                raise TimeoutError("timed out waiting for Redis") from None
             raise
         if not chunk:
-            raise RedisConnectionError("Redis has closed the connection")
+            raise RedisConnectionError("Redis closed the connection")
         return chunk
 
 
@@ -120,4 +120,4 @@ def _error(text: bytes) -> ResponseError:
 
 
 def _invalid(line: bytes) -> InvalidResponse:
-    return InvalidResponse(f"expected a reply of Redis, got {line[:50]!r}")
+    return InvalidResponse(f"expected a Redis reply, got {line[:50]!r}")

@@ -1,7 +1,7 @@
-"""Exchanges on Redis: binds queues in kombu's binding tables, and finds the queues that a message goes to.
+"""Exchanges on Redis: binding queues in kombu's binding tables, and routing messages to queues.
 
-An exchange's binding table is a set. Each member has a routing key, a pattern and a queue. The pattern is a regular
-expression, and empty unless it is a topic exchange. The table does not tell direct exchanges from fanout ones.
+An exchange's binding table is a set. Each member consists of a routing key, a pattern and a queue. The pattern is a
+regular expression for topic exchanges and empty otherwise, so direct and fanout exchanges look the same.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FANOUT = "fanout"
 
 
 def bind_calls(queue: QueueSpec, layout: Layout = KOMBUS) -> list[ScriptCall]:
-    """The calls that bind ``queue`` to its exchanges; none for the default exchange and for fanout exchanges.
+    """Return the calls that bind ``queue`` to its exchanges, other than the default exchange and fanout exchanges.
 
     The queue itself needs no declaration on Redis.
     """
@@ -34,12 +34,12 @@ def _bind_call(queue: str, binding: Binding, layout: Layout) -> ScriptCall:
 
 
 def topic_pattern(routing_key: str) -> str:
-    """kombu's regular expression for a topic binding."""
+    """Return kombu's regular expression for a topic binding."""
     return str(TopicExchange(None).key_to_pattern(routing_key))  # type: ignore[no-untyped-call]
 
 
 def matching_queues(bindings: Iterable[bytes], routing_key: str, layout: Layout = KOMBUS) -> list[str]:
-    """The queues that an exchange with these bindings routes a message with ``routing_key`` to."""
+    """Return the queues to which an exchange with these bindings routes ``routing_key``."""
     queues: dict[str, None] = {}
     for binding in bindings:
         key, pattern, queue = binding.decode().split(layout.separator)

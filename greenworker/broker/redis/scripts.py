@@ -1,13 +1,13 @@
-"""The Lua scripts, for everything that must be done completely or not at all, or by Redis' own clock.
+"""The Lua scripts, for everything that must be atomic or must use Redis' own clock.
 
-Rules they keep:
+Rules:
 
-* A message is in exactly one place. A script that moves one out of ``unacked`` first deletes its tag there, and goes on
-  only if the tag was still there. So of an ack, a replacement and a restore of the same delivery only one takes effect.
-* Scripts do not decode messages, because cjson turns ``[]`` into ``{}``. They only add text before and after them.
-* Consuming frees memory, so it must go on when Redis' memory is full. Redis then refuses a script whose first write is
-  a command that may need memory, but lets scripts finish that have written before. So the scripts for consuming begin
-  with a write that needs none. Publishing must be refused then, and its script begins with a SET.
+* A message is in exactly one location. A script that moves one out of ``unacked`` first deletes its tag there, and
+  continues only if the tag existed. So if an ack, a replacement and a restore of one delivery race, only one wins.
+* Scripts never decode messages, because cjson turns ``[]`` into ``{}``. They only add text before and after them.
+* Consuming frees memory, so it must keep working when Redis is out of memory. Redis then refuses a script whose first
+  write may allocate, but lets a script finish once it has written anything. So the consumer's scripts start with a
+  write that allocates nothing. Publishing must be refused in that state, so its script starts with a SET.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from greenworker.base.records import record
 Argument = str | bytes | int | float
 
 
-@dataclass(frozen=True)  # without slots: a cached_property needs the __dict__
+@dataclass(frozen=True)  # no slots: cached_property needs __dict__
 class Script:
-    """A script. Calling it returns a ScriptCall, which ``Link.call`` sends."""
+    """A Lua script. Calling it returns a ScriptCall for ``RedisConnection.call``."""
 
     text: str
 
     @cached_property
     def sha(self) -> str:
-        """The hash by which Redis knows the script after its text was sent once."""
+        """The hash under which Redis caches the script once it has received the text."""
         return hashlib.sha1(self.text.encode()).hexdigest()
 
     def __call__(self, keys: Sequence[str], *arguments: Argument) -> ScriptCall:
-        """A call of the script with these keys and arguments."""
+        """Bind the script to these keys and arguments."""
         return ScriptCall(self, (len(keys), *keys, *arguments))
 
 
@@ -54,7 +54,7 @@ class ScriptCall:
         return ("EVAL", self.script.text, *self.arguments)
 
 
-SESSION_OVER = "SESSIONOVER"  # the code of the error that TAKE returns if the session's lease has run out
+SESSION_OVER = "SESSIONOVER"  # the error code that TAKE returns if the session's lease has expired
 
 _CLOCK = """
 local time = redis.call('TIME')
@@ -66,25 +66,24 @@ local function usable(key)
   return kind == 'list' or kind == 'none'
 end
 """
-_FREE = "redis.call('ZREM', KEYS[1], '')\n"  # a write that needs no memory: see the third rule. It removes nothing
+_NOOP_WRITE = "redis.call('ZREM', KEYS[1], '')\n"  # a no-op write that allocates nothing: see the third rule
 
-# KEYS: sessions. ARGV: session, lease (ms). Begins a session.
-BEGIN = Script(_CLOCK + _FREE + "redis.call('ZADD', KEYS[1], now + ARGV[2], ARGV[1])")
+# KEYS: sessions. ARGV: session, lease (ms). Starts a session.
+BEGIN = Script(_CLOCK + _NOOP_WRITE + "redis.call('ZADD', KEYS[1], now + ARGV[2], ARGV[1])")
 
 # KEYS: sessions, held. ARGV: session.
-# Ends a session. If it still holds messages, its lease is set to be over, so that they are swept.
+# Ends a session. If it still holds messages, its lease is marked as expired instead, so that they are swept.
 END = Script("""
 if redis.call('EXISTS', KEYS[2]) == 0 then return redis.call('ZREM', KEYS[1], ARGV[1]) end
 redis.call('ZADD', KEYS[1], 'XX', 0, ARGV[1])
 """)
 
 # KEYS: sessions, unacked_index, parked. ARGV: session, lease (ms), visibility timeout (s).
-# Renews the session's lease. Returns whether the session still exists, whether there are dead sessions, whether there
-# are messages whose visibility timeout is over, and the milliseconds until a parked message is due (-1: none is
-# parked).
+# Renews the session's lease. Returns whether the session still exists, whether there are dead sessions, whether any
+# message is past its visibility timeout, and the milliseconds until the next parked message is due (-1: none).
 RENEW = Script(
     _CLOCK
-    + _FREE
+    + _NOOP_WRITE
     + """
 if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return {0, 0, 0, -1} end
 redis.call('ZADD', KEYS[1], now + ARGV[2], ARGV[1])
@@ -98,10 +97,10 @@ return {1, #dead, #stale, due}
 )
 
 # KEYS: unacked_index, held. ARGV: first and last rank in held.
-# Sets the time of these messages to now, so that Celery's workers do not restore them. Returns how many there were.
+# Refreshes the timestamps of these messages, so that Celery workers do not restore them. Returns their number.
 TOUCH = Script(
     _CLOCK
-    + _FREE
+    + _NOOP_WRITE
     + """
 local tags = redis.call('ZRANGE', KEYS[2], ARGV[1], ARGV[2])
 for _, tag in ipairs(tags) do redis.call('ZADD', KEYS[1], 'XX', time[1], tag) end
@@ -109,7 +108,7 @@ return #tags
 """
 )
 
-# Empties a queue. KEYS: its lists. Returns how many messages there were.
+# KEYS: the lists of a queue. Empties the queue and returns the number of messages it had.
 CLEAR = Script("""
 local count = 0
 for _, key in ipairs(KEYS) do count = count + redis.call('LLEN', key) end
@@ -117,10 +116,10 @@ redis.call('UNLINK', unpack(KEYS))
 return count
 """)
 
-# Takes one message for a kombu channel, from the first list that has any.
-# KEYS: unacked, unacked_index, then the lists. ARGV: the score for unacked_index; then the queue of each list, as JSON,
-# with a "-" before it if nobody will ack its messages.
-# Returns the queue and the message. kombu keeps the tag of a message in the message, as the last of its properties.
+# Takes one message for a kombu channel, from the first non-empty list.
+# KEYS: unacked, unacked_index, then the lists. ARGV: the score for unacked_index; then the queue of each list as JSON,
+# prefixed with "-" if it is consumed without acks.
+# Returns the queue and the message. kombu stores a message's tag in the message itself, as its last property.
 TAKE_ONE = Script("""
 redis.call('ZREM', KEYS[2], '')
 for number = 3, #KEYS do
@@ -136,39 +135,39 @@ for number = 3, #KEYS do
 end
 """)
 
-# Takes messages from queues.
-# KEYS: sessions, held, unacked, unacked_index, then the lists of each queue, as many for each.
-# ARGV: session, prefix of its tags, number of the first tag, how many messages at most, strict order (1) or by weight
-# (0), with how many bytes no further message is taken; then for each queue: its weight, its credit, how many messages
-# at most, and the end of its entries in unacked.
-# * Strict order: takes from the first queue that has messages, then from the next. After a queue that gave as many as
-#   allowed it stops: that queue may have more, and messages of later queues would fill the slots before them.
-# * By weight: smooth weighted round robin. For each message, every queue gains its weight as credit; the queue with the
-#   most credit gives the message and pays the sum of all weights. The caller keeps the credit from take to take. An
-#   empty queue loses its credit.
-# Returns the queue's number and the message for each in the order of delivery, the queues' credits, and what is wrong
-# with a queue's key. If unacked cannot be written (rights, a key of another type), all messages are put back.
-# Times in unacked_index are whole seconds: Redis keeps a short sorted set as a list, and reads the scores in it one by
-# one for each member that is added, which is slow for fractions.
+# Takes a batch of messages from queues.
+# KEYS: sessions, held, unacked, unacked_index, then the lists of each queue (the same number for each).
+# ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, strict order (1) or weighted
+# (0), the byte count at which to stop; then for each queue: its weight, its credit, its maximum number of messages, and
+# the suffix of its entries in unacked.
+# * Strict order: drains the first queue, then the next. It stops after a queue that reaches its maximum: that queue may
+#   have more, and messages from later queues would fill the slots ahead of them.
+# * Weighted: smooth weighted round robin. For each message, every queue gains its weight as credit; the queue with the
+#   most credit supplies the message and pays the sum of all weights. The caller carries the credits over from call to
+#   call. An empty queue loses its credit.
+# Returns the queue number and text of each message in delivery order, the queues' credits, and any error about a
+# queue's key. If unacked cannot be written (no permission, wrong key type), all messages are pushed back.
+# Timestamps in unacked_index are whole seconds: Redis stores a small sorted set as a list and parses its scores one by
+# one on every insert, which is slow for fractions.
 TAKE = Script(
     _CLOCK
-    + _FREE
+    + _NOOP_WRITE
     + f"""
-if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return redis.error_reply('{SESSION_OVER} its lease ran out') end
+if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return redis.error_reply('{SESSION_OVER} its lease has expired') end
 """
     + """
-local number, room, strict, bytes = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
-local open, weight, credit, most, list, last, taken, problem = {}, {}, {}, {}, {}, {}, {}, ''
+local number, capacity, strict, bytes = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
+local open, weight, credit, limit, list, last, taken, problem = {}, {}, {}, {}, {}, {}, {}, ''
 local tags, lists, entries, index, held = {}, {}, {}, {}, {}
 local queues = (#ARGV - 6) / 4
 local steps = (#KEYS - 4) / queues
 for queue = 1, queues do
   open[queue], list[queue], last[queue] = queue, 5 + (queue - 1) * steps, 4 + queue * steps
   weight[queue], credit[queue] = tonumber(ARGV[queue * 4 + 3]), tonumber(ARGV[queue * 4 + 4])
-  most[queue] = tonumber(ARGV[queue * 4 + 5])
+  limit[queue] = tonumber(ARGV[queue * 4 + 5])
 end
 local function pop(queue)
-  while list[queue] <= last[queue] and most[queue] > 0 do
+  while list[queue] <= last[queue] and limit[queue] > 0 do
     local message = redis.pcall('RPOP', KEYS[list[queue]])
     if type(message) == 'string' then return message end
     if message then problem = KEYS[list[queue]] .. ': ' .. message.err end
@@ -189,7 +188,7 @@ local function pay(payer)
   end
 end
 local function add(values, first, second) values[#values + 1], values[#values + 2] = first, second end
-while room > 0 and bytes > 0 and #open > 0 do
+while capacity > 0 and bytes > 0 and #open > 0 do
   local best = strict and 1 or richest()
   local queue = open[best]
   local message = pop(queue)
@@ -200,9 +199,9 @@ while room > 0 and bytes > 0 and #open > 0 do
     add(entries, tag, '[' .. message .. ARGV[queue * 4 + 6])
     add(index, time[1], tag)
     add(held, number, tag)
-    number, room, most[queue], bytes = number + 1, room - 1, most[queue] - 1, bytes - #message
+    number, capacity, limit[queue], bytes = number + 1, capacity - 1, limit[queue] - 1, bytes - #message
     pay(queue)
-    if strict and most[queue] == 0 then break end
+    if strict and limit[queue] == 0 then break end
   else
     credit[queue] = 0
     table.remove(open, best)
@@ -223,7 +222,7 @@ return {taken, credit, problem}
 """
 )
 
-# KEYS: unacked, unacked_index, held. ARGV: tags. Deletes their messages; returns how many there were.
+# KEYS: unacked, unacked_index, held. ARGV: tags. Deletes their messages and returns how many existed.
 ACK = Script("""
 redis.call('ZREM', KEYS[2], unpack(ARGV))
 redis.call('ZREM', KEYS[3], unpack(ARGV))
@@ -231,13 +230,13 @@ return redis.call('HDEL', KEYS[1], unpack(ARGV))
 """)
 
 # KEYS: sessions, unacked, unacked_index, sweeper.
-# ARGV: prefix of held keys, how many at most, visibility timeout (s), for how long the sweeper's lock is taken (ms),
-# prefix of sessions' tags.
-# Finds messages whose consumer is dead, and keeps the lock if there are any, until RESTORE. Returns the dead session
+# ARGV: prefix of held keys, maximum number of messages, visibility timeout (s), TTL of the sweeper lock (ms), prefix of
+# greenworker's tags.
+# Finds messages whose consumer is dead and, if there are any, keeps the lock until RESTORE. Returns the dead session
 # ('' for Celery's messages), the tags, and their entries in unacked. Returns nothing if another consumer has the lock.
 LOOK = Script(
     _CLOCK
-    + _FREE
+    + _NOOP_WRITE
     + """
 if not redis.call('SET', KEYS[4], '1', 'NX', 'PX', ARGV[4]) then return {} end
 local session = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0, 1)[1] or ''
@@ -259,13 +258,13 @@ return {session, tags, redis.call('HMGET', KEYS[2], unpack(tags))}
 """
 )
 
-# KEYS: sessions, unacked, unacked_index, sweeper, held, then the lists that messages go to, message by message.
-# ARGV: "own", "dead" or "stale"; the session; visibility timeout (s); after how long to try a dead session again (ms);
-# then for each message: its tag, the message, and its number of lists.
-# Puts messages back at the end of their lists from which they are taken next. "own": of the caller's session. "dead":
-# of the given session, if its lease is still over. "stale": Celery's, if their visibility timeout is still over.
-# Returns how many were put back, and a key that is not a list: messages for it stay in unacked. If a dead session has
-# only such messages, it is tried again later, so that the others get their turn.
+# KEYS: sessions, unacked, unacked_index, sweeper, held, then the target lists of each message in turn.
+# ARGV: "own", "dead" or "stale"; the session; visibility timeout (s); retry delay for a dead session (ms); then for
+# each message: its tag, its text, and its number of lists.
+# Requeues messages at the head of their lists. "own": those of the caller's session. "dead": those of the given
+# session, if its lease is still expired. "stale": Celery's, if they are still past their visibility timeout.
+# Returns the number requeued, and any target key that is not a list; its messages stay in unacked. A dead session that
+# has only such messages is postponed, so that it does not starve the others.
 RESTORE = Script(
     _CLOCK
     + _USABLE
@@ -281,7 +280,7 @@ for index = 5, #ARGV, 3 do
     may = taken and tonumber(taken) <= time[1] - ARGV[3]
   end
   for key = list, list + lists - 1 do
-    if may and not usable(KEYS[key]) then may, problem = false, KEYS[key] .. ' is no list' end
+    if may and not usable(KEYS[key]) then may, problem = false, KEYS[key] .. ' is not a list' end
   end
   if may then
     redis.call('ZREM', KEYS[3], tag)
@@ -301,13 +300,13 @@ return {restored, problem}
 """
 )
 
-# KEYS: published, parked, unacked, unacked_index, then the lists that messages go to, message by message.
-# ARGV: how long published is kept (s), then for each message: held key and tag of the delivery that it replaces ('':
-# none); for how long it is parked (ms); after how long its lists expire (ms, 0: never); its text ('': that of the
-# replaced delivery); its number of lists.
-# Publishes all messages, and returns a digit for each: 1, or 0 if the delivery that it was to replace is not ours any
-# more, and so it was not published. The result is kept in published, and a second call only returns it again. Publishes
-# nothing if one of the keys for lists is not a list.
+# KEYS: published, parked, unacked, unacked_index, then the target lists of each message in turn.
+# ARGV: TTL of published (s), then for each message: held key and tag of the delivery that it replaces ('': none); how
+# long to park it (ms); TTL of its lists (ms, 0: none); its text ('': that of the replaced delivery); its number of
+# lists.
+# Publishes all messages and returns one digit for each: 1, or 0 if it was skipped because the delivery it replaces is
+# no longer ours. Idempotent: the result is stored in published, and a repeated call only returns it. Publishes nothing
+# if any target key is not a list.
 PUBLISH = Script(
     _CLOCK
     + _USABLE
@@ -316,7 +315,7 @@ local before = redis.call('GET', KEYS[1])
 if before then return before end
 for list = 5, #KEYS do
   if KEYS[list] ~= KEYS[list - 1] and not usable(KEYS[list]) then
-    return redis.error_reply('WRONGTYPE ' .. KEYS[list] .. ' is no list')
+    return redis.error_reply('WRONGTYPE ' .. KEYS[list] .. ' is not a list')
   end
 end
 redis.call('SET', KEYS[1], '', 'EX', ARGV[1])
@@ -346,21 +345,21 @@ return result
 """
 )
 
-# KEYS: two lists. ARGV: a message of the first list, and the message to put on the second list instead.
-# Returns 0, and does nothing, if the first list does not have the message any more.
+# KEYS: two lists. ARGV: a message in the first list, and the message to push onto the second list instead.
+# Returns 0 and does nothing if the message is no longer in the first list.
 MOVE = Script(
     _USABLE
     + """
-if not usable(KEYS[2]) then return redis.error_reply('WRONGTYPE ' .. KEYS[2] .. ' is no list') end
+if not usable(KEYS[2]) then return redis.error_reply('WRONGTYPE ' .. KEYS[2] .. ' is not a list') end
 if redis.call('LREM', KEYS[1], -1, ARGV[1]) == 0 then return 0 end
 redis.call('LPUSH', KEYS[2], ARGV[2])
 return 1
 """
 )
 
-# KEYS: parked. ARGV: how many at most, after how long to try again (ms).
-# Moves parked messages that are due to their lists. Returns how many, and a key that is not a list: messages for it
-# stay parked, and are tried again later.
+# KEYS: parked. ARGV: maximum number of messages, retry delay (ms).
+# Moves parked messages that are due to their lists. Returns their number, and any target key that is not a list; its
+# messages stay parked and are retried later.
 PROMOTE = Script(
     _CLOCK
     + _USABLE
@@ -375,7 +374,7 @@ for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT
     moved = moved + 1
   else
     redis.call('ZADD', KEYS[1], now + ARGV[2], member)
-    problem = list .. ' is no list'
+    problem = list .. ' is not a list'
   end
 end
 return {moved, problem}

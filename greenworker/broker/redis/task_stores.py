@@ -1,7 +1,7 @@
-"""Redis' stores of tasks (broker/task_stores.py).
+"""The Redis implementations of the stores in broker/task_stores.py.
 
-Revoked tasks are in two sorted sets, one of ids and one of stamps, with the time of each revoke. The start of a
-redelivered task is a string, which expires.
+Revocations are in two sorted sets, one for ids and one for stamps, scored by the time of the revoke. The start record
+of a redelivered task is an expiring string.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from greenworker.broker.redis.keys import OWN_PREFIX, start_key
 from greenworker.broker.task_stores import KEPT, LIMIT, REVOKED, RevokedTasks, Start
 from greenworker.errors import BrokerError
 
-CHUNK = 1_000  # members in one command
+CHUNK = 1_000  # members per command
 
 
 class RedisRevokes:
@@ -47,19 +47,19 @@ class RedisRevokes:
 
     def _call(self, commands: Sequence[Command], timeout: float) -> Sequence[Any]:
         deadline = time.monotonic() + timeout
-        link: Link = open_first(self._urls, self._connecting, deadline, open_link)
+        conn: Link = open_first(self._urls, self._connecting, deadline, open_link)
         try:
-            return checked(link.call(commands, max(0.1, deadline - time.monotonic())))
+            return checked(conn.call(commands, max(0.1, deadline - time.monotonic())))
         except ResponseError as exc:
-            raise BrokerError(f"Redis refuses: {meaning_of(exc)}") from exc
+            raise BrokerError(f"Redis refused a command: {meaning_of(exc)}") from exc
         except LINK_ERRORS as exc:
-            raise BrokerError(f"Redis did not answer in time: {exc}") from exc
+            raise BrokerError(f"Redis did not respond in time: {exc}") from exc
         finally:
-            link.drop()
+            conn.drop()
 
 
 CONNECTIONS = 2
-TIMEOUT = 2.0  # seconds that a task waits at most until its start is recorded
+TIMEOUT = 2.0  # the longest that a task waits for its start to be recorded, in seconds
 
 
 class RedisStarts:
@@ -67,19 +67,19 @@ class RedisStarts:
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         name = "record of tasks whose process died"
-        self._links = RedisLinks(urls, connecting, CONNECTIONS, name=name, away=BrokerError, refused=BrokerError)
+        self._pool = RedisLinks(urls, connecting, CONNECTIONS, name=name, away=BrokerError, refused=BrokerError)
 
     def find(self, key: str) -> Start | None:
-        found = self._links.ask(("GET", start_key(key)), TIMEOUT)
+        found = self._pool.ask(("GET", start_key(key)), TIMEOUT)
         return None if found is None else Start(*json.loads(found))
 
     def write(self, key: str, start: Start) -> None:
         value = json.dumps([start.deaths, start.alone, start.process])
-        self._links.ask(("SET", start_key(key), value, "EX", int(KEPT)), TIMEOUT)
+        self._pool.ask(("SET", start_key(key), value, "EX", int(KEPT)), TIMEOUT)
 
     def strike(self, key: str) -> None:
-        self._links.ask(("DEL", start_key(key)), TIMEOUT)
+        self._pool.ask(("DEL", start_key(key)), TIMEOUT)
 
     def close(self) -> None:
-        self._links.close()
-        self._links.reopen()
+        self._pool.close()
+        self._pool.reopen()

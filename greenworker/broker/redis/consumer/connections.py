@@ -1,11 +1,11 @@
-"""A consumer's line to Redis: one connection for commands and one for the bell. When either breaks, both are replaced.
+"""A consumer's two connections to Redis, one for commands and one for wakeups. If either fails, both are replaced.
 
-A broken socket does not lose the consumer its messages, because they are leased to its session and not to the socket.
-The source gives up only when the line was down for too long to keep the lease. While the line is down, ``up`` is False
-and ``call`` raises one of LINK_ERRORS; ``come_back`` connects again.
+The consumer does not lose its messages with a socket, because they are leased to its session. The source fails only if
+the outage lasts too long to keep the lease. During an outage, ``up`` is False and ``call`` raises one of
+CONNECTION_ERRORS; ``reconnect`` ends it.
 
-Redis may also refuse commands: because its memory is full, a right is missing, or a key has another type. That is
-logged once, and tried again later.
+Redis may also refuse commands: it is out of memory, a permission is missing, or a key has the wrong type. That is
+logged once and retried later.
 """
 
 from __future__ import annotations
@@ -30,32 +30,32 @@ from greenworker.settings.secrets import mask_url
 logger = logging.getLogger(__name__)
 
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
-REFUSED_DELAY = 1.0  # seconds between two tries of what Redis refuses
-# Seconds between two looks for messages. With a bell, looks are only needed in case a ring was lost, so the interval
-# grows from the first value to the second while they find nothing. Without a bell, messages are found in no other way.
+REFUSED_DELAY = 1.0  # seconds between retries of refused commands
+# Seconds between polls for messages. With wakeups, polling only covers a lost notification, so the interval grows from
+# the first value to the second while polls find nothing. Without wakeups, polling is the only way to find messages.
 POLL_INTERVAL, POLL_INTERVAL_MAX = 1.0, 5.0
-POLL_INTERVAL_WITHOUT_BELL = 0.2
+POLL_INTERVAL_WITHOUT_WAKEUPS = 0.2
 
-Step = tuple[Command, Callable[[Any], None] | None]  # a command, and what its reply is given to, if to anything
+Step = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
 
 
 class Line:
-    """Used by the consumer's loop alone, except for ``do_unanswered``."""
+    """The pair of connections. Used only by the consumer's loop, except for ``send_without_reply``."""
 
     def __init__(self, url: str, options: ConnectionOptions, reply_timeout: float) -> None:
-        """Connect. A reply may take ``reply_timeout`` seconds. Raises BrokerError, LoginRefusedError."""
+        """Connect. ``reply_timeout`` is in seconds. Raises BrokerError or LoginRefusedError."""
         self._url = url
         self._options = options
         self.reply_timeout = reply_timeout
         self._queues: Sequence[str] = ()
         self._commands: Link | None = None
-        self._bell: Bell | None = None
-        self._without_bell = False  # True once Redis has refused a bell, which was logged
+        self._wakeups: Bell | None = None
+        self._polling_only = False  # True once Redis has refused wakeups, which is logged once
         self._retry_at, self._retry_delay = 0.0, RETRY_DELAY
-        self._down_since: float | None = None  # monotonic; None while the line is up
+        self._down_since: float | None = None  # monotonic; None while connected
         self.poll_interval = POLL_INTERVAL
         self._connect()
-        self._silent_fd = os.eventfd(0, os.EFD_CLOEXEC)  # never readable: what to wait on in place of the bell
+        self._silent_fd = os.eventfd(0, os.EFD_CLOEXEC)  # never readable: stands in for the wakeup socket
 
     @property
     def up(self) -> bool:
@@ -63,18 +63,18 @@ class Line:
 
     @property
     def down_for(self) -> float:
-        """Seconds since the line broke; 0 while it is up."""
+        """Seconds since the connection failed, or 0 while it is up."""
         return 0.0 if self._down_since is None else time.monotonic() - self._down_since
 
     @property
     def retry_in(self) -> float:
-        """Seconds until ``come_back`` tries again."""
+        """Seconds until ``reconnect`` makes its next attempt."""
         return max(0.0, self._retry_at - time.monotonic())
 
     def call(self, *commands: Command, meanwhile: Callable[[], object] = lambda: None) -> list[Any]:
-        """As ``Link.call``. If it raises one of LINK_ERRORS, the line is down."""
+        """Like ``RedisConnection.call``. After one of CONNECTION_ERRORS, the connection is down."""
         if self._commands is None:
-            raise ConnectionError("the line to Redis is down")
+            raise ConnectionError("the connection to Redis is down")
         try:
             return self._commands.call(commands, self.reply_timeout, meanwhile)
         except LINK_ERRORS as exc:
@@ -82,28 +82,28 @@ class Line:
             raise
 
     def ask(self, command: Command) -> Any:
-        """Send one command and return its reply. Raises as ``call``, and ResponseError if Redis refuses it."""
+        """Send one command and return its reply. Like ``call``, but raise an error reply as ResponseError."""
         return checked(self.call(command))[0]
 
     def carry_out(self, steps: Sequence[Step], meanwhile: Callable[[], object]) -> None:
-        """Send the commands of ``steps`` in one round trip, and pass on their replies. Raises as ``call``.
+        """Pipeline the commands of ``steps`` and pass each reply to its callback. Raises like ``call``.
 
-        If Redis refuses some of the commands, the replies to the others are passed on, then ResponseError is raised.
+        If Redis refuses some commands, the other callbacks still run, and then ResponseError is raised.
         """
         replies = self.call(*(command for command, _ in steps), meanwhile=meanwhile)
-        for (_, take_reply), reply in zip(steps, replies, strict=True):
-            if take_reply is not None and not isinstance(reply, ResponseError):
-                take_reply(reply)
+        for (_, on_reply), reply in zip(steps, replies, strict=True):
+            if on_reply is not None and not isinstance(reply, ResponseError):
+                on_reply(reply)
         checked(replies)
 
     def do_unanswered(self, command: ScriptCall) -> None:
-        """As ``Link.do_unanswered``. Does nothing while the line is down."""
+        """Like ``RedisConnection.send_without_reply``, but do nothing while the connection is down."""
         commands = self._commands
         if commands is not None:
             commands.do_unanswered(command)
 
     def watch(self, queues: Sequence[str]) -> None:
-        """Have the bell ring for these queues. If it raises one of LINK_ERRORS, the line is down."""
+        """Request wakeups for these queues. After one of CONNECTION_ERRORS, the connection is down."""
         self._queues = tuple(queues)
         try:
             self._watch()
@@ -111,20 +111,20 @@ class Line:
             self.broke(exc)
             raise
 
-    # --- breaking and reconnecting
+    # --- failure and reconnection
 
     def broke(self, reason: object) -> None:
-        """Close both connections and log ``reason``: one of them broke, or leads to a server that is of no use."""
+        """Close both connections and log ``reason``: one of them failed, or the server is unusable."""
         self._drop()
         if self._down_since is None:
             self._down_since = time.monotonic()
-            logger.warning("The connection to %s broke, connecting again: %s", mask_url(self._url), reason)
+            logger.warning("Lost the connection to %s, reconnecting: %s", mask_url(self._url), reason)
 
     def come_back(self, check: Callable[[], None]) -> bool:
-        """Connect again and set up the bell as before, if it is time for a try; returns whether the line is up.
+        """Reconnect and restore the wakeups, if an attempt is due. Return whether the connection is up.
 
-        ``check`` is called with the new connections. If it raises one of LINK_ERRORS, BrokerError or ResponseError,
-        this try has failed; other exceptions are passed on.
+        ``check`` is called once connected. If it raises one of CONNECTION_ERRORS, BrokerError or ResponseError, the
+        attempt has failed. Other exceptions propagate.
         """
         if self.retry_in:
             return False
@@ -134,17 +134,17 @@ class Line:
             check()
         except (*LINK_ERRORS, BrokerError, ResponseError) as exc:
             self._drop()
-            logger.debug("Connecting again failed: %s", exc)
+            logger.debug("Reconnecting failed: %s", exc)
             self._retry_at = time.monotonic() + self._retry_delay * random.uniform(0.5, 1.0)
             self._retry_delay = min(self._retry_delay * 2, RETRY_DELAY_MAX)
             return False
-        logger.warning("Connected to %s again, after %.1f s", mask_url(self._url), self.down_for)
+        logger.warning("Reconnected to %s after %.1f s", mask_url(self._url), self.down_for)
         self._down_since = None
         self._retry_delay = RETRY_DELAY
         return True
 
     def close(self) -> None:
-        """Close the connections for good. Harmless twice."""
+        """Close the connections permanently. Idempotent."""
         self._drop()
         if self._silent_fd >= 0:
             os.close(self._silent_fd)
@@ -152,80 +152,81 @@ class Line:
 
     def _connect(self) -> None:
         self._commands = open_link(self._url, self._options)
-        if self._without_bell:
+        if self._polling_only:
             return
-        link = open_link(self._url, self._options)
+        conn = open_link(self._url, self._options)
         try:
-            self._bell = Bell(link, self.reply_timeout)
+            self._wakeups = Bell(conn, self.reply_timeout)
         except BellRefusedError as exc:
-            link.drop()
-            self._do_without_bell(exc)
+            conn.drop()
+            self._fall_back_to_polling(exc)
         except BaseException:
-            link.drop()
+            conn.drop()
             raise
 
     def _watch(self) -> None:
-        if self._bell is None:
+        if self._wakeups is None:
             return
         assert self._commands is not None
         try:
-            self._bell.watch(self._commands, self._queues, self.reply_timeout)
+            self._wakeups.watch(self._commands, self._queues, self.reply_timeout)
         except BellRefusedError as exc:
-            self._bell.drop()
-            self._bell = None
-            self._do_without_bell(exc)
+            self._wakeups.drop()
+            self._wakeups = None
+            self._fall_back_to_polling(exc)
 
-    def _do_without_bell(self, exc: BellRefusedError) -> None:
-        self._without_bell = True
-        self.poll_interval = POLL_INTERVAL_WITHOUT_BELL
+    def _fall_back_to_polling(self, exc: BellRefusedError) -> None:
+        self._polling_only = True
+        self.poll_interval = POLL_INTERVAL_WITHOUT_WAKEUPS
         logger.warning(
-            "Redis does not tell when messages come (CLIENT TRACKING, SUBSCRIBE %s): looking for them every %g s. %s",
+            "Redis does not allow notifications of new messages (CLIENT TRACKING, SUBSCRIBE %s): "
+            "polling every %g s instead. %s",
             "__redis__:invalidate",
-            POLL_INTERVAL_WITHOUT_BELL,
+            POLL_INTERVAL_WITHOUT_WAKEUPS,
             exc,
         )
 
     def _drop(self) -> None:
         commands, self._commands = self._commands, None
-        bell, self._bell = self._bell, None
+        wakeups, self._wakeups = self._wakeups, None
         if commands is not None:
             commands.drop()
-        if bell is not None:
-            bell.drop()
+        if wakeups is not None:
+            wakeups.drop()
 
     # --- waiting
 
     def fileno(self, hear: bool = True) -> int:
-        """The descriptor to wait on. With ``hear`` False the bell does not wake us: there is no room for messages."""
-        return self._bell.fileno() if hear and self._bell is not None else self._silent_fd
+        """Return the descriptor to wait on. Pass False for ``listen`` to ignore wakeups while the prefetch is full."""
+        return self._wakeups.fileno() if hear and self._wakeups is not None else self._silent_fd
 
     def wait(self, waiter: LoopWaiter, timeout: float, hear: bool) -> bool:
-        """Wait until the bell rings (if ``hear``), ``waiter`` is woken, or ``timeout`` seconds are over.
+        """Wait for a wakeup from Redis (if ``listen``), for a notification of ``waiter``, or for ``timeout`` seconds.
 
-        Returns whether the bell rang. If it raises one of LINK_ERRORS, the line is down.
+        Return whether a consumed queue has changed. After one of CONNECTION_ERRORS, the connection is down.
         """
         return waiter.wait(self.fileno(hear), timeout) and self.rang()
 
     def rang(self) -> bool:
-        """Whether consumed queues have changed since the last call. After one of LINK_ERRORS the line is down."""
-        if self._bell is None:
+        """Return whether a consumed queue has changed since the last call. Raises like ``wait``."""
+        if self._wakeups is None:
             return False
         try:
-            rang = self._bell.rang()
-            self._bell.keep_alive()
+            changed = self._wakeups.rang()
+            self._wakeups.keep_alive()
         except LINK_ERRORS as exc:
             self.broke(exc)
             raise
-        return rang
+        return changed
 
     def polled(self, found: bool) -> None:
-        """Adapt ``poll_interval``: a look for messages, made without a ring of the bell, has ``found`` some or none."""
-        if not self._without_bell:
+        """Adapt ``poll_interval`` after a poll that no wakeup prompted, depending on whether it ``found`` messages."""
+        if not self._polling_only:
             self.poll_interval = POLL_INTERVAL if found else min(self.poll_interval * 1.5, POLL_INTERVAL_MAX)
 
 
 class Refusal:
-    """Whether Redis refuses commands of a consumer, and when to try again. Used by the consumer's loop alone."""
+    """Tracks whether Redis refuses the consumer's commands, and when to retry. Used only by the consumer's loop."""
 
     def __init__(self) -> None:
         self._reason: str | None = None
@@ -233,38 +234,38 @@ class Refusal:
 
     @property
     def retry_in(self) -> float:
-        """Seconds to wait before Redis is asked again; 0 if it may be asked now."""
+        """Seconds until the next retry, or 0 if commands may be sent now."""
         return max(0.0, self._retry_at - time.monotonic())
 
     def begin(self, error: ResponseError) -> None:
-        """Redis has refused a command with ``error``."""
+        """Record that Redis refused a command with ``error``."""
         reason = meaning_of(error)
         if reason != self._reason:
-            logger.error("Redis refuses what a consumer needs, trying again every %g s: %s", REFUSED_DELAY, reason)
+            logger.error("Redis refuses the consumer's commands, retrying every %g s: %s", REFUSED_DELAY, reason)
         self._reason = reason
         self._retry_at = time.monotonic() + REFUSED_DELAY
 
     def try_now(self) -> None:
-        """Do not wait for the next try."""
+        """Skip the remaining delay."""
         self._retry_at = 0.0
 
     def end(self) -> None:
-        """Redis has accepted all commands of a turn."""
+        """Record that Redis accepted all commands of a round trip."""
         if self._reason is not None:
-            logger.warning("Redis does as it is told again")
+            logger.warning("Redis accepts commands again")
             self._reason = None
 
 
 class Problem:
-    """Logs what a script reports to be wrong with a queue's key, whenever that changes."""
+    """Logs the error that a script reports about a queue's key, whenever it changes."""
 
     def __init__(self, text: str) -> None:
-        """``text`` is the log message, with a ``%s`` for the problem."""
+        """``text`` is the log message, with a ``%s`` for the error."""
         self._text = text
         self._last = b""
 
     def now(self, problem: bytes) -> None:
-        """Log ``problem`` if it is a new one. Empty: nothing is wrong."""
+        """Log ``problem`` unless it is empty or the same as last time."""
         if problem != self._last and problem:
             logger.error(self._text, problem.decode(errors="replace"))
         self._last = problem

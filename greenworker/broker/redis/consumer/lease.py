@@ -1,8 +1,8 @@
-"""A consumer's lease on its messages: how it begins, is renewed and ends, and what has to be done with each renewal.
+"""A consumer's lease on its messages: starting, renewing and ending it, and the housekeeping that follows a renewal.
 
-No server clears up, so all consumers do. The reply to a renewal tells whether dead consumers have left messages, and
-when the next parked message is due. The consumer that gets it puts the former back on their queues, and moves the
-latter there. The next renewal comes sooner if there are parked messages, or if the line has no bell and so has to poll.
+There is no central process to clean up, so all consumers share the job. The reply to a renewal says whether dead
+consumers have left messages behind, and when the next parked message is due; the consumer then requeues the former and
+promotes the latter. Renewals are more frequent while there are parked messages, or if the consumer has to poll.
 """
 
 from __future__ import annotations
@@ -23,109 +23,109 @@ from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
 
-PARKED_INTERVAL = 1.0  # seconds between looks at parked messages, while there are any
+PARKED_INTERVAL = 1.0  # seconds between checks while there are parked messages
 
 
 class SessionOverError(Exception):
-    """Redis does not know the session any more."""
+    """The session no longer exists in Redis."""
 
 
 def loss_of_session() -> ConnectionLostError:
-    """The error for the consumer when its session is over."""
+    """Return the error that the consumer gets when its session has expired."""
     return ConnectionLostError(
-        "Redis has no session of this consumer any more: the process, or Redis, stood still for longer than "
-        "[broker] lease_timeout, or Redis lost its data. What is not finished may run a second time"
+        "this consumer's session in Redis has expired: the process or Redis was stalled for longer than "
+        "[broker] lease_timeout, or Redis lost its data. Unfinished tasks may run a second time"
     )
 
 
 class Lease:
-    """Used by the consumer's loop alone. What talks to Redis raises LINK_ERRORS and ResponseError, except ``begin``."""
+    """Used only by the consumer's loop. Except for ``begin``, methods raise CONNECTION_ERRORS and ResponseError."""
 
-    def __init__(self, line: Line, session: Session, restorer: Restorer) -> None:
-        self._line = line
+    def __init__(self, connection: Line, session: Session, restorer: Restorer) -> None:
+        self._connection = connection
         self._session = session
         self._restorer = restorer
         self._due_at = 0.0  # monotonic
-        self._problem = Problem("A message is due, and stays parked for its queue's key in Redis takes none: %s")
+        self._key_errors = Problem("A due message stays parked, because its queue's key in Redis is unusable: %s")
 
     def begin(self, url: str) -> None:
-        """Begin the session. If that fails, close the line and raise BrokerError."""
+        """Start the session. If that fails, close the connections and raise BrokerError."""
         try:
-            self._line.ask(self._session.begin())
+            self._connection.ask(self._session.begin())
         except LINK_ERRORS as exc:
-            self._line.close()
+            self._connection.close()
             raise BrokerError(f"broker {mask_url(url)}: {exc}") from exc
         except ResponseError as exc:
-            self._line.close()
+            self._connection.close()
             raise BrokerError(f"broker {mask_url(url)}: {meaning_of(exc)}") from exc
 
     def take_up(self, unsettled: Iterable[str]) -> None:
-        """Continue the session on a new connection, and ``reclaim``. Raises SessionOverError if it is over."""
-        news = News.of(self._line.ask(self._session.renew()))
-        if not news.alive:
+        """Resume the session on a new connection, and ``reclaim``. Raise SessionExpiredError if it no longer exists."""
+        status = News.of(self._connection.ask(self._session.renew()))
+        if not status.alive:
             raise SessionOverError
         self.reclaim(unsettled)
 
     def reclaim(self, unsettled: Iterable[str]) -> None:
-        """Put back all messages that the session holds except ``unsettled``.
+        """Requeue all messages that the session holds, except ``unsettled``.
 
-        They were taken by a call whose reply was lost, so this process never got them.
+        This process never received them, because the reply to the call that took them was lost.
         """
-        held = self._line.ask(("ZRANGE", self._session.held, 0, -1))
+        held = self._connection.ask(("ZRANGE", self._session.held, 0, -1))
         self._restorer.give_back({tag.decode() for tag in held} - set(unsettled))
 
     def leave(self, unsettled: Iterable[str]) -> None:
-        """Put all ``unsettled`` messages back, and end the session."""
+        """Requeue all ``unsettled`` messages and end the session."""
         self._restorer.give_back(unsettled)
-        self._line.ask(self._session.end())
+        self._connection.ask(self._session.end())
 
     def release(self, session: str) -> None:
-        """End the session of a dead process. The next turn puts its messages back."""
-        self._line.ask(self._session.end(session))
+        """End the session of a dead process. The next loop iteration requeues its messages."""
+        self._connection.ask(self._session.end(session))
         self._due_at = min(self._due_at, time.monotonic())
 
     @property
     def due_in(self) -> float:
-        """Seconds until the lease has to be renewed."""
+        """Seconds until the lease must be renewed."""
         return max(0.0, self._due_at - time.monotonic())
 
     @property
     def overdue(self) -> bool:
-        """Whether the lease may have run out, because this process stood still."""
+        """Whether the lease may have expired because this process was stalled."""
         return time.monotonic() > self._due_at + self._session.lease_timeout / 2
 
-    def follow(self, news: News) -> bool:
-        """Do what ``news``, the reply to a renewal, shows to be due; returns whether queues may have new messages."""
-        interval = min(self._line.poll_interval, self._session.lease_timeout / 4)
+    def follow(self, status: News) -> bool:
+        """Do the housekeeping that a renewal's reply calls for. Return whether queues may have new messages."""
+        interval = min(self._connection.poll_interval, self._session.lease_timeout / 4)
         moved = False
-        if news.parked_due is not None:
-            interval = min(interval, news.parked_due, PARKED_INTERVAL)
-            moved = news.parked_due <= 0 and self._promote()
-        if (news.dead_sessions or news.stale_messages) and self._restorer.sweep():
+        if status.parked_due is not None:
+            interval = min(interval, status.parked_due, PARKED_INTERVAL)
+            moved = status.parked_due <= 0 and self._promote()
+        if (status.dead_sessions or status.stale_messages) and self._restorer.sweep():
             moved = True
             interval = 0.0  # there may be more
         self._due_at = time.monotonic() + interval
         return moved
 
     def _promote(self) -> bool:
-        moved, problem = self._line.ask(promote())
-        self._problem.now(problem)
+        moved, problem = self._connection.ask(promote())
+        self._key_errors.now(problem)
         return bool(moved)
 
 
 def keep_session(url: str, options: ConnectionOptions, session: Session) -> None:
-    """Renew the lease, and the times in ``unacked_index``, over a connection of its own. Never raises.
+    """Renew the lease and the timestamps in ``unacked_index`` on a separate connection. Never raises.
 
-    For the solo pool, whose tasks run in the loop's thread for any length of time: the loop's connection may break
-    meanwhile, and nobody would connect again. Called by a native thread, so the process must not be patched.
+    This is for the solo pool, whose tasks block the loop's thread for any length of time. If the loop's connection
+    failed meanwhile, nothing would reconnect it. A native thread calls this, so the process must not be patched.
     """
     timeout = options.heartbeat or SILENCE_LIMIT
     try:
-        link = open_link(url, options)
+        conn = open_link(url, options)
         try:
-            link.ask(session.renew(), timeout)
-            link.call(session.touch(link.ask(("ZCARD", session.held), timeout)), timeout)
+            conn.ask(session.renew(), timeout)
+            conn.call(session.touch(conn.ask(("ZCARD", session.held), timeout)), timeout)
         finally:
-            link.drop()
+            conn.drop()
     except (*LINK_ERRORS, BrokerError, ResponseError) as exc:
-        logger.debug("The lease was not renewed, trying again: %s", exc)
+        logger.debug("Could not renew the lease, will retry: %s", exc)

@@ -1,9 +1,8 @@
-"""Keeps account for a source: which queues it consumes, which messages are unsettled, how many more may be taken, and
-which settlements are still to be sent.
+"""A source's bookkeeping: consumed queues, unsettled messages, free prefetch capacity, and unsent settlements.
 
-If the line breaks while settlements are being sent, it is in doubt whether Redis has made them. They are sent again,
-which does no harm, because a tag can be settled only once. But if Redis then does not find a tag, that does not mean
-that the lease had run out: the first try may have settled it.
+If the connection fails while settlements are in flight, they are in doubt: Redis may or may not have applied them. They
+are resent, which is safe because a tag can be settled only once. But if Redis then does not find a tag, that does not
+mean that the lease had expired: the first attempt may have settled it.
 """
 
 from __future__ import annotations
@@ -19,27 +18,27 @@ from greenworker.broker.redis.consumer.session import Session, Take, Taken, Take
 from greenworker.broker.redis.message import KeptText, unpack
 from greenworker.broker.source import room_by_queue
 
-BATCH = 200  # messages taken at once; after each batch the tasks get a turn
-BATCH_BYTES = 2 * 1024 * 1024  # with so many, no further one: to read them takes some 20 ms
-OUTBOX_CHUNK = 1_000  # settlements in one script
+BATCH = 200  # messages per take; tasks get to run between batches
+BATCH_BYTES = 2 * 1024 * 1024  # a batch ends at this size, which takes about 20 ms to decode
+OUTBOX_CHUNK = 1_000  # settlements per script call
 
 
 class Intake:
-    """Used by the consumer's loop alone."""
+    """Decides how many messages to take, and tracks them until they are settled. Used only by the consumer's loop."""
 
     def __init__(self, *, strict_order: bool) -> None:
         self.prefetch = 1
         self.prefetch_bytes = sys.maxsize
         self.stopped = False  # if True, no more messages are taken
-        self.more = True  # whether the queues may have messages: the bell rang, or the last take was a full one
+        self.more = True  # whether the queues may have messages: there was a wakeup, or the last take was full
         self._strict = strict_order
         self._specs: dict[str, QueueSpec] = {}  # the consumed queues, in order
-        self._credits: dict[str, int] = {}  # queue -> credit in the round robin by weight (see scripts.TAKE)
+        self._credits: dict[str, int] = {}  # queue -> credit in the weighted round robin (see scripts.TAKE)
         self._unsettled: dict[str, Taken] = {}  # by tag
-        self._bytes = 0  # of all these
-        self._out: Counter[str] = Counter()  # queue -> number of its unsettled messages
-        self._arrived: deque[Taken] = deque()  # messages that were taken and not handed out yet
-        self._problem = Problem("A queue's key in Redis cannot be taken from: %s")
+        self._bytes = 0  # total size of the unsettled messages
+        self._unsettled_by_queue: Counter[str] = Counter()  # queue -> number of its unsettled messages
+        self._arrived: deque[Taken] = deque()  # taken from Redis, but not dispatched yet
+        self._key_errors = Problem("Cannot consume from a queue's key in Redis: %s")
 
     # --- queues
 
@@ -54,17 +53,17 @@ class Intake:
         return tuple(self._specs)
 
     def add(self, queue: QueueSpec) -> None:
-        """Consume ``queue``, too."""
+        """Start consuming ``queue``."""
         self._specs[queue.name] = queue
         self.more = True
 
     def remove(self, name: str) -> None:
-        """Take no more messages from the queue. Those that were handed out stay."""
+        """Stop consuming the queue. Messages that were already dispatched are not affected."""
         self._specs.pop(name, None)
         self._credits.pop(name, None)
 
     def recall(self) -> Sequence[str]:
-        """Hand out none of the messages that came from queues that are not consumed any more; returns their tags."""
+        """Withdraw the undispatched messages of queues that are no longer consumed, and return their tags."""
         consumed = () if self.stopped else self._specs
         recalled = [taken.tag for taken in self._arrived if taken.queue not in consumed]
         self._arrived = deque(taken for taken in self._arrived if taken.queue in consumed)
@@ -74,13 +73,14 @@ class Intake:
 
     @property
     def has_room(self) -> bool:
-        """Whether the prefetch allows to take a message now."""
-        return not self.stopped and self._bytes < self.prefetch_bytes and any(self._rooms(Counter()).values())
+        """Whether the prefetch limits allow taking another message."""
+        return not self.stopped and self._bytes < self.prefetch_bytes and any(self._capacities(Counter()).values())
 
     def plan(self, session: Session, settling: Iterable[str], *, look: bool) -> Take | None:
-        """The next call that takes messages; None if there is no room, or no sign of messages.
+        """Return the next call that takes messages, or None if there is no capacity or no sign of messages.
 
-        ``settling``: tags that are settled in the same turn, and so make room. ``look``: take without a sign, too.
+        ``settling`` are the tags settled in the same round trip, which frees capacity. With ``poll``, try to take
+        messages even if there is no sign of any.
         """
         if self.stopped or not (self.more or look):
             return None
@@ -90,16 +90,16 @@ class Intake:
             room_bytes += sum(len(message.raw) for message in leaving)
             if room_bytes <= 0:
                 return None
-        rooms = self._rooms(Counter(message.queue for message in leaving))
+        capacities = self._capacities(Counter(message.queue for message in leaving))
         wanted = [
-            Wanted(name, room, self._specs[name].weight, self._credits.get(name, 0))
-            for name, room in rooms.items()
-            if room
+            Wanted(name, capacity, self._specs[name].weight, self._credits.get(name, 0))
+            for name, capacity in capacities.items()
+            if capacity
         ]
         if not wanted:
             return None
-        room = sum(each.most for each in wanted) if self._strict else wanted[0].most
-        return session.take(wanted, min(BATCH, room), strict=self._strict, room_bytes=min(BATCH_BYTES, room_bytes))
+        capacity = sum(each.most for each in wanted) if self._strict else wanted[0].most
+        return session.take(wanted, min(BATCH, capacity), strict=self._strict, room_bytes=min(BATCH_BYTES, room_bytes))
 
     def took(self, take: Take, result: TakeResult) -> None:
         """Record ``result``, the reply to ``take``."""
@@ -109,7 +109,7 @@ class Intake:
         self._arrived += result.taken
         self._credits.update((name, credit) for name, credit in result.credits.items() if name in self._specs)
         self.more = take.filled(result.taken) or self._bytes - before >= take.room_bytes
-        self._problem.now(result.problem)
+        self._key_errors.now(result.problem)
 
     def fetched(self, taken: Sequence[Taken], origin: str) -> None:
         """Record messages that ``RedisSource.fetch`` took from a side queue of ``origin``."""
@@ -119,13 +119,13 @@ class Intake:
             self._arrived.append(arrived)
 
     def hand_out(self, on_delivery: Callable[[Delivery], None], source: Channel) -> bool:
-        """Pass all messages that have arrived to ``on_delivery``; returns whether there were any."""
+        """Pass all arrived messages to ``on_delivery``. Return whether there were any."""
         arrived = bool(self._arrived)
         while self._arrived:
             taken = self._arrived.popleft()
             received = unpack(taken.raw, taken.queue)
             envelope = received.envelope
-            readable = envelope.body is not taken.raw  # else it is kept as it is: to read it again would log it again
+            readable = envelope.body is not taken.raw  # if not, keep the envelope: decoding again would log again
             on_delivery(
                 Delivery(
                     tag=taken.tag,
@@ -141,11 +141,11 @@ class Intake:
 
     def _add(self, message: Taken) -> None:
         self._unsettled[message.tag] = message
-        self._out[message.queue] += 1
+        self._unsettled_by_queue[message.queue] += 1
         self._bytes += len(message.raw)
 
-    def _rooms(self, settling: Counter[str]) -> dict[str, int]:
-        return room_by_queue(self.names, self.prefetch, self._out, settling, strict=self._strict)
+    def _capacities(self, settling: Counter[str]) -> dict[str, int]:
+        return room_by_queue(self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._strict)
 
     # --- unsettled messages
 
@@ -157,27 +157,27 @@ class Intake:
 
     @property
     def unsettled(self) -> Iterable[str]:
-        """The tags of the messages that were taken and are not settled."""
+        """The tags of the messages that were taken and not yet settled."""
         return self._unsettled.keys()
 
     def settled(self, tags: Iterable[str]) -> None:
-        """Record that the messages of these tags are settled, by the source or by the publisher."""
+        """Record that the source or the publisher has settled these messages."""
         for tag in tags:
             message = self._unsettled.pop(tag, None)
             if message is not None:
-                self._out[message.queue] -= 1
+                self._unsettled_by_queue[message.queue] -= 1
                 self._bytes -= len(message.raw)
 
     def clear(self) -> None:
-        """Forget all messages: the session is over."""
-        for collection in (self._unsettled, self._out, self._arrived):
+        """Forget all messages, because the session has ended."""
+        for collection in (self._unsettled, self._unsettled_by_queue, self._arrived):
             collection.clear()
         self._bytes = 0
 
 
 @dataclass(slots=True)
 class Settled:
-    """A batch of tags by settlement. Those in ``replaced`` were settled by the publisher, or are not ours any more."""
+    """A batch of tags, grouped by settlement. ``replaced`` were settled by the publisher, or are no longer ours."""
 
     acked: list[str] = field(default_factory=list)
     requeued: list[str] = field(default_factory=list)
@@ -185,7 +185,7 @@ class Settled:
 
 
 class Outbox:
-    """Settlements that are still to be sent. Any greenlet or thread may ``put`` one, the loop does the rest."""
+    """Unsent settlements. Any greenlet or thread may ``put`` one; only the loop calls the other methods."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[str, Settlement | None]] = deque()
@@ -195,11 +195,11 @@ class Outbox:
         return bool(self._waiting)
 
     def put(self, tag: str, settlement: Settlement | None) -> None:
-        """Add a settlement. None means that nothing is to be sent to Redis, only its place here becomes free."""
+        """Add a settlement. None sends nothing to Redis, and only frees the message's prefetch capacity."""
         self._waiting.append((tag, settlement))
 
     def take(self) -> Settled:
-        """Remove the next batch from the outbox and return it."""
+        """Remove and return the next batch."""
         batch = Settled()
         lists = {Settlement.ACK: batch.acked, Settlement.REQUEUE: batch.requeued, None: batch.replaced}
         for _ in range(min(len(self._waiting), OUTBOX_CHUNK)):
@@ -208,9 +208,9 @@ class Outbox:
         return batch
 
     def put_back(self, batch: Settled, unsettled: Container[str]) -> None:
-        """Have ``batch`` sent again, before all others, because Redis did not answer it.
+        """Return ``batch`` to the front of the outbox, because Redis did not confirm it.
 
-        Only tags that are still ``unsettled`` are sent again; from now on they are in doubt.
+        Only tags that are still ``unsettled`` are resent, and they are in doubt from now on.
         """
         kinds = ((batch.acked, Settlement.ACK), (batch.requeued, Settlement.REQUEUE), (batch.replaced, None))
         again = [(tag, settlement) for tags, settlement in kinds for tag in tags if tag in unsettled]
@@ -218,14 +218,14 @@ class Outbox:
         self._waiting.extendleft(reversed(again))
 
     def certain(self, tags: Iterable[str]) -> int:
-        """How many of ``tags`` are not in doubt, so that Redis must still have them unless their lease ran out."""
+        """Count the ``tags`` that are not in doubt. Redis must still have those, unless the lease has expired."""
         return sum(tag not in self._in_doubt for tag in tags)
 
     def answered(self, tags: Iterable[str]) -> None:
-        """Redis has answered: ``tags`` are settled, and not in doubt any more."""
+        """Record that Redis has confirmed the settlement of ``tags``, so they are no longer in doubt."""
         self._in_doubt.difference_update(tags)
 
     def clear(self) -> None:
-        """Forget all settlements: the session is over."""
+        """Forget all settlements, because the session has ended."""
         self._waiting.clear()
         self._in_doubt.clear()

@@ -1,13 +1,13 @@
-"""A consumer's session, which has the lease on its messages: makes the calls to Redis, and reads the replies.
+"""A consumer's session, which holds the lease on its messages. It builds the script calls and parses their replies.
 
-There is one lease for the whole session, by Redis' clock. Celery's workers do not know of it: they restore messages
-whose time in ``unacked_index`` is older than their visibility timeout. So these times are renewed, too, every third of
-the shorter of both timeouts.
+One lease, timed by Redis' clock, covers the whole session. Celery workers know nothing of it: they restore any message
+whose timestamp in ``unacked_index`` is older than their visibility timeout. So those timestamps are refreshed too, at a
+third of the shorter of the two timeouts.
 
-While a task blocks the green loop, a native thread renews the lease, but not the times in ``unacked_index``, and not
-for ever: when a process hangs, the others must be able to take over its messages. If it then goes on, its session is
-over, and the tasks of its messages may run twice. The solo pool's tasks always run in the loop's thread, so there a
-thread renews both for as long as they take.
+While a task blocks the event loop, a native thread renews the lease, but not the timestamps, and not indefinitely:
+other workers must be able to take over the messages of a hung process. If that process then recovers, its session has
+expired and its tasks may run twice. The solo pool always runs tasks in the loop's thread, so there a thread renews both
+for as long as the task takes.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from greenworker.broker.redis.keys import (
 from greenworker.broker.redis.message import entry_end
 from greenworker.broker.redis.scripts import ACK, BEGIN, END, PROMOTE, RENEW, TAKE, TOUCH, ScriptCall
 
-TOUCH_CHUNK = 1_000  # held messages renewed in one script
+TOUCH_CHUNK = 1_000  # timestamps refreshed per script call
 PROMOTE_CHUNK = 100
-PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is tried again whose queue's key is not a list
+PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is retried whose target key is not a list
 
 
 @record
 class Wanted:
-    """A queue to take up to ``most`` messages from. For ``weight`` and ``credit`` see scripts.TAKE."""
+    """A request for up to ``limit`` messages from one queue. See scripts.TAKE for ``weight`` and ``credit``."""
 
     queue: str
     most: int
@@ -52,7 +52,7 @@ class Wanted:
 
 @record
 class Taken:
-    """A message that was taken. ``fetched_from`` is set if it was not on ``queue`` itself but on a side queue of it."""
+    """A message taken from Redis. ``fetched_from`` is set if it came from a side queue of ``queue``."""
 
     tag: str
     queue: str
@@ -62,9 +62,9 @@ class Taken:
 
 @record
 class Take:
-    """A call of scripts.TAKE, and what is needed to read its reply.
+    """A call of scripts.TAKE, with the context needed to parse its reply.
 
-    ``room``: how many messages it may take at most. ``room_bytes``: with so many bytes it takes no further one.
+    The call takes at most ``capacity`` messages, and stops once it has ``capacity_bytes``.
     """
 
     call: ScriptCall
@@ -75,12 +75,12 @@ class Take:
     room_bytes: int
 
     def filled(self, taken: Sequence[Taken]) -> bool:
-        """Whether ``taken`` is as many messages as was allowed, in all or from one queue: then there may be more."""
+        """Return whether ``taken`` reached the overall limit or that of one queue, so that there may be more."""
         counts = Counter(each.queue for each in taken)
         return len(taken) == self.room or any(counts[each.queue] == each.most for each in self.wanted)
 
     def read(self, reply: Any) -> TakeResult:
-        """Decode the reply to ``call``."""
+        """Parse the reply to ``call``."""
         rows, credits, problem = reply
         taken = [
             Taken(tag_of(self.session, self.first_number + index // 2), self.wanted[rows[index]].queue, rows[index + 1])
@@ -92,7 +92,7 @@ class Take:
 
 @record
 class TakeResult:
-    """Messages in the order of delivery, the queues' new credits, and what is wrong with a queue's key, if anything."""
+    """The messages in delivery order, the queues' new credits, and any error about a queue's key."""
 
     taken: Sequence[Taken]
     credits: Mapping[str, int]
@@ -101,9 +101,9 @@ class TakeResult:
 
 @record
 class News:
-    """The reply to a renewal of the lease (scripts.RENEW).
+    """The reply to a lease renewal (scripts.RENEW).
 
-    ``alive``: the session still exists. ``parked_due``: seconds until a parked message is due, None: none is parked.
+    ``alive``: the session still exists. ``parked_due``: seconds until the next parked message is due, or None.
     """
 
     alive: bool
@@ -118,7 +118,7 @@ class News:
 
 
 class Session:
-    """Used by the consumer's loop alone, except for ``renew`` and ``touch``, which native threads call, too."""
+    """Used only by the consumer's loop, except that native threads also call ``renew`` and ``touch``."""
 
     def __init__(self, lease_timeout: float, visibility_timeout: float, layout: Layout = KOMBUS) -> None:
         self.layout = layout
@@ -131,35 +131,35 @@ class Session:
 
     @property
     def touch_interval(self) -> float:
-        """Seconds between two renewals of the held messages' times in ``unacked_index``."""
+        """Seconds between refreshes of the held messages' timestamps in ``unacked_index``."""
         return min(self.lease_timeout, self.visibility_timeout) / 3
 
     def begin(self) -> ScriptCall:
         return BEGIN([SESSIONS], self.id, self._lease_ms)
 
     def end(self, other: str = "") -> ScriptCall:
-        """The call that ends this session, or the ``other`` one."""
+        """Return the call that ends this session, or the ``other`` one."""
         return END([SESSIONS, held_key(other or self.id)], other or self.id)
 
     def renew(self) -> ScriptCall:
-        """The call that renews the lease. ``News.of`` decodes its reply."""
+        """Return the call that renews the lease. ``LeaseStatus.of`` parses its reply."""
         return RENEW([SESSIONS, UNACKED_INDEX, PARKED], self.id, self._lease_ms, int(self.visibility_timeout))
 
     def touch(self, held: int) -> list[ScriptCall]:
-        """The calls that renew the times of all ``held`` messages in ``unacked_index``; ``held`` is their number."""
+        """Return the calls that refresh the timestamps in ``unacked_index`` of the session's ``held`` messages."""
         return [
             TOUCH([UNACKED_INDEX, self.held], first, first + TOUCH_CHUNK - 1) for first in range(0, held, TOUCH_CHUNK)
         ]
 
     def touch_if_due(self, held: int) -> list[ScriptCall]:
-        """As ``touch``, but no calls if it is too early."""
+        """Like ``touch``, but return no calls until a refresh is due."""
         if time.monotonic() < self._touch_at:
             return []
         self._touch_at = time.monotonic() + self.touch_interval
         return self.touch(held)
 
     def take(self, wanted: Sequence[Wanted], room: int, *, strict: bool, room_bytes: int = sys.maxsize) -> Take:
-        """The call that takes up to ``room`` messages from the ``wanted`` queues, and none after ``room_bytes``."""
+        """Return the call that takes up to ``capacity`` messages from ``wanted``, stopping at ``capacity_bytes``."""
         first, self._number = self._number, self._number + room
         lists = [key for each in wanted for key in queue_keys(each.queue, self.layout)]
         queues = [
@@ -178,7 +178,7 @@ class Session:
         return Take(call, self.id, first, wanted, room, room_bytes)
 
     def ack(self, tags: Sequence[str]) -> ScriptCall:
-        """The call that acks ``tags``. Its reply is how many of them this session still held."""
+        """Return the call that acks ``tags``. Its reply is the number of them that this session still held."""
         return ACK([UNACKED, UNACKED_INDEX, self.held], *tags)
 
     @property
@@ -187,5 +187,5 @@ class Session:
 
 
 def promote() -> ScriptCall:
-    """The call that moves parked messages that are due to their lists."""
+    """Return the call that moves due parked messages to their lists."""
     return PROMOTE([PARKED], PROMOTE_CHUNK, int(PROMOTE_RETRY_DELAY * 1000))

@@ -1,13 +1,12 @@
-"""The source for Redis: takes messages in batches, settles others in the same round trip, waits on a bell when idle.
+"""The Redis source. It takes batches of messages and sends settlements in one round trip, and waits when idle.
 
-The rule this file keeps: a broken socket is not a lost connection. Messages are leased to the session (session.py).
-When the line to Redis breaks, it is replaced (line.py), and the session keeps its messages and its outbox.
-ConnectionLostError is raised only when the session itself is over: its lease ran out, Redis has lost it, or Redis was
-away for as long as the lease lasts.
+Rule: a broken socket is not a lost connection. Messages are leased to the session (session.py), so when a socket fails,
+it is replaced (connections.py) and the session keeps its messages and its outbox. ConnectionLostError is raised only
+when the session itself has ended: its lease expired, Redis lost it, or Redis was unreachable for a whole lease.
 
-If the line breaks before the replies have arrived, it is not known what Redis has done. Settlements are then sent
-again, which is harmless, since a tag can be settled only once. Messages that were taken, but whose reply was lost, are
-found among those that the session holds, and put back on their queues.
+If a socket fails before the replies arrive, there is no telling what Redis did. Settlements are resent, which is safe
+because a tag can be settled only once. Messages that were taken in a lost reply are found in the session's held set and
+requeued.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ from greenworker.green.base import LoopWaiter
 
 logger = logging.getLogger(__name__)
 
-REPLY_TIMEOUT = 10.0  # seconds; a shutdown may have to wait so long for a reply, and then for a new connection
+REPLY_TIMEOUT = 10.0  # seconds; a shutdown may have to wait this long for a reply, and again for a new connection
 CLOSE_TIMEOUT = 2.0  # seconds that ``close`` waits for each reply
-SHORT_STAY = 5.0  # seconds to try to reconnect before the next broker is tried, if there are others
+FAILOVER_TIMEOUT = 5.0  # seconds to keep reconnecting before failing over to the next broker, if there is one
 
 
 class RedisSource:
-    """Implements broker/source.Source for a Redis server. Its state belongs to the loop, except for the outbox."""
+    """Implements broker/source.Source for Redis. Only the loop touches its state, except for the outbox."""
 
     def __init__(
         self,
@@ -57,30 +56,32 @@ class RedisSource:
         waiter: LoopWaiter,
         options: SourceOptions,
     ) -> None:
-        """Connect, and begin a session. Raises BrokerError."""
+        """Connect and start a session. Raises BrokerError."""
         self.url = url
         self._connecting = connecting
         self.on_delivery = on_delivery
         self.closed = False
         self._waiter = waiter
-        # Seconds that the line may be down before this source gives up.
-        self._stay = min(options.lease_timeout, SHORT_STAY) if options.alternatives else options.lease_timeout
+        # Seconds of outage after which this source fails.
+        self._max_outage = (
+            min(options.lease_timeout, FAILOVER_TIMEOUT) if options.alternatives else options.lease_timeout
+        )
         self._outbox = Outbox()
         self._intake = Intake(strict_order=options.strict_order)
         self._intake.prefetch_bytes = options.prefetch_bytes
         self._refusal = Refusal()
         self._session = Session(options.lease_timeout, options.visibility_timeout, Layout.of(connecting))
-        self._on_back = options.on_back
-        # A reply never takes longer than the lease lasts.
+        self._on_reconnect = options.on_back
+        # Never wait longer for a reply than the lease lasts.
         self._line = Line(
             url, connecting, min(connecting.heartbeat or REPLY_TIMEOUT, REPLY_TIMEOUT, options.lease_timeout)
         )
         self._restorer = Restorer(self._line, self._session)
         self._lease = Lease(self._line, self._session, self._restorer)
-        self._alive_at = 0.0  # monotonic time from which keep_alive renews the lease again
+        self._keep_alive_at = 0.0  # monotonic time at which keep_alive next renews the lease
         self._lease.begin(url)
 
-    # --- called from anywhere -----------------------------------------------------------------------------------
+    # --- called from any greenlet or thread
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
@@ -88,20 +89,20 @@ class RedisSource:
             self._waiter.ring()
 
     def forget(self, delivery: Delivery) -> None:
-        """Called by the publisher: the script that replaced ``delivery`` has settled it, too."""
+        """Record that the publisher's script settled ``delivery`` when it replaced it."""
         if delivery.settled is None:
             delivery.settled = Settlement.REPLACED
             self.disown(delivery)
 
     def disown(self, delivery: Delivery) -> None:
-        """Called by the publisher: the session does not have ``delivery`` any more. It stops counting as unsettled."""
+        """Stop counting ``delivery`` as unsettled. The publisher calls this when the session no longer holds it."""
         if not self.closed:
             self._outbox.put(str(delivery.tag), None)
             self._waiter.ring()
 
     @property
     def held_key(self) -> str:
-        """The key of the set of tags that the session holds. The publisher needs it."""
+        """The key of the set of tags that the session holds, for the publisher."""
         return self._session.layout.prefix + self._session.held
 
     @property
@@ -121,9 +122,9 @@ class RedisSource:
             self._waiter.ring()
 
     def keep_alive(self) -> None:
-        if self.closed or time.monotonic() < self._alive_at:
+        if self.closed or time.monotonic() < self._keep_alive_at:
             return
-        self._alive_at = time.monotonic() + min(self._session.lease_timeout / 4, self._session.touch_interval)
+        self._keep_alive_at = time.monotonic() + min(self._session.lease_timeout / 4, self._session.touch_interval)
         if is_patched():
             self._line.do_unanswered(self._session.renew())
         else:
@@ -137,7 +138,7 @@ class RedisSource:
         self._intake.prefetch_bytes = size
         self.wake()
 
-    # --- what the consumer's steps call -------------------------------------------------------------------------
+    # --- called by the consumer's boot steps
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
         self._intake.prefetch = max(1, prefetch)
@@ -180,12 +181,12 @@ class RedisSource:
         for queue in queues:
             if any(binding.exchange_type == FANOUT for binding in queue.bindings):
                 raise BrokerError(
-                    f"queue {queue.name}: tasks cannot be consumed from a fanout exchange on Redis, where a message is "
-                    "broadcast, and gone for whoever does not listen"
+                    f"queue {queue.name}: tasks cannot be consumed from a fanout exchange on Redis, where messages are "
+                    "broadcast and are lost if no consumer is listening"
                 )
             self._intake.add(queue)
         with self._handling_errors():
-            self._line.watch(self._intake.names)  # first, since Redis may refuse to bind a queue
+            self._line.watch(self._intake.names)  # first, because Redis may refuse to bind a queue
             self._bind()
 
     def _bind(self) -> None:
@@ -199,7 +200,7 @@ class RedisSource:
         self._recall()
 
     def _recall(self) -> None:
-        """Put back what the last turn took from queues that are not consumed any more, instead of handing it out."""
+        """Requeue, instead of dispatching, the messages already taken from queues that are no longer consumed."""
         for tag in self._intake.recall():
             self._outbox.put(tag, Settlement.REQUEUE)
 
@@ -207,93 +208,93 @@ class RedisSource:
         self._intake.stopped = True
         if not self.closed:
             try:
-                self._take_leave()
+                self._close_session()
             except (*LINK_ERRORS, ResponseError, SessionOverError, ConnectionLostError) as exc:
-                logger.warning("Messages not given back, their lease has to run out first: %s", exc)
-        self._end()
+                logger.warning("Could not requeue messages; they return when their lease expires: %s", exc)
+        self._teardown()
         self._waiter.close()
 
-    def _take_leave(self) -> None:
+    def _close_session(self) -> None:
         self._line.reply_timeout = min(self._line.reply_timeout, CLOSE_TIMEOUT)
         if not self._line.up:
-            time.sleep(self._line.retry_in)  # there is no later try
-            if not self._come_back():
+            time.sleep(self._line.retry_in)  # this is the last attempt
+            if not self._reconnect():
                 raise ConnectionError("the connection to Redis is broken")
         self._refusal.try_now()
-        self._write_outbox()
-        self.closed = True  # settlements from now on are dropped, because the messages are put back
+        self._flush_outbox()
+        self.closed = True  # drop later settlements, because their messages are about to be requeued
         self._lease.leave(self._intake.unsettled)
 
-    def _end(self) -> None:
+    def _teardown(self) -> None:
         self.closed = True
         self._line.close()
         self._outbox.clear()
         self._intake.clear()
 
-    # --- the loop -----------------------------------------------------------------------------------------------
+    # --- the loop
 
     def pump(self, timeout: float) -> None:
         with self._handling_errors():
-            if self._lease.overdue:  # others may have our messages by now: ask Redis before they are handed out
-                self._turn()
+            if self._lease.overdue:  # others may have our messages by now, so check with Redis before dispatching
+                self._run_once()
             else:
-                self._turn(meanwhile=self._hand_out)
-        # If there is more to do, the next turn hands out what this one took: the tasks run while Redis works.
+                self._run_once(meanwhile=self._dispatch)
+        # If there is more to do, the next iteration dispatches what this one took, so tasks run while Redis works.
         if self._busy or self._intake.hand_out(self.on_delivery, self):
             self._waiter.give_way()
             return
         with self._handling_errors():
-            if self._line.wait(self._waiter, min(timeout, self._next_turn_in), hear=self._intake.has_room):
+            if self._line.wait(self._waiter, min(timeout, self._next_run_in), hear=self._intake.has_room):
                 self._intake.more = True
 
-    def _hand_out(self) -> None:
-        """Pass on the messages that have arrived, and give their tasks a turn."""
+    def _dispatch(self) -> None:
+        """Dispatch the messages that have arrived, and yield so that their tasks can start."""
         if self._intake.hand_out(self.on_delivery, self):
             time.sleep(0)
 
     def flush(self) -> None:
         with self._handling_errors():
-            self._write_outbox()
+            self._flush_outbox()
 
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
         with self._handling_errors():
             while self._ready():
                 if not (self._outbox and any(delivery.tag in self._intake for delivery in deliveries)):
                     return True
-                self._turn()
+                self._run_once()
         return False
 
-    def _listen(self) -> None:
-        """Note whether the bell rang. Raises LINK_ERRORS."""
+    def _check_wakeups(self) -> None:
+        """Check for wakeups. Raises CONNECTION_ERRORS."""
         self._intake.more = self._line.rang() or self._intake.more
 
     @property
     def _busy(self) -> bool:
-        """Whether there is something to do now, without waiting."""
+        """Whether there is work to do without waiting."""
         if not self._line.up or self._refusal.retry_in:
             return False
         return bool(self._outbox) or (self._intake.more and self._intake.has_room)
 
     @property
-    def _next_turn_in(self) -> float:
-        """Seconds until the next turn is due even if nothing wakes the loop."""
+    def _next_run_in(self) -> float:
+        """Seconds until the next iteration is due even without a wakeup."""
         if not self._line.up:
             return self._line.retry_in
         return self._refusal.retry_in or self._lease.due_in
 
     def _ready(self) -> bool:
-        """Whether commands can be sent now. If the line is down and it is time for a try, reconnects first."""
+        """Return whether commands can be sent now, after reconnecting if that is needed and due."""
         if self._refusal.retry_in:
             return False
         if self._line.up:
             return True
-        if not self._come_back():
+        if not self._reconnect():
             return False
-        self._on_back()
+        self._on_reconnect()
         return True
 
-    def _turn(self, meanwhile: Callable[[], object] = lambda: None) -> None:
-        """Do everything that is due. In most turns this takes one round trip. For ``meanwhile`` see ``Link.call``."""
+    def _run_once(self, meanwhile: Callable[[], object] = lambda: None) -> None:
+        """Do everything that is due, usually in one round trip. See ``RedisConnection.call`` for ``meanwhile``."""
         if not self._ready():
             return
         settled = self._outbox.take()
@@ -304,39 +305,39 @@ class RedisSource:
             raise
 
     def _settle_and_take(self, settled: Settled, meanwhile: Callable[[], object]) -> None:
-        """Renew the lease if that is due, settle the messages of ``settled``, take new ones."""
-        self._give_back(settled.requeued)
+        """Renew the lease if it is due, send the settlements in ``settled``, and take new messages."""
+        self._requeue(settled.requeued)
         self._forget(settled.replaced)
         steps: list[Step] = []
-        news: list[News] = []  # this one and ``held`` get one reply each, if the lease is due
+        statuses: list[News] = []  # this and ``held`` each get one reply if the lease is due
         held: list[int] = []
         known = self.unsettled
         due = not self._lease.due_in
         if due:
-            self._listen()
-            steps.append((self._session.renew(), lambda reply: news.append(News.of(reply))))
+            self._check_wakeups()
+            steps.append((self._session.renew(), lambda reply: statuses.append(News.of(reply))))
             steps.append((("ZCARD", self._session.held), held.append))
         steps += [(call, None) for call in self._session.touch_if_due(known)]
         if settled.acked:
-            steps.append((self._session.ack(settled.acked), functools.partial(self._acked, settled.acked)))
+            steps.append((self._session.ack(settled.acked), functools.partial(self._on_acked, settled.acked)))
         take = self._intake.plan(self._session, settled.acked, look=due)
         if take is not None:
             polled = due and not self._intake.more
-            steps.append((take.call, functools.partial(self._took, take, polled=polled)))
+            steps.append((take.call, functools.partial(self._on_taken, take, polled=polled)))
         if steps:
             self._line.carry_out(steps, meanwhile)
             self._refusal.end()
-        if news:
-            if not news[0].alive:
+        if statuses:
+            if not statuses[0].alive:
                 raise SessionOverError
-            self._intake.more = self._lease.follow(news[0]) or self._intake.more
-        # Redis has more messages for this session than we know of. A take whose line broke can still reach Redis after
-        # ``reclaim`` has run on the next line.
+            self._intake.more = self._lease.follow(statuses[0]) or self._intake.more
+        # Redis holds more messages for this session than we know of: a take that was sent on a failed connection can
+        # still reach Redis after ``reclaim`` has run on the new one.
         if held and held[0] > known:
             self._lease.reclaim(self._intake.unsettled)
             self._intake.more = True
 
-    def _took(self, take: Take, reply: Any, *, polled: bool) -> None:
+    def _on_taken(self, take: Take, reply: Any, *, polled: bool) -> None:
         result = take.read(reply)
         self._intake.took(take, result)
         if polled:
@@ -344,79 +345,81 @@ class RedisSource:
 
     # --- settling
 
-    def _write_outbox(self) -> None:
-        """Send all settlements of the outbox, and take no messages meanwhile."""
+    def _flush_outbox(self) -> None:
+        """Send all settlements in the outbox without taking new messages."""
         stopped, self._intake.stopped = self._intake.stopped, True
         try:
             while self._outbox and self._ready():
-                self._turn()
+                self._run_once()
         finally:
             self._intake.stopped = stopped
 
-    def _give_back(self, tags: Sequence[str]) -> None:
+    def _requeue(self, tags: Sequence[str]) -> None:
         if tags:
             self._restorer.give_back(tags)
             self._forget(tags)
-            self._intake.more = True  # the bell does not ring for our own changes
+            self._intake.more = True  # our own changes cause no wakeup
 
-    def _acked(self, tags: Sequence[str], there: int) -> None:
-        stale = self._outbox.certain(tags) - there
+    def _on_acked(self, tags: Sequence[str], existed: int) -> None:
+        stale = self._outbox.certain(tags) - existed
         if stale > 0:
-            logger.warning("%d messages were acked after their lease had run out: others may have run them too", stale)
+            logger.warning(
+                "%d message(s) acked after the lease had expired: other workers may have run them too", stale
+            )
         self._forget(tags)
 
     def _forget(self, tags: Sequence[str]) -> None:
-        """The messages of ``tags`` are settled: they take no room any more."""
+        """Record that these messages are settled, which frees their prefetch capacity."""
         self._intake.settled(tags)
         self._outbox.answered(tags)
 
-    # --- reconnecting and giving up
+    # --- reconnection and failure
 
-    def _come_back(self) -> bool:
-        """Reconnect, if it is time for a try; returns whether the line is up and the session goes on.
+    def _reconnect(self) -> bool:
+        """Reconnect if an attempt is due. Return whether the connection is up and the session has resumed.
 
-        Raises ConnectionLostError if the line was down for too long, SessionOverError if the session is over.
+        Raise ConnectionLostError if the outage has lasted too long, and SessionExpiredError if the session is gone.
         """
-        if self._line.down_for > self._stay:
+        if self._line.down_for > self._max_outage:
             raise ConnectionLostError(f"no connection to Redis for {self._line.down_for:.0f} s")
-        return self._line.come_back(self._take_up)
+        return self._line.come_back(self._resume_session)
 
-    def _take_up(self) -> None:
-        """Continue the session on a new connection. Raises SessionOverError."""
+    def _resume_session(self) -> None:
+        """Resume the session on a new connection. Raises SessionExpiredError."""
         self._lease.take_up(self._intake.unsettled)
         self._bind()
         self._intake.more = True
 
     @contextlib.contextmanager
     def _handling_errors(self) -> Iterator[None]:
-        """Wraps everything that talks to Redis, and decides which errors the consumer gets.
+        """Wrap a block that talks to Redis, and decide which errors reach the consumer.
 
-        A broken line and a refused command are not passed on: later turns reconnect and try again. If the session is
-        over, or the line was down for too long, the source is closed and ConnectionLostError raised.
+        Connection errors and refused commands are swallowed, because later iterations reconnect and retry. If the
+        session has expired or the outage has lasted too long, close the source and raise ConnectionLostError.
         """
         if self.closed:
             raise ConnectionLostError("the connection to Redis is closed")
         try:
             yield
         except LINK_ERRORS:
-            pass  # the line has logged it
+            pass  # already logged by the connection
         except ResponseError as exc:
             if code_of(exc) == SESSION_OVER:
-                self._lose(exc)
-            self._refused(exc)
+                self._raise_session_lost(exc)
+            self._on_refused(exc)
         except SessionOverError as exc:
-            self._lose(exc)
+            self._raise_session_lost(exc)
         except ConnectionLostError:
-            self._end()
+            self._teardown()
             raise
 
-    def _lose(self, exc: Exception) -> NoReturn:
-        self._end()
+    def _raise_session_lost(self, exc: Exception) -> NoReturn:
+        self._teardown()
         raise loss_of_session() from exc
 
-    def _refused(self, exc: ResponseError) -> None:
-        """Redis has refused a command: log it once, and have it tried again later."""
-        if is_from_replica(exc):  # after a failover: reconnecting leads to the new master
+    def _on_refused(self, exc: ResponseError) -> None:
+        """Handle a refused command: log it once and schedule a retry."""
+        if is_from_replica(exc):  # after a failover: reconnecting finds the new master
             self._line.broke(meaning_of(exc))
         else:
             self._refusal.begin(exc)
