@@ -123,7 +123,7 @@ def test_a_worker_that_stands_still_is_taken_over_from_and_learns_of_it(tmp_path
         with scene.worker("two"):
             all_ended(scene, ids)
             one.send(signal.SIGCONT)
-            one.wait_for_line("Redis has no session of this consumer any more")
+            one.wait_for_line("session in Redis has expired")
             more = scene.send("work", 0.1, count=8)
             all_ended(scene, ids + more)
             nothing_left(scene)
@@ -158,11 +158,13 @@ def test_redis_killed_and_restarted_loses_and_doubles_nothing(pool: str, tmp_pat
             for restart in range(1, 4):
                 wait_until(lambda restart=restart: len(scene.ids("end")) >= restart * 200, 30.0)  # type: ignore[misc]
                 server.kill()
-                wait_until(lambda restart=restart: worker.output.count("broke, connecting again") == restart)  # type: ignore[misc]
+                wait_until(lambda restart=restart: worker.output.count("Lost the connection to redis") == restart)  # type: ignore[misc]
                 server.start()
             all_ended(scene, ids)
             nothing_left(scene)
-            assert worker.output.count("broke, connecting again") == worker.output.count("again, after") == 3
+            assert (
+                worker.output.count("Lost the connection to redis") == worker.output.count("Reconnected to redis") == 3
+            )
             assert worker.stop() == 0
         assert counted(scene.ids("begin")) == {}
         scene.close()
@@ -176,7 +178,7 @@ def test_a_redis_that_has_lost_everything_is_started_on_anew(tmp_path: Path) -> 
             wait_until(lambda: len(scene.ids("begin")) == 5)
             server.kill()
             server.start()
-            worker.wait_for_line("Redis has no session of this consumer any more")
+            worker.wait_for_line("session in Redis has expired")
             ids = scene.send("work", count=20)
             wait_until(lambda: set(ids) <= set(scene.ids("end")), 20.0)
             nothing_left(scene)

@@ -19,7 +19,7 @@ from tests.support.redis_server import RedisServer, client
 from tests.support.scene import OpenScene, counted
 
 full = pytest.mark.full
-PAUSED, GOES_ON = "no new tasks are taken", "new tasks are taken"
+PAUSED, GOES_ON = "taking no new tasks", "taking new tasks again"
 POOLS = ["gevent", *(pytest.param(pool, marks=full) for pool in ("threads", "eventlet", "solo"))]
 
 
@@ -57,7 +57,7 @@ def test_tasks_finish_while_the_store_is_away_and_their_acks_wait(
         store.kill()
         ids = scene.send("work", count=count)
         wait_until(lambda: len(scene.ids("end")) == count, what="every task ended")
-        worker.wait_for_line("results are not stored yet")
+        worker.wait_for_line("not stored yet")
         wait_until(lambda: unacked(rabbitmq, scene.url) == count, what="the broker's count of unacked messages")
         store.start()
         wait_until(lambda: stored_ids(store) == set(ids), what="every result stored")
@@ -92,7 +92,7 @@ def test_consuming_pauses_at_the_bound_and_goes_on(
         wait_until(lambda: time.monotonic() > time_to_miss_heartbeats)  # the loop must go on all the while
         assert len(scene.ids("end")) == settled
         store.start()
-        worker.wait_for_line(rf"again: {GOES_ON}")
+        worker.wait_for_line(GOES_ON)
         wait_until(lambda: set(scene.ids("end")) == set(ids), 30.0, "every task ended")
         wait_until(lambda: stored_ids(store) == set(ids), what="every result stored")
         assert worker.stop() == 0
@@ -163,7 +163,7 @@ def test_a_worker_that_is_stopped_while_results_wait_ends_in_time_and_loses_noth
         begun = time.monotonic()
         assert first.stop(timeout=25.0) == EXIT_PUT_BACK
         assert time.monotonic() - begun < 20
-        assert "10 results are not stored" in first.output
+        assert "10 result(s) were not stored" in first.output
     store.start()
     with scene.worker("second"):
         wait_until(lambda: stored_ids(store) == set(ids), what="every result stored")
@@ -207,7 +207,7 @@ def test_a_result_that_is_refused_is_acked_as_a_failure(
         huge = scene.call("shop.give_many", 2_000_000)
         small = scene.call("shop.give_many", 2)
         assert small.get(timeout=10) == "éé"
-        with pytest.raises(Exception, match="bytes at most"):
+        with pytest.raises(Exception, match="accepts at most"):
             huge.get(timeout=10)
         assert huge.state == "FAILURE"
         assert huge.id in worker.output

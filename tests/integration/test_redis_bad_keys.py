@@ -45,7 +45,7 @@ def test_a_key_that_is_no_list_stops_neither_the_others_nor_the_source(
         keys.redis.delete("q")
         publish(redis_url, [2])
         consumer.take(1)
-    assert caplog.text.count("cannot be taken from: q: WRONGTYPE") == 1
+    assert caplog.text.count("Cannot consume from a queue's key in Redis: q: WRONGTYPE") == 1
 
 
 def test_what_cannot_go_back_to_its_queue_stays_in_unacked(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -59,7 +59,7 @@ def test_what_cannot_go_back_to_its_queue_stays_in_unacked(redis_url: str, caplo
     consumer.close()
     assert keys.unacked == 3
     assert keys.waiting("other") == 2
-    assert "q is no list" in caplog.text
+    assert "q is not a list" in caplog.text
     with consuming(redis_url, [QUEUE, QueueSpec("other")], lease_timeout=1.0) as heir:
         assert {delivery.queue for delivery in heir.take(2)} == {"other"}
         heir.pump_for(2.5)  # looks again and again
@@ -67,7 +67,7 @@ def test_what_cannot_go_back_to_its_queue_stays_in_unacked(redis_url: str, caplo
         keys.redis.delete("q")
         keys.redis.zadd(SESSIONS, {consumer.source._session.id: 0})  # it is tried again after a while
         heir.take(3)
-        assert caplog.text.count("q is no list") == 2, "once for each source"
+        assert caplog.text.count("q is not a list") == 2, "once for each source"
 
 
 def test_a_parked_message_whose_queue_is_no_list_stays_parked(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -83,7 +83,7 @@ def test_a_parked_message_whose_queue_is_no_list_stays_parked(redis_url: str, ca
         [member] = keys.redis.zrange(PARKED, 0, -1)
         keys.redis.zadd(PARKED, {member: 0})  # it is tried again in a minute
         consumer.pump_until(lambda: keys.waiting() == 1, timeout=8.0)
-    assert caplog.text.count("q is no list") == 1
+    assert caplog.text.count("q is not a list") == 1
 
 
 @pytest.mark.parametrize("key", [UNACKED, UNACKED_INDEX])
@@ -101,5 +101,5 @@ def test_what_cannot_stand_in_unacked_stays_on_its_queue(
         keys.redis.delete(key)
         consumer.take(5)
         assert consumer.got == []
-    assert caplog.text.count("Redis refuses what a consumer needs, trying again every 1 s: WRONGTYPE") == 1
-    assert caplog.text.count("Redis does as it is told again") == 1
+    assert caplog.text.count("Redis refuses the consumer's commands, retrying every 1 s: WRONGTYPE") == 1
+    assert caplog.text.count("Redis accepts commands again") == 1

@@ -86,7 +86,7 @@ def test_a_redis_that_is_away_is_told_and_comes_back(
 def test_a_worker_starts_while_redis_is_away(own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture) -> None:
     own.kill()
     results = make(own.url())
-    assert "Tasks run all the same" in caplog.text
+    assert "Tasks still run" in caplog.text
     called = threading.Event()
     results.store(meta("1"), called.set)
     own.start()
@@ -135,7 +135,7 @@ def test_a_record_that_is_too_large_becomes_a_small_failure(own: RedisServer, ma
     own.restart()
     results = make(own.url())
     found = huge_between_two(results)
-    assert isinstance(found.result, UnstorableResultError) and "bytes at most" in str(found.result)
+    assert isinstance(found.result, UnstorableResultError) and "accepts at most" in str(found.result)
     other = results.get("two")
     assert other is not None and other.status == SUCCESS
 

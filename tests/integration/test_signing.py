@@ -77,8 +77,8 @@ def test_the_unsigned_and_the_altered_are_buried_unread(scene: Scene) -> None:
     letters = wait_dead_letters(scene.url, 2)
     assert {letter.headers["x-greenworker-kind"] for letter in letters} == {"unsigned"}
     reasons = sorted(letter.headers["x-greenworker-reason"] for letter in letters)
-    assert reasons[0].startswith("its signature is of none of [security] keys")
-    assert reasons[1].startswith(f"not signed: expected the header {SIGNATURE_HEADER}")
+    assert reasons[1].startswith("the signature matches none of [security] keys")
+    assert reasons[0].startswith(f"not signed: expected the header {SIGNATURE_HEADER}")
     assert not {"other key", "no key"} & {line["event"] for line in scene.journal.lines()}
 
 
@@ -105,7 +105,7 @@ def test_a_signed_message_that_is_altered_is_buried(scene: Scene) -> None:
         producer.publish(body, headers={**message.headers, "expires": "2999-01-01T00:00:00+00:00"}, **how)
         producer.publish(body, headers=message.headers, **how)
     letters = wait_dead_letters(scene.url, 2)
-    assert all("it was altered on its way" in letter.headers["x-greenworker-reason"] for letter in letters)
+    assert all("the message was altered" in letter.headers["x-greenworker-reason"] for letter in letters)
     wait_for(scene, "from elsewhere")
     assert [line["event"] for line in scene.journal.lines()].count("from elsewhere") == 1
 

@@ -101,7 +101,7 @@ def blocking_task(trial: Trial) -> Figures:
     other = scene.worker("other", worker={"queues": "other", "pool": "threads"})  # would take over what is lost
     with trial.worker() as worker, contextlib.nullcontext() if trial.amqp else other:
         block_all(scene, worker, task, block)
-    losses = re.findall(r'"WARNING".*(?:lost|broke|ran out|died).*', worker.output + other.output)
+    losses = re.findall(r'"WARNING".*(?:[Ll]ost|broke|ran out|expired|died).*', worker.output + other.output)
     assert losses == [], losses
     trial.nothing_left()
     return {"s that nothing else ran": block, "lost": 0, "run twice": 0, "connections lost": 0}

@@ -22,8 +22,8 @@ Server = RabbitMQ | RedisServer
 Figures = Mapping[str, float]  # what a trial has measured: its name, with the unit, and the number
 Size = TypeVar("Size")
 UNPROVEN = 0.1  # seconds before a fault in which a task may have ended whose ack was not written yet
-LOST = "Connection to the broker lost|The connection to .* broke"
-AGAIN = "Reconnected; consuming again|Connected to .* again"
+LOST = "Connection to the broker lost|Lost the connection to redis"
+AGAIN = "Reconnected; consuming again|Reconnected to redis"
 
 
 class Tally:

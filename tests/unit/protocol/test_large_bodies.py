@@ -28,9 +28,9 @@ def test_what_is_too_large_too_short_or_too_long_is_refused(name: str) -> None:
     size = len(BODIES["random"])
     packed, content_type = compress(BODIES["random"], name)
     for body, max_bytes, reason in [
-        (packed, size - 1, "unpacks to more"),
-        (packed[:-1], size, "it ends too early"),
-        (packed + b"x", size, "bytes after its end"),
+        (packed, size - 1, "decompresses to more"),
+        (packed[:-1], size, "it is truncated"),
+        (packed + b"x", size, "trailing data"),
     ]:
         with pytest.raises(MalformedMessage, match=reason):
             decompress(body, content_type, max_bytes)

@@ -70,7 +70,7 @@ def test_the_least_that_a_message_of_protocol_1_has() -> None:
     [
         (envelope(b"no json"), ["body", "application/json", "Expecting value", "b'no json'"]),
         (envelope(b"\xff\xfe"), ["body", "application/json", "utf-8"]),
-        (envelope(b""), ["body", "no byte"]),
+        (envelope(b""), ["body", "an empty body"]),
         (envelope(b"[" * 100_000), ["body", "while decoding a JSON array"]),
         (envelope(b"[[], {}, " + b"[" * 300 + b"]" * 300 + b"]"), ["body", "200 levels"]),
         (envelope(b"[" + b"9" * 5000 + b"]"), ["body", "digits"]),
@@ -90,8 +90,8 @@ def test_the_least_that_a_message_of_protocol_1_has() -> None:
         (envelope(b'[[], {}, {"callbacks": "x"}]'), ["callbacks", "a list", "'x'"]),
         (envelope(b'[[], {}, {"chain": {}}]'), ["chain", "a list", "dict"]),
         (envelope(b'[[], {}, {"chord": []}]'), ["chord", "a mapping", "list"]),
-        (envelope(headers={"id": None}), ["id", "not empty", "nothing"]),
-        (envelope(headers={"id": ""}), ["id", "not empty", "''"]),
+        (envelope(headers={"id": None}), ["id", "non-empty", "nothing"]),
+        (envelope(headers={"id": ""}), ["id", "non-empty", "''"]),
         (envelope(headers={"id": 1.7}), ["id", "text", "1.7 (float)"]),
         (envelope(headers={"id": "x" * 256}), ["id", "255 bytes", "xxx"]),
         (envelope(headers={"id": "\ud800"}), ["id", "surrogates"]),
@@ -124,12 +124,12 @@ def test_the_least_that_a_message_of_protocol_1_has() -> None:
         (envelope(headers={"compression": 3}), ["compression", "a name", "3"]),
         (envelope("text", headers={"compression": "gzip"}), ["compression", "bytes", "'text'"]),
         (envelope(headers={"compression": "gzip"}), ["compression application/x-gzip", "not in this format"]),
-        (envelope(zlib.compress(BODY)[:-4], {"compression": "zlib"}), ["application/x-gzip", "ends too early"]),
-        (envelope(bz2.compress(BODY)[:-4], {"compression": "bzip2"}), ["application/x-bz2", "ends too early"]),
-        (envelope(lzma.compress(BODY)[:-4], {"compression": "xz"}), ["application/x-lzma", "ends too early"]),
-        (envelope(zlib.compress(BODY) + b"x", {"compression": "zlib"}), ["application/x-gzip", "after its end"]),
+        (envelope(zlib.compress(BODY)[:-4], {"compression": "zlib"}), ["application/x-gzip", "truncated"]),
+        (envelope(bz2.compress(BODY)[:-4], {"compression": "bzip2"}), ["application/x-bz2", "truncated"]),
+        (envelope(lzma.compress(BODY)[:-4], {"compression": "xz"}), ["application/x-lzma", "truncated"]),
+        (envelope(zlib.compress(BODY) + b"x", {"compression": "zlib"}), ["application/x-gzip", "trailing data"]),
         (envelope(BODY, {"compression": "zstd"}), ["application/zstd"]),
-        (old(id=None), ["id", "not empty"]),
+        (old(id=None), ["id", "non-empty"]),
         (old(args="22"), ["args", "a list", "'22'"]),
         (old(kwargs=[1]), ["kwargs", "a mapping"]),
         (old(expires=60), ["expires", "seconds since 1970", "60"]),
@@ -176,7 +176,7 @@ def test_a_decompression_bomb_is_not_unpacked(name: str, pack: Any) -> None:
     bomb = pack(b" " * 50_000_000)
     said = reason(envelope(bomb, {"compression": name}), limits=Limits(max_body_bytes=1_000_000))
     assert "at most 1000000 bytes" in said
-    assert "unpacks to more" in said
+    assert "decompresses to more" in said
     exactly = pack(BODY + b" " * (1_000_000 - len(BODY)))
     assert decode_task(envelope(exactly, {"compression": name}), ("json",), Limits(1_000_000)).args == [2, 2]
 
@@ -207,7 +207,7 @@ def test_pickle_is_decoded_only_where_it_is_named() -> None:
     came = envelope(body, content_type="application/x-python-serialize", content_encoding="binary")
     said = reason(came, ("json", "yaml", "msgpack"))
     assert "application/x-python-serialize" in said
-    assert "[broker] accept names json, msgpack, yaml" in said
+    assert "[broker] accept lists json, msgpack, yaml" in said
     harmless = dataclasses.replace(came, body=pickle.dumps(([2, 2], {}, {})))
     for accept in (("pickle",), {"json", "application/x-python-serialize"}):
         assert decode_task(harmless, accept).args == [2, 2]

@@ -50,14 +50,14 @@ ALTERED = {
 
 @pytest.mark.parametrize("what", ALTERED)
 def test_what_was_altered_does_not_pass(what: str) -> None:
-    with pytest.raises(UnsignedMessage, match="altered on its way, or its sender has another key"):
+    with pytest.raises(UnsignedMessage, match="altered, or the sender uses another key"):
         check_signature(ALTERED[what](signed()), (NEW, OLD))
 
 
 def test_another_key_or_none_does_not_pass() -> None:
     with pytest.raises(UnsignedMessage, match="another key"):
         check_signature(signed(OTHER), (NEW, OLD))
-    with pytest.raises(UnsignedMessage, match="does its sender have the key"):
+    with pytest.raises(UnsignedMessage, match="does the sender have the key"):
         check_signature(encode_task(TaskMessage("id-1", "shop.add")), (NEW,))
 
 

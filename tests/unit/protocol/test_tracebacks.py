@@ -63,13 +63,13 @@ class HostileError(Exception):
 ENDLESS: dict[str, tuple[Callable[[], BaseException], list[str]]] = {
     "message": (
         lambda: raised(lambda: throw(ValueError(LONG))),
-        ["ValueError: zzz", "19,990,000 characters are left out"],
+        ["ValueError: zzz", "19,990,000 characters omitted"],
     ),
-    "frames": (recursion, ["in deeper", "more frames are left out here", "ValueError: at the bottom"]),
-    "causes": (lambda: chained(3_000), ["KeyError: 2999", "direct cause", "earlier causes are left out here"]),
+    "frames": (recursion, ["in deeper", "more frames omitted", "ValueError: at the bottom"]),
+    "causes": (lambda: chained(3_000), ["KeyError: 2999", "direct cause", "earlier causes omitted"]),
     "group": (
         lambda: raised(lambda: throw(ExceptionGroup("many", [ValueError(number) for number in range(30_000)]))),
-        ["ExceptionGroup: many (30000 sub-exceptions)", "| ValueError: 0", "29,990 more exceptions are left out"],
+        ["ExceptionGroup: many (30000 sub-exceptions)", "| ValueError: 0", "29,990 more exceptions omitted"],
     ),
     "hostile": (
         lambda: raised(lambda: throw(HostileError())),

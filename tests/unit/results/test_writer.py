@@ -150,7 +150,7 @@ def test_an_outage_is_told_when_it_begins_and_when_it_ends(
     wait_until(lambda: len(store.batches) > 20, what="many tries")
     store.away.clear()
     assert writer.flush(10)
-    wait_until(lambda: "again, after" in caplog.text)
+    wait_until(lambda: "works again after" in caplog.text)
     assert caplog.text.count("not stored yet") == 1
 
 
@@ -281,7 +281,7 @@ def test_where_no_file_can_be_made_memory_is_the_bound(
     store.away.set()
     put_many(writer, numbers(30))
     assert writer.full
-    assert caplog.text.count("cannot be kept in a file") == 1
+    assert caplog.text.count("Cannot spill pending results") == 1
     store.away.clear()
     assert writer.flush(10) and store.ids == numbers(30) and not writer.full
 
@@ -368,7 +368,7 @@ def test_stop_says_how_many_are_lost_and_who_waits_is_told(
     threading.Thread(target=waits, daemon=True).start()
     writer.stop()
     assert failed.wait(10)
-    assert "3 results are not stored" in caplog.text
+    assert "3 result(s) were not stored" in caplog.text
     assert not told
     with pytest.raises(ResultsError, match="stopped"):
         writer.put(record("later"))

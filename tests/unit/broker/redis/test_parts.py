@@ -73,7 +73,7 @@ def test_addresses(url: str, address: Address) -> None:
 @pytest.mark.parametrize(
     ("url", "wrong"),
     [
-        ("redis://h/secret", "number of a database"),
+        ("redis://h/secret", "database number"),
         ("redis://secret:word", "host:port"),
         ("redis+socket://secret", "absolute path"),
         ("sentinel://secret/0", "master_name"),
@@ -227,7 +227,7 @@ def test_bindings_match_as_kombus() -> None:
         (ResponseError("Error running script (call to f_1): @user_script:1: -OOM command not allowed"), "OOM"),
         (ResponseError("ERR wrong"), ""),
         (ResponseError("wrong number of arguments"), ""),
-        (ResponseError("SESSIONOVER its lease ran out"), "SESSIONOVER"),
+        (ResponseError("SESSIONOVER its lease has expired"), "SESSIONOVER"),
     ],
 )
 def test_codes_of_errors(error: ResponseError, code: str) -> None:

@@ -69,6 +69,6 @@ def test_silence_is_no_fault_between_two_replies_but_within_one() -> None:
         assert replies.begin_within(5.0)
         assert replies.read() == 1
         assert replies.begin_within(0.0)
-        with pytest.raises(TimeoutError, match="Redis has not answered in time"):
+        with pytest.raises(TimeoutError, match="timed out waiting for Redis"):
             replies.read()
         assert ours.gettimeout() == 0.02
