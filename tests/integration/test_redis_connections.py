@@ -104,7 +104,7 @@ def test_ports_that_are_not_redis_are_told(
 
 @pytest.mark.parametrize(
     ("answer", "told"),
-    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "is no Redis"), (b"", "closed the connection immediately")],
+    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "is not Redis"), (b"", "closed the connection immediately")],
 )
 def test_what_answers_otherwise_is_told(answer: bytes, told: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -159,14 +159,14 @@ def test_without_the_right_to_be_told_of_messages_it_looks_for_them(
         round_trip(url)
         admin.execute_command("ACL", "SETUSER", "worker", "&*", "-client|tracking")
         round_trip(url)
-    assert caplog.text.count("Redis does not tell when messages come") == 2
-    assert caplog.text.count("the user's rights (ACL) do not allow it") == 2
+    assert caplog.text.count("Redis does not allow notifications of new messages") == 2
+    assert caplog.text.count("the user's ACL does not allow it") == 2
 
 
 def test_a_server_that_may_delete_queues_is_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with RedisServer(tmp_path, options={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"}) as server:
         round_trip(server.url())
-        assert "set its maxmemory-policy to noeviction, not allkeys-lru" in caplog.text
+        assert "set its maxmemory-policy to noeviction instead of allkeys-lru" in caplog.text
         caplog.clear()
         client(server.url()).config_set("maxmemory-policy", "volatile-lru")  # queues have no time to live
         round_trip(server.url())
@@ -177,14 +177,14 @@ def test_a_command_that_is_not_allowed_is_named(tmp_path: Path) -> None:
     with RedisServer(tmp_path) as server:
         client(server.url()).execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~*", "&*", "+@all", "-eval")
         url = f"redis://worker:secret@127.0.0.1:{server.port}/0"
-        with pytest.raises(BrokerError, match=r"ACL\) do not allow it.*'eval' command"):
+        with pytest.raises(BrokerError, match=r"ACL does not allow it.*'eval' command"):
             Consumer(url)
 
 
 def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> None:
     with RedisServer(tmp_path) as server:
         client(server.url()).execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~*", "&*", "+@all", "-ping")
-        with pytest.raises(BrokerError, match=r"worker:\*\*\*@.*ACL\) do not allow it.*'ping' command"):
+        with pytest.raises(BrokerError, match=r"worker:\*\*\*@.*ACL does not allow it.*'ping' command"):
             open_connection(f"redis://worker:secret@127.0.0.1:{server.port}/0", ConnectionOptions())
 
 
@@ -193,9 +193,9 @@ def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> N
     [
         ("redis://127.0.0.1:1/0", "connection refused: is the broker running"),
         ("redis://no-such-host.invalid/0", "host name not found"),
-        ("redis://127.0.0.1/x", "number of a database"),
+        ("redis://127.0.0.1/x", "database number"),
         ("sentinel://127.0.0.1:1/0", "master_name"),
-        (f"sentinel://127.0.0.1:1/0?master_name={MASTER_NAME}", "no sentinel knows a master"),
+        (f"sentinel://127.0.0.1:1/0?master_name={MASTER_NAME}", "no sentinel knows a live master"),
     ],
 )
 def test_what_cannot_be_reached_is_told(url: str, told: str) -> None:
@@ -252,8 +252,8 @@ def test_a_cut_line_is_mended_and_loses_and_doubles_nothing(
         assert set(numbers) == set(range(2_000))
         assert not again, "acked under a session that lived on"
     assert Keys(redis_url).left() == set()
-    assert "after their lease had run out" not in caplog.text
-    assert caplog.text.count("broke, connecting again") == caplog.text.count("again, after") > 0
+    assert "after the lease had expired" not in caplog.text
+    assert caplog.text.count("Lost the connection to redis") == caplog.text.count("Reconnected to ") > 0
 
 
 def test_who_is_interrupted_leaves_no_reply_to_the_next_caller(redis_url: str) -> None:
@@ -355,7 +355,7 @@ def test_a_master_that_becomes_a_replica_is_waited_for(tmp_path: Path, caplog: p
             consumer.source.flush()
         assert Keys(one.url()).left() == set()
     assert caplog.text.count("it is a read-only replica") == 1
-    assert caplog.text.count("again, after") == 1
+    assert caplog.text.count("Reconnected to ") == 1
 
 
 def test_sentinels_lead_to_the_master_and_after_a_failover_to_the_next(tmp_path: Path) -> None:

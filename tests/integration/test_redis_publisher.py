@@ -166,7 +166,7 @@ def test_a_delivery_whose_replacement_cannot_be_put_on_its_queue_stays(
     keys.redis.set("other", "somebody's")
     with consuming(redis_url) as consumer:
         [delivery] = consumer.take(1)
-        with pytest.raises(PublishError, match="not published: WRONGTYPE other is no list"):
+        with pytest.raises(PublishError, match="not published: WRONGTYPE other is not a list"):
             publisher.replace([Replacement(delivery, outgoing(11, QueueSpec("other")))])
         assert delivery.settled is None
         assert keys.unacked == 1

@@ -106,7 +106,7 @@ def test_on_redis_an_address_that_is_no_queue_does_not_keep_other_results_back(
     assert worker.flush(5)
     assert sorted(told) == ["1", "2"]
     assert client(redis_url).llen("a-queue") == 1
-    assert "The result of task 1 (SUCCESS" in caplog.text and "no-queue is no list" in caplog.text
+    assert "The result of task 1 (SUCCESS" in caplog.text and "no-queue is not a list" in caplog.text
 
 
 def test_on_redis_what_nobody_fetches_expires(redis_url: str, make_app: MakeApp) -> None:

@@ -72,8 +72,8 @@ BAD: Mapping[str, Bad] = {
     ),
     "no headers at all": Bad(r"no task: expected the header 'task'", "[]"),
     "task is a number": Bad(r"task: expected text, got 7", headers=saying(task=7)),
-    "task is empty": Bad(r"task: expected text that is not empty", headers=saying(task="")),
-    "id is missing": Bad(r"id: expected text that is not empty, got nothing", headers={"task": "tests.add"}),
+    "task is empty": Bad(r"task: expected non-empty text", headers=saying(task="")),
+    "id is missing": Bad(r"id: expected non-empty text, got nothing", headers={"task": "tests.add"}),
     "id is a list": Bad(r"id: expected text, got \['x'\]", headers=saying(id=["x"])),
     "id is too long": Bad(r"id: expected at most 255 bytes", headers=saying(id="x" * 300)),
     "id has a line break": Bad(r"id: expected text without control characters", headers=saying(id="1\nERROR forged")),
@@ -93,7 +93,7 @@ BAD: Mapping[str, Bad] = {
         kind="unknown",
     ),
     "pickle": Bad(
-        r"'application/x-python-serialize' is not accepted: \[broker\] accept names json",
+        r"'application/x-python-serialize' is not accepted: \[broker\] accept lists json",
         pickle.dumps([[], {}, {}]),
         saying(),
         "application/x-python-serialize",
@@ -111,7 +111,7 @@ BAD: Mapping[str, Bad] = {
     "not what it was compressed with": Bad(
         r"application/x-bz2", zlib.compress(b"[[], {}, {}]"), saying(compression="application/x-bz2"), JSON, "binary"
     ),
-    "unpacks to more than it may": Bad(
+    "decompresses to more than it may": Bad(
         rf"at most {16 * 2**20} bytes",
         zlib.compress(b" " * 20 * MEGABYTE, 1),
         saying(compression="application/x-gzip"),
@@ -200,7 +200,7 @@ def check_letter(name: str, bad: Bad, letter: Letter) -> None:
     assert {key: headers[key] for key in bad.headers} == dict(bad.headers), name
     assert letter.content_type == bad.content_type, name
     body = bad.body if isinstance(bad.body, bytes) else bad.body.encode()
-    if name == "unpacks to more than it may" and letter.body != body:  # kombu unpacks it for some transports
+    if name == "decompresses to more than it may" and letter.body != body:  # kombu unpacks it for some transports
         body = zlib.decompress(body)
     assert letter.body == body, name
 

@@ -279,7 +279,7 @@ def test_what_workers_would_refuse_for_its_size_is_refused_here() -> None:
             app.send_task("shop.add", **call)
             decode_task(publisher.sent.pop().envelope, ["json"], limits)
         for words, call in too_much:
-            with pytest.raises(EncodeError, match=rf"task shop.add is not sent, .*{re.escape(words)}"):
+            with pytest.raises(EncodeError, match=rf"task shop.add was not sent, .*{re.escape(words)}"):
                 app.send_task("shop.add", **call)
     assert publisher.sent == []
 
