@@ -67,9 +67,7 @@ def shortened(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
 
 
 class _ReprWriter:
-    """Collects output until ``left`` characters are used up. After that it adds only one ``...`` and closing
-    brackets.
-    """
+    """Collects output up to ``left`` characters, and after that only one ``...`` and closing brackets."""
 
     __slots__ = ("cut", "left", "pieces")
 

@@ -9,9 +9,7 @@ LOCK_HEADER = "greenworker_lock"  # [lock name, seconds that the lock is held wh
 
 
 def without_lock(headers: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return ``headers`` without the lock. Task code may forward its headers to other tasks, which must not share
-    it.
-    """
+    """Return ``headers`` without the lock, because task code may forward its headers to other tasks."""
     if LOCK_HEADER not in headers:
         return headers
     return {name: value for name, value in headers.items() if name != LOCK_HEADER}

@@ -63,9 +63,7 @@ class ResultsWriter:
     """Accepts records from any greenlet or thread. ``full`` is written here and read by the consumer's loop."""
 
     def __init__(self, backend: Backend, place: str, serializer: str, buffer_limit: int, spill: Spill) -> None:
-        """``location`` names the store in logs, without secrets. ``buffer_limit`` is the number of records in
-        memory.
-        """
+        """``location`` names the store in logs, without secrets. ``buffer_limit`` counts records in memory."""
         self.full = False
         self._backend = backend
         self._location = place

@@ -67,7 +67,7 @@ def test_exchanges_route_as_kombu_routes(redis_url: str, publisher: RedisPublish
         publisher.publish([Outgoing(envelope(4), "orders.new", exchange="topics")])
         publisher.publish([Outgoing(envelope(5), "orders.old", exchange="topics")])
     assert (keys.waiting("t1"), keys.waiting("t2")) == (2, 1)
-    with pytest.raises(PublishError, match="no queue takes exchange 'topics', routing key 'x'") as caught:
+    with pytest.raises(PublishError, match="no queue is bound to exchange 'topics', routing key 'x'") as caught:
         publisher.publish([Outgoing(envelope(6), "x", exchange="topics")])
     assert len(caught.value.unpublished or ()) == 1
 
@@ -339,7 +339,7 @@ def test_a_full_redis_is_waited_for_and_consuming_goes_on(tmp_path: Path, caplog
         redis = Keys(url).redis
         publisher = open_publisher(url, timeout=20.0)
         redis.config_set("maxmemory", 1)
-        with pytest.raises(PublishError, match=r"takes no messages at the moment \(its memory is full"):
+        with pytest.raises(PublishError, match=r"is not accepting messages \(its memory is full"):
             publisher.publish([outgoing(1)], timeout=0.3)
         assert publisher.blocked is not None and "maxmemory" in publisher.blocked
         with consuming(url, lease_timeout=3.0) as consumer:  # a session can begin, too

@@ -264,7 +264,7 @@ class RedisPublisher:
             return
         reason = str(exc) if isinstance(exc, BrokerError) else f"Redis did not respond in time: {exc}"
         if self.blocked is not None:
-            reason = f"the broker takes no messages at the moment ({self.blocked})"
+            reason = f"the broker is not accepting messages ({self.blocked})"
         raise batch.error(reason) from exc
 
 
@@ -403,8 +403,8 @@ class _Router:
         queues = matching_queues(bindings, message.routing_key, self._conn.layout)
         if not queues and message.mandatory:
             raise PublishError(
-                f"not published: no queue takes exchange {message.exchange!r}, routing key {message.routing_key!r}: "
-                "declare the queue, or bind it"
+                f"not published: no queue is bound to exchange {message.exchange!r}, "
+                f"routing key {message.routing_key!r}: declare or bind one"
             )
         return queues
 

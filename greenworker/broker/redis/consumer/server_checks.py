@@ -72,9 +72,7 @@ def warn_of_unread_lists(ask: Ask, queues: Sequence[str], layout: Layout) -> Non
 
 
 def _is_for(queue: str, ask: Ask, key: str, layout: Layout) -> bool:
-    """Return whether the first message in the list ``key`` was sent to ``queue``, and not to one with a similar
-    name.
-    """
+    """Return whether the first message in the list ``key`` was sent to ``queue``, not a similarly named one."""
     if not key.startswith(layout.prefix):  # belongs to another user of the database
         return False
     raw = ask(("LINDEX", key.removeprefix(layout.prefix), 0)) or b""
