@@ -10,9 +10,10 @@ from typing import Any
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, TimeLimitExceeded, WorkerLostError
 from greenworker.settings.state import STARTS_FILE
 from tests.support.dead_letters import wait_dead_letters
+from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, block_all
 from tests.support.scene import Scene
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 MOST_DEATHS = 6
 LIMIT = 0.5  # seconds

@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from greenworker.errors import EXIT_OK
+from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_scenes import Keys
 from tests.support.redis_server import RedisServer
 from tests.support.scene import QUEUE, TASKS, Scene, sqlite_url
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 Server = RabbitMQ | RedisServer
 Figures = Mapping[str, float]  # what a trial has measured: its name, with the unit, and the number
