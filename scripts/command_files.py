@@ -1,6 +1,6 @@
-"""Makes the man pages and the files for completion in shells, from the same parsers that read the command line.
+"""Generates the man pages and shell completions from the command-line parsers.
 
-They stand in share/ as they are installed below /usr, /usr/local or a virtual environment.
+They are laid out in share/ as they are installed under /usr, /usr/local or a virtual environment.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ SHELLS = {
     "fish": "share/fish/vendor_completions.d/greenworker.fish",
 }
 NAME = "greenworker"
-ABOUT = "run Celery messages in green threads"
-FIXED = mock.patch.dict(os.environ, COLUMNS="80")  # else the width is that of the terminal
-FILES = {"FILE": shtab.FILE, "FOLDER": shtab.DIRECTORY}
+ABOUT = "run Celery tasks on green threads"
+FIXED_WIDTH = mock.patch.dict(os.environ, COLUMNS="80")  # otherwise the output depends on the terminal width
+FILES = {"FILE": shtab.FILE, "DIR": shtab.DIRECTORY}
 
 
 def files() -> Mapping[str, Callable[[], str]]:
-    """What makes each file, by its path."""
+    """Return the generator function of each file, by path."""
     pages = {f"share/man/man1/{NAME}-{name}.1": functools.partial(page_text, name) for name in COMMANDS}
     completions = {path: functools.partial(completion_text, shell) for shell, path in SHELLS.items()}
     return {f"share/man/man1/{NAME}.1": overview_text, **pages, **completions}
@@ -49,21 +49,21 @@ def _configured(name: str, parser: argparse.ArgumentParser) -> argparse.Argument
     return parser
 
 
-@FIXED
+@FIXED_WIDTH
 def page_text(name: str) -> str:
-    """The man page of a command."""
+    """Return the man page of a command."""
     parser = _configured(name, Parser(prog=f"{NAME} {name}"))
     notes = parser.epilog or ""
-    notes = parser.formatter_class(parser.prog)._fill_text(notes, 78, "")  # which keeps the lines of tables
+    notes = parser.formatter_class(parser.prog)._fill_text(notes, 78, "")  # preserves the line breaks of tables
     parser.epilog = None
     page = _page(parser, f"{NAME}-{name}", _summary(name).rstrip("."))
     page.add_section("notes", "=", _verbatim(notes))
     return str(page)
 
 
-@FIXED
+@FIXED_WIDTH
 def overview_text() -> str:
-    """The man page of the program: its commands, and its files."""
+    """Return the main man page, which lists the commands and files."""
     parser = Parser(prog=NAME, usage=f"{NAME} COMMAND [OPTIONS]", add_help=False)
     page = _page(parser, NAME, ABOUT)
     commands = [f".TP\n.BR {NAME}\\-{_escaped(name)} (1)\n{_escaped(_summary(name))}" for name in COMMANDS]
@@ -72,7 +72,7 @@ def overview_text() -> str:
     page.add_section(
         "files",
         "=",
-        f"Below the folder that {NAME} is installed in, such as /usr or a virtual environment:\n"
+        f"Paths are relative to the installation prefix, such as /usr or a virtual environment:\n"
         f".TP\n.I {folder}/docs\nthe manual, with all settings in settings.md\n"
         f".TP\n.I {folder}/conf/{NAME}.ini\nan INI file with every setting, its unit and its default\n"
         f".TP\n.I lib/systemd/system/{NAME}@.service\nthe systemd unit",
@@ -82,7 +82,7 @@ def overview_text() -> str:
 
 def _page(parser: argparse.ArgumentParser, name: str, about: str) -> Manpage:
     page = Manpage(parser)
-    page.prog, page.description, page.manual = name, about, "Greenworker's commands"
+    page.prog, page.description, page.manual = name, about, "Greenworker Manual"
     page.source, page.date = f"{NAME} {greenworker.__version__}", ""
     return page
 
@@ -92,18 +92,18 @@ def _verbatim(text: str) -> str:
 
 
 def _escaped(text: str) -> str:
-    """``text`` for roff: a dot or a quote at the beginning of a line would be a command."""
+    """Escape ``text`` for roff, where a leading dot or quote would start a command."""
     return re.sub(r"^([.'])", r"\\&\1", text.replace("\\", r"\e").replace("-", r"\-"), flags=re.MULTILINE)
 
 
-@FIXED
+@FIXED_WIDTH
 def completion_text(shell: str) -> str:
-    """The file that has ``shell`` complete commands, flags, and the values of those that take a few words or a file."""
+    """Return the completion script for ``shell``: commands, flags, and values that are choices or paths."""
     parser = Parser(prog=NAME)
     commands = parser.add_subparsers(metavar="COMMAND", parser_class=Parser)
     for name in COMMANDS:
         command = _configured(name, commands.add_parser(name))
-        command.description = _summary(name)  # what shells show beside its name
+        command.description = _summary(name)  # shells show this next to the name
         for action in command._actions:  # argparse has no public way to list them
             metavar = action.metavar if isinstance(action.metavar, str) else ""
             if "|" in metavar:

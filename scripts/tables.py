@@ -1,6 +1,6 @@
-"""Fills the tables in hand-written pages that are made from the code.
+"""Fills in the generated tables in handwritten pages.
 
-Such a table stands below a comment that names it: ``<!-- TABLE, made by scripts/generate -->``.
+Each table follows a comment that names it: ``<!-- TABLE, made by scripts/generate -->``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n).*?\n\n", re.DO
 
 
 def files() -> dict[str, Callable[[], str]]:
-    """The pages with such tables, and the function that gives the text of each."""
+    """Return the generator function of each page that has such a table, by path."""
     return {f"docs/{page.name}": partial(_filled, page) for page in PAGES.glob("*.md") if MARK.search(page.read_text())}
 
 
@@ -30,12 +30,12 @@ def _filled(page: Path) -> str:
 
 
 def _metrics() -> Iterator[str]:
-    yield from ("| Metric | Labels | Meaning |", "|---|---|---|")
+    yield from ("| Metric | Labels | Description |", "|---|---|---|")
     yield from (f"| `{row.name}` | {', '.join(row.labels)} | {row.help} |" for row in METRICS)
 
 
 def _steps() -> Iterator[str]:
-    yield from ("| Blueprint | Its steps, in order |", "|---|---|")
+    yield from ("| Blueprint | Steps, in order |", "|---|---|")
     yield f"| worker, started once | {_names(WORKER_STEPS)} |"
     yield f"| consumer, started with each connection | {_names(CONSUMER_STEPS)} |"
 

@@ -1,1 +1,1 @@
-"""The command line. Each command has a file with SUMMARY, configure(parser) and run(namespace)."""
+"""The command-line interface. Each command is a module in ``commands``."""

@@ -1,4 +1,4 @@
-"""How this process was started, and how to start it again: in its place, or beside it."""
+"""Records how this process was started, so that it can re-exec itself or spawn copies."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from greenworker.base.records import record
 from greenworker.service.early_signals import END_SIGNALS, hold_signals
 from greenworker.settings.early import has_place, place_descriptor
 
-REPEATED = "_GREENWORKER_REPEATED"  # set in the environment of a process that was restarted in this way
-BEGUN = "_GREENWORKER_BEGUN"  # set for all processes that one command has started, but the first
-TRIAL = "_GREENWORKER_TRIAL"  # set in that of a process that is only to find out whether a restart would succeed
+REEXEC_VARIABLE = "_GREENWORKER_REPEATED"  # set in the environment of a re-executed process
+BEGUN = "_GREENWORKER_BEGUN"  # set for every process of a command except the first
+TRIAL_VARIABLE = "_GREENWORKER_TRIAL"  # set for a process that only checks whether a restart would succeed
 
 
 @record
 class Invocation:
-    """How this process was started. Create it before the app is imported, which may change environment and folder."""
+    """How this process was started. Create it before importing the app, which may change the environment or the cwd."""
 
     command: tuple[str, ...]
     folder: str
@@ -28,40 +28,41 @@ class Invocation:
 
     @classmethod
     def of_this_process(cls) -> Invocation:
-        """Record the command line, folder and environment as they are now."""
-        return cls((sys.executable, *sys.orig_argv[1:]), _folder(), dict(os.environ))
+        """Record the current command line, working directory and environment."""
+        return cls((sys.executable, *sys.orig_argv[1:]), _working_directory(), dict(os.environ))
 
     @property
     def repeated(self) -> bool:
-        """Whether this process was started by ``repeat``."""
-        return REPEATED in self.environ
+        """Whether this process was started by ``reexec``."""
+        return REEXEC_VARIABLE in self.environ
 
     @property
     def is_trial(self) -> bool:
-        """Whether this process was started by ``try_out``."""
-        return TRIAL in self.environ
+        """Whether this process was started by ``spawn_trial``."""
+        return TRIAL_VARIABLE in self.environ
 
     def try_out(self) -> subprocess.Popen[str]:
-        """Start a process like this one, for which ``is_trial`` is True. What it finds is on its standard error.
+        """Spawn a copy of this process with ``is_trial`` set. It reports errors on its stderr.
 
-        Raises OSError.
+        Raise OSError if it cannot be started.
         """
         return subprocess.Popen(
             self.command,
             cwd=self.folder,
-            env={**self.environ, TRIAL: "yes"},
+            env={**self.environ, TRIAL_VARIABLE: "yes"},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            pass_fds=[place_descriptor(self.environ)] if has_place(self.environ) else (),  # else it were a supervisor
+            # Without the descriptor, the trial would act as a supervisor
+            pass_fds=[place_descriptor(self.environ)] if has_place(self.environ) else (),
             text=True,
             errors="replace",
         )
 
     def start_another(self, environ: Mapping[str, str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-        """Start a process like this one, in a session of its own, with ``environ`` added to its environment.
+        """Spawn a copy of this process in a new session, with ``environ`` added to its environment.
 
-        It inherits the ``descriptors``. Raises OSError.
+        It inherits ``descriptors``. Raise OSError if it cannot be started.
         """
         return subprocess.Popen(
             self.command,
@@ -73,33 +74,33 @@ class Invocation:
         )
 
     def repeat(self, environ: Mapping[str, str]) -> None:
-        """Replace this process by a new one, with ``environ`` added to its environment. Its threads end, and its open
-        files are closed.
+        """Replace this process with a fresh copy, with ``environ`` added to its environment.
 
-        Returns only if a signal has asked this process to end meanwhile, of which the new process would not know.
+        All threads are terminated and open files are closed. Return only if a termination signal arrived in the
+        meantime, which the new process would miss.
         """
-        ends: list[int] = []
+        received: list[int] = []
         for signum in END_SIGNALS:
-            signal.signal(signum, lambda signum, frame: ends.append(signum))
-        atexit._run_exitfuncs()  # exec does not call them, and they may have to end child processes or write buffers
+            signal.signal(signum, lambda signum, frame: received.append(signum))
+        atexit._run_exitfuncs()  # exec skips them, but they may have to stop child processes or flush buffers
         sys.stdout.flush()
         sys.stderr.flush()
         for signum in END_SIGNALS:
             signal.signal(signum, signal.SIG_DFL)
-        if ends:
+        if received:
             return
         os.chdir(self.folder)
         hold_signals()
-        os.execve(self.command[0], self.command, {**self.environ, **environ, REPEATED: "yes"})
+        os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
 
 
-def _folder() -> str:
-    """The current folder, by the name that the caller's shell had for it.
+def _working_directory() -> str:
+    """Return the working directory as the caller's shell named it, without resolving symlinks.
 
-    A symbolic link such as ``current`` may lead to the folder of a newer release when the process is restarted.
+    A symlink such as ``current`` may point to a newer release by the time the process restarts.
     """
-    folder, name = os.getcwd(), os.environ.get("PWD", "")  # noqa: PTH109 - for chdir
+    cwd, name = os.getcwd(), os.environ.get("PWD", "")  # noqa: PTH109 - for chdir
     try:
-        return name if os.path.isabs(name) and os.path.samefile(name, folder) else folder  # noqa: PTH117, PTH121
+        return name if os.path.isabs(name) and os.path.samefile(name, cwd) else cwd  # noqa: PTH117, PTH121
     except OSError:
-        return folder
+        return cwd

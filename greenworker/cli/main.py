@@ -1,4 +1,4 @@
-"""Finds the command's file, parses its arguments, runs it, and turns every error into one message and an exit code."""
+"""Finds the command's module, parses its arguments, runs it, and turns errors into a message and an exit code."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ COMMANDS = {
 
 
 class Parser(argparse.ArgumentParser):
-    """Exits with 64 (EX_USAGE) for a wrong command line, where argparse exits with 2."""
+    """A parser that exits with 64 (EX_USAGE) on a usage error, instead of argparse's 2."""
 
     def print_help(self, file: Any = None) -> None:
-        print(self.format_help(), end="", file=file, flush=True)  # argparse's own method ignores errors of the disk
+        print(self.format_help(), end="", file=file, flush=True)  # argparse's own method ignores write errors
 
     def error(self, message: str) -> NoReturn:
         tell(f"{self.format_usage()}{self.prog}: {message}")
@@ -47,7 +47,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def run(arguments: Sequence[str], audit: Audit | None = None) -> int:
-    """Run ``greenworker ARGUMENTS``; returns the exit code. ``audit``: the worker's findings from patching."""
+    """Run ``greenworker ARGUMENTS`` and return the exit code. ``audit`` is the worker's report from monkey-patching."""
     return written(lambda: _run(command_first(arguments), audit))
 
 
@@ -61,16 +61,16 @@ def _run(arguments: Sequence[str], audit: Audit | None) -> int:
     if name in {"", "-h", "--help", "help"}:
         print(overview())
         return EXIT_OK if name else EXIT_USAGE
-    tell(f"greenworker: {_no_command(name)}")
+    tell(f"greenworker: {_unknown_command(name)}")
     return EXIT_USAGE
 
 
-def _no_command(name: str) -> str:
+def _unknown_command(name: str) -> str:
     if name.startswith("-"):
-        return "the command comes first: greenworker COMMAND [OPTIONS]; only -A, -b and -C may stand before it"
-    near = difflib.get_close_matches(name, COMMANDS, 1)
-    hint = f"did you mean {near[0]!r}?" if near else f"the commands are: {', '.join(COMMANDS)}"
-    return f"there is no command {name!r}; {hint}"
+        return "the command comes first: greenworker COMMAND [OPTIONS]; only -A, -b and -C can precede it"
+    matches = difflib.get_close_matches(name, COMMANDS, 1)
+    hint = f"did you mean {matches[0]!r}?" if matches else f"the commands are: {', '.join(COMMANDS)}"
+    return f"unknown command {name!r}; {hint}"
 
 
 def _run_command(name: str, arguments: Sequence[str], audit: Audit | None) -> int:
@@ -80,7 +80,7 @@ def _run_command(name: str, arguments: Sequence[str], audit: Audit | None) -> in
     try:
         return int(command.run(namespace))
     except SettingsError as exc:
-        tell("\n".join(exc.problems))  # each begins with its own FILE:LINE
+        tell("\n".join(exc.problems))  # each starts with its own FILE:LINE
         return exc.exit_code
     except GreenworkerError as exc:
         tell(f"greenworker {name}: {exc}")
@@ -88,29 +88,29 @@ def _run_command(name: str, arguments: Sequence[str], audit: Audit | None) -> in
 
 
 def parse(name: str, command: ModuleType, arguments: Sequence[str]) -> argparse.Namespace:
-    """Parse the command's arguments. If they are wrong, print the usage and exit with 64."""
+    """Parse the command's arguments. On a usage error, print the usage and exit with 64."""
     parser = Parser(prog=f"greenworker {name}")
     command.configure(parser)
     return parse_arguments(parser, arguments)
 
 
 def overview() -> str:
-    """The list of commands, each with its summary, and where the manual is."""
-    import sysconfig  # here, since it takes a millisecond of every start
+    """Return the top-level help: the commands with their summaries, and the location of the manual."""
+    import sysconfig  # imported lazily: it would add a millisecond to every start
 
-    manual = Path(sysconfig.get_path("data"), "share", "doc", "greenworker")  # not there if nothing was installed
+    manual = Path(sysconfig.get_path("data"), "share", "doc", "greenworker")  # missing if the package is not installed
     width = max(map(len, COMMANDS)) + 2
     lines = [f"  {name:<{width}}{importlib.import_module(module).SUMMARY}" for name, module in COMMANDS.items()]
     return "\n".join(
         [
             "usage: greenworker COMMAND [OPTIONS]",
             "",
-            "A task-queue worker that runs Celery messages in green threads, thousands at once in one process.",
+            "A task-queue worker that runs Celery tasks on green threads, thousands at once in one process.",
             "",
             "commands:",
             *lines,
             "",
-            "greenworker COMMAND --help tells more about each.",
+            "Run 'greenworker COMMAND --help' for details.",
             *([f"The manual is in {manual}."] if manual.is_dir() else []),
         ]
     )

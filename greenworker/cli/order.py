@@ -1,25 +1,25 @@
-"""Puts the command before its options, for those who type them as for Celery: ``greenworker -A proj worker -l info``.
+"""Moves the command before its options, to accept Celery's order: ``greenworker -A proj worker -l info``.
 
-Imports nothing, since this runs before patching.
+This runs before monkey-patching, so it imports nothing else.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-# Celery's general options, which stand before its command, and our -C FILE
+# Celery's global options, which precede its command, and our -C FILE
 _WITH_VALUE = ("-A", "--app", "-b", "--broker", "--result-backend", "--loader", "--workdir", "-C", "--config")
-_ALONE = ("-q", "--quiet", "--no-color", "--skip-checks")
+_SWITCHES = ("-q", "--quiet", "--no-color", "--skip-checks")
 
 
 def command_first(arguments: Sequence[str]) -> list[str]:
-    """``arguments`` with the command first. Unchanged if it is there already, or if other options stand before it."""
+    """Return ``arguments`` with the command first. They are unchanged if other options precede the command."""
     index = 0
     while index < len(arguments) and arguments[index].startswith("-"):
         word = arguments[index]
         if word in _WITH_VALUE:
             index += 2
-        elif word in _ALONE or word.startswith(tuple(_joined(option) for option in _WITH_VALUE)):
+        elif word in _SWITCHES or word.startswith(tuple(_attached_prefix(option) for option in _WITH_VALUE)):
             index += 1
         else:
             return list(arguments)
@@ -28,6 +28,6 @@ def command_first(arguments: Sequence[str]) -> list[str]:
     return [arguments[index], *arguments[:index], *arguments[index + 1 :]]
 
 
-def _joined(option: str) -> str:
-    """How an option begins whose value is in the same word: -Aproj, --app=proj."""
+def _attached_prefix(option: str) -> str:
+    """Return the prefix of an option whose value is in the same word: -Aproj, --app=proj."""
     return f"{option}=" if option.startswith("--") else option

@@ -1,6 +1,6 @@
-"""What commands write besides their results: messages, warnings, questions; and what happens if they cannot write.
+"""Messages, warnings and prompts of commands, and the handling of write errors.
 
-If the reader of a pipe has closed it (``| head``), the command has still succeeded. If the disk is full, it has failed.
+A command still succeeds if the reader closes its pipe (``| head``). It fails if the disk is full.
 """
 
 from __future__ import annotations
@@ -16,48 +16,48 @@ from greenworker.errors import EXIT_OK, EXIT_OUTPUT, UsageError
 from greenworker.settings.command_line import warnings_of
 from greenworker.settings.model import Settings
 
-# The errors of a write when the disk is at fault. They can only come from a command's output, because brokers, stores
-# and state files turn theirs into errors of greenworker's own.
+# Write errors caused by the disk. They can only come from a command's output, because brokers, stores and state files
+# wrap theirs in greenworker's own exceptions.
 _DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 CONFIRMATION = "yes"
 
 
 def tell(text: str) -> None:
-    """Print to standard error. If that is not possible, ignore it, since there is no other way to tell."""
+    """Print to stderr. Write errors are ignored, because there is nowhere else to report them."""
     try:
         print(text, file=sys.stderr, flush=True)
     except OSError:
-        _abandon(sys.stderr)
+        _discard_output(sys.stderr)
 
 
 def announce(text: str) -> None:
-    """Print to standard output. If that is not possible, ignore it: the worker must go on."""
+    """Print to stdout. Write errors are ignored, because the worker must keep running."""
     try:
         print(text, flush=True)
     except OSError:
-        _abandon(sys.stdout)
+        _discard_output(sys.stdout)
 
 
 def harmless(value: Any) -> Any:
-    """``value``, made of JSON's types, with control characters made visible, except for line breaks and tabs.
+    """Return a JSON-like ``value`` with control characters escaped, except for newlines and tabs.
 
-    Everyone who can write to the broker can send such text, and a terminal would obey its control characters.
+    Anyone who can write to the broker can send such text, and a terminal would interpret the control characters.
     """
     if isinstance(value, str):
-        return value if value.isprintable() else "".join(map(_visible, value))
+        return value if value.isprintable() else "".join(map(_escape, value))
     if isinstance(value, dict):
         return {harmless(name): harmless(item) for name, item in value.items()}
     return [harmless(item) for item in value] if isinstance(value, (list, tuple)) else value
 
 
-def _visible(character: str) -> str:
+def _escape(character: str) -> str:
     return character if character.isprintable() or character in "\n\t" else repr(character)[1:-1]
 
 
 def written(command: Callable[[], int]) -> int:
-    """Run ``command`` and write everything that it prints; returns its exit code, or EXIT_OUTPUT if that fails.
+    """Run ``command`` and flush its output. Return its exit code, or EXIT_OUTPUT if writing fails.
 
-    What the terminal's encoding does not have is escaped, as on standard error.
+    Characters that the terminal's encoding lacks are escaped, as on stderr.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -66,37 +66,37 @@ def written(command: Callable[[], int]) -> int:
         sys.stdout.flush()
         return code
     except BrokenPipeError:
-        _abandon(sys.stdout)
+        _discard_output(sys.stdout)
         return EXIT_OK
     except OSError as exc:
         if exc.errno not in _DISK_ERRORS:
             raise
-        _abandon(sys.stdout)
-        tell(f"greenworker: the output could not be written: {exc.strerror}")
+        _discard_output(sys.stdout)
+        tell(f"greenworker: cannot write the output: {exc.strerror}")
         return EXIT_OUTPUT
 
 
-def _abandon(stream: TextIO) -> None:
-    """Send the rest of the stream's output to /dev/null. Otherwise Python would try to write it again at exit."""
+def _discard_output(stream: TextIO) -> None:
+    """Redirect the stream to /dev/null. Otherwise Python would try to flush it again at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 def warn(command: str, text: str) -> None:
-    """Print a warning of ``greenworker COMMAND``."""
+    """Print a warning from ``greenworker COMMAND``."""
     tell(f"greenworker {command}: warning: {text}")
 
 
 def warn_of_settings(command: str, settings: Settings) -> None:
-    """Warn of secrets that were given on the command line, and of parts of URLs without effect."""
+    """Warn about secrets on the command line and about settings that have no effect."""
     for text in warnings_of(settings):
         warn(command, text)
 
 
 def may_delete(what: str) -> bool:
-    """Ask on the terminal whether to delete ``what``. Raises UsageError if there is no terminal."""
+    """Ask on the terminal whether to delete ``what``. Raise UsageError if there is no terminal."""
     if not sys.stdin.isatty():
-        raise UsageError(f"this would delete {what}, and no terminal is there to ask: add --force")
-    print(f"Delete {what}. Type {CONFIRMATION} to go on: ", end="", flush=True)
+        raise UsageError(f"this would delete {what}, but there is no terminal to confirm on: add --force")
+    print(f"Delete {what}. Type {CONFIRMATION} to continue: ", end="", flush=True)
     if sys.stdin.readline().strip().lower() == CONFIRMATION:
         return True
     print("Nothing was deleted.")

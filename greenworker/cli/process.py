@@ -1,4 +1,4 @@
-"""The worker's process: the folder, user, rights, pid file and log file that flags ask for."""
+"""Process setup from flags: working directory, user, umask, pid file and log file."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from greenworker.errors import UsageError
 
 
 def prepare(namespace: argparse.Namespace) -> None:
-    """Change folder, rights and user. Call it when all settings are read, since their files may be root's alone.
+    """Apply the working directory, umask and user, or raise UsageError.
 
-    Raises UsageError.
+    Call this after reading the settings, because their files may be readable only by root.
     """
     if namespace.skip_checks:
         os.environ["CELERY_SKIP_CHECKS"] = "true"
@@ -31,9 +31,9 @@ def prepare(namespace: argparse.Namespace) -> None:
         try:
             os.chdir(namespace.workdir)
         except OSError as exc:
-            raise UsageError(f"--workdir: expected a folder, got {namespace.workdir!r}: {exc.strerror}") from None
+            raise UsageError(f"--workdir: expected a directory, got {namespace.workdir!r}: {exc.strerror}") from None
     if namespace.uid is not None or namespace.gid is not None:
-        _become(namespace.uid, namespace.gid)
+        _switch_user(namespace.uid, namespace.gid)
 
 
 def _octal(text: str) -> int:
@@ -42,8 +42,8 @@ def _octal(text: str) -> int:
     return int(text, 8)
 
 
-def _become(user: str | None, group: str | None) -> None:
-    """Give up root's rights for those of ``user`` and ``group``, by default the user's own."""
+def _switch_user(user: str | None, group: str | None) -> None:
+    """Drop root privileges and switch to ``user`` and ``group``, which defaults to the user's primary group."""
     account = _account(user) if user is not None else None
     gid = _group_id(group) if group is not None else account.pw_gid if account is not None else os.getgid()
     uid = account.pw_uid if account is not None else os.getuid()
@@ -52,31 +52,31 @@ def _become(user: str | None, group: str | None) -> None:
     try:
         if account is not None:
             os.initgroups(account.pw_name, gid)
-        os.setgid(gid)  # first, as another user may not do it
+        os.setgid(gid)  # first, because setuid drops the privilege to do so
         os.setuid(uid)
     except PermissionError:
-        raise UsageError("--uid, --gid: only root may become another user; leave them out, or start as root") from None
+        raise UsageError("--uid, --gid: only root can switch users; remove these flags, or start as root") from None
 
 
 def _account(user: str) -> pwd.struct_passwd:
     try:
         return pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)
     except KeyError:
-        raise UsageError(f"--uid: expected a user of this machine, by name or number, got {user!r}") from None
+        raise UsageError(f"--uid: expected the name or id of an existing user, got {user!r}") from None
 
 
 def _group_id(group: str) -> int:
     try:
         return (grp.getgrgid(int(group)) if group.isdecimal() else grp.getgrnam(group)).gr_gid
     except KeyError:
-        raise UsageError(f"--gid: expected a group of this machine, by name or number, got {group!r}") from None
+        raise UsageError(f"--gid: expected the name or id of an existing group, got {group!r}") from None
 
 
 def node_path(template: str, hostname: str) -> str:
-    """``template`` with a node's name filled in, as Celery does.
+    """Expand the node name placeholders in ``template``, as Celery does.
 
-    %n is the name up to the @, %h what follows, %d its domain, %p all of it. %i and %I number Celery's processes: there
-    is only the first.
+    %n is the name up to the @, %h the rest, %d its domain and %p the full name. %i and %I are Celery's process index,
+    which is always that of the main process here.
     """
     name, _, host = hostname.partition("@")
     parts = {"n": name, "h": host, "d": host.partition(".")[2], "p": hostname, "i": "0", "I": "", "%": "%"}
@@ -85,7 +85,7 @@ def node_path(template: str, hostname: str) -> str:
 
 @contextlib.contextmanager
 def pid_file(name: str | None) -> Iterator[None]:
-    """Keep this process's id in the file ``name`` for the length of the block. Raises UsageError if another has it."""
+    """Hold the pid file ``name`` for the duration of the block. Raise UsageError if a running process holds it."""
     if name is None:
         yield
         return
@@ -95,8 +95,8 @@ def pid_file(name: str | None) -> Iterator[None]:
         other = path.read_text().strip() if path.exists() else ""
         if other.isdecimal() and int(other) != os.getpid() and _is_running(int(other)):
             raise UsageError(
-                f"--pidfile: process {other}, which {path} names, is running: end it, name another file, or delete "
-                "this one if that process is no worker"
+                f"--pidfile: process {other} from {path} is still running: stop it, use another file, or delete "
+                "the file if that process is not a worker"
             )
         path.write_text(own)
     except OSError as exc:
@@ -104,7 +104,7 @@ def pid_file(name: str | None) -> Iterator[None]:
     try:
         yield
     finally:
-        with contextlib.suppress(OSError):  # deleted, or the folder is gone: either way there is nothing to delete
+        with contextlib.suppress(OSError):  # the file or its directory is already gone
             if path.read_text() == own:
                 path.unlink()
 
@@ -114,19 +114,19 @@ def _is_running(pid: int) -> bool:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    except PermissionError:  # another user's
+    except PermissionError:  # it belongs to another user
         return True
     return True
 
 
 class LogFile:
-    """A text stream to the end of a file. If the file is moved away, as logrotate does, a new one is made.
+    """A text stream that appends to a file, and reopens it if it is moved away, as by logrotate.
 
-    Written to by one handler of ``logging``, which has a lock for it.
+    Not thread-safe: its only writer is a ``logging`` handler, which holds a lock.
     """
 
     def __init__(self, name: str) -> None:
-        """Raises UsageError if the file cannot be opened."""
+        """Open the file, or raise UsageError."""
         self._path = Path(name)
         try:
             self._file = self._open()
@@ -137,13 +137,13 @@ class LogFile:
         return self._path.open("a", encoding="utf-8", errors="backslashreplace")
 
     def write(self, text: str) -> int:
-        """Write a line. Raises OSError, which logging reports on standard error."""
-        if not self._is_in_place():
+        """Write a line. ``logging`` reports any OSError on stderr."""
+        if not self._is_current_file():
             moved, self._file = self._file, self._open()
             moved.close()
         return self._file.write(text)
 
-    def _is_in_place(self) -> bool:
+    def _is_current_file(self) -> bool:
         try:
             return os.path.samestat(self._path.stat(), os.fstat(self._file.fileno()))
         except FileNotFoundError:
@@ -160,5 +160,5 @@ class LogFile:
 
 
 def log_stream(name: str | None) -> LogFile | TextIO:
-    """Where the log goes."""
+    """Return the stream to log to: the file ``name``, or stderr."""
     return sys.stderr if name is None else LogFile(name)

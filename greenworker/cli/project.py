@@ -1,6 +1,6 @@
-"""The app that a command uses: the one that ``-A`` names, or one that only has the settings, to talk to running nodes.
+"""Loads the app for a command: the one named by ``-A``, or a bare App with only the settings, to talk to running nodes.
 
-If it is a Celery project, this also tells what becomes of its settings.
+For a Celery project, this also reports how its settings are mapped.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from greenworker.settings.command_line import BROKER_SETTINGS, config_files, set
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings
 
-# The settings of commands that talk to running nodes
+# The settings listed in the help of commands that talk to running nodes
 SHOWN = ("worker.app", "broker.accept", *BROKER_SETTINGS)
 
 
 def load_project(name: str) -> App:
-    """Load an App, or make the App that stands for a Celery app. Raises AppError."""
-    return load_app(name, _serve)
+    """Load an App, or wrap a Celery app in one. Raise AppError on failure."""
+    return load_app(name, _wrap_celery)
 
 
-def _serve(celery: Any, name: str) -> App:
-    from greenworker.bridge.app import CeleryApp  # here, since it imports Celery
+def _wrap_celery(celery: Any, name: str) -> App:
+    from greenworker.bridge.app import CeleryApp  # imported lazily: it imports Celery
 
     return CeleryApp(celery, name)
 
 
 def import_project(settings: Settings, namespace: argparse.Namespace) -> App:
-    """The app of ``[worker] app``, for ``--import``, with the settings of a worker.
+    """Import the app in ``[worker] app`` for ``--import``, and give it a worker's settings.
 
-    Raises SettingsError if none is named, or the app's code has mistakes, and AppError.
+    Raise SettingsError if no app is named or its code sets invalid values, and AppError if it cannot be loaded.
     """
     if settings.worker.app is None:
         raise SettingsError(["--import: expected the name of an app, such as -A shop.tasks:app, got none"])
@@ -46,72 +46,72 @@ def import_project(settings: Settings, namespace: argparse.Namespace) -> App:
 
 
 def ini_of_project(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
-    """What an INI file can say of the app's settings (those with an origin), and remarks on the others."""
+    """Return the app's settings that an INI file can express (those with an origin), and remarks on the others."""
     if _celery(app) is None:
         return app.settings, ()
-    from greenworker.bridge.config import ini  # as above
+    from greenworker.bridge.config import ini  # imports Celery
 
     return ini.for_ini(cast(Any, app))
 
 
 def own_tasks(app: App) -> int:
-    """How many tasks it has, without those that Celery brings along."""
+    """Return the number of tasks in the app, excluding Celery's built-in ones."""
     return sum(not name.startswith("celery.") for name in app.tasks)
 
 
 def start_notes(app: App, settings: Settings) -> Iterable[str]:
-    """What an operator should know at the start of a worker; nothing for an App of greenworker's own."""
+    """Return the startup warnings for a Celery project. A native App has none."""
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge.config import report as setting_report  # as above
+    from greenworker.bridge.config import report as setting_report  # imports Celery
 
     return setting_report.start_notes(settings, celery)
 
 
 def project_lines(app: App, settings: Settings) -> Iterable[str]:
-    """What becomes of each setting of a Celery project; nothing for an App of greenworker's own."""
+    """Return lines that explain how each setting of a Celery project is mapped. A native App has none."""
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge.config import report as setting_report  # as above
+    from greenworker.bridge.config import report as setting_report  # imports Celery
 
     return setting_report.project_lines(settings, celery)
 
 
 def project_steps(app: App) -> Mapping[str, Iterable[Any]]:
-    """The boot steps of a Celery project, by the blueprint; nothing for an App of greenworker's own, which has its."""
+    """Return a Celery project's boot steps by blueprint. A native App declares its steps in the settings."""
     celery = _celery(app)
     if celery is None:
         return {}
-    from greenworker.bridge import extensions  # as above
+    from greenworker.bridge import extensions  # imports Celery
 
     return {name: extensions.project_steps(steps, lambda parent: parent) for name, steps in celery.steps.items()}
 
 
 def _celery(app: App) -> Any:
-    """The project's ``celery.Celery``, which only the App that stands for it has."""
+    """Return the ``celery.Celery`` that ``app`` wraps, or None for a native App."""
     return getattr(app, "celery", None)
 
 
 def missed_file(app: App, namespace: argparse.Namespace) -> str | None:
-    """The INI file that the app's code names (``App(config=...)``), if whoever typed the command has named none."""
+    """Return the INI file that the app's code names (``App(config=...)``), unless the user specified one."""
     if app.config_file is None or config_files(namespace) or os.environ.get(CONFIG_VARIABLE):
         return None
     return str(app.config_file.absolute())
 
 
 def with_missed_file(settings: Settings, app: App, namespace: argparse.Namespace) -> Settings:
-    """``settings`` as they are with the file that the app's code names. Raises SettingsError."""
+    """Return ``settings``, reloaded with the app's own INI file if that applies. Raise SettingsError if invalid."""
     file = missed_file(app, namespace)
     return settings if file is None else settings_from(namespace, {**os.environ, CONFIG_VARIABLE: file})
 
 
 def client_app(command: str, namespace: argparse.Namespace) -> App:
-    """An App with the settings of ``greenworker COMMAND``.
+    """Return an App with the settings of ``greenworker COMMAND``.
 
-    The user's app is imported only if no setting names the broker, because its code may do so. Raises SettingsError,
-    and AppError if an app given by ``-A`` cannot be imported.
+    The user's app is imported only if no setting specifies the broker, because its code may do so. Raise SettingsError
+    for invalid settings, and AppError if an app given with ``-A`` cannot be imported.
     """
     settings = settings_from(namespace)
     warn_of_settings(command, settings)
@@ -123,6 +123,6 @@ def client_app(command: str, namespace: argparse.Namespace) -> App:
         except AppError as exc:
             if settings.origin("worker", "app").kind == "override":
                 raise
-            warn(command, f"{exc}\nA broker that the app names is not known, so the embedded one is asked.")
+            warn(command, f"{exc}\nCannot determine the app's broker, so the embedded broker is used.")
     app.use_settings(settings)
     return app

@@ -1,4 +1,4 @@
-"""The code that ``greenworker inspect`` and ``control`` share: sends a command to nodes and prints their answers."""
+"""Shared code of ``greenworker inspect`` and ``control``: sends a command to nodes and prints their replies."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ from greenworker.settings.command_line import WORDS, add_arguments
 
 EXIT_CODES = """\
 exit codes:
-   0  every node that was asked answered, and none with an error; one that does
-      not know the command (Celery's lack some) counts only where -d names it
-  64  wrong command line
-  69  no node answered that knows the command, or not all that -d names; or the
-      broker is unusable
-  70  a node answered with an error
+   0  every node replied without an error; a node that lacks the command (as
+      Celery nodes may) only counts as a failure if -d names it
+  64  usage error
+  69  no node that supports the command replied, a node named with -d did not
+      reply, or the broker is unavailable
+  70  a node replied with an error
   74  the output could not be written
-  78  wrong settings
+  78  invalid settings
 """
 
-OWN_FLAG = "--custom"
+CUSTOM_FLAG = "--custom"
 _HELP_COLUMN = 24
 _HELP_WIDTH = 78
 
 
 def add_reach(parser: argparse.ArgumentParser) -> None:
-    """Add the flags that say which nodes are asked, for how long, and how answers are printed."""
+    """Add the flags that select the nodes, the timeout and the output format."""
     parser.add_argument(
-        "-d", "--destination", metavar="NODE,...", type=_nodes, help="ask these nodes alone, and wait for no others"
+        "-d", "--destination", metavar="NODE,...", type=_nodes, help="send only to these nodes, and wait only for them"
     )
     parser.add_argument(
         "--timeout",
         metavar="TIME",
         type=duration,
-        help=f"how long to wait for answers (default: {units.format_duration(DEFAULT_TIMEOUT)})",
+        help=f"how long to wait for replies (default: {units.format_duration(DEFAULT_TIMEOUT)})",
     )
-    parser.add_argument("--json", action="store_true", help="print one JSON object: node name to answer")
+    parser.add_argument("--json", action="store_true", help="print one JSON object that maps node names to replies")
 
 
 def configure(parser: argparse.ArgumentParser, group: Group, description: str, examples: str) -> None:
@@ -61,16 +61,16 @@ def configure(parser: argparse.ArgumentParser, group: Group, description: str, e
     parser.add_argument(WORDS, metavar="COMMAND [ARG ...]", nargs="*", help="see the list below")
     add_reach(parser)
     parser.add_argument(
-        OWN_FLAG,
+        CUSTOM_FLAG,
         action="store_true",
-        help="COMMAND is one that your nodes have of their own; its arguments are NAME=VALUE, each value JSON or text",
+        help="COMMAND is a custom command of your nodes; pass its arguments as NAME=VALUE, with JSON or text values",
     )
     add_arguments(parser, shown=SHOWN)
 
 
 def command_list(group: Group) -> str:
-    """The group's commands for ``--help``, each with its arguments and what it does."""
-    lines = [f"{group} commands, with their arguments in order or as NAME=VALUE:"]
+    """Return the group's commands for ``--help``, each with its arguments and description."""
+    lines = [f"{group} commands (pass arguments by position or as NAME=VALUE):"]
     for command in CURRENT.values():
         if command.group == group and not command.internal:
             lines += _help_lines(command)
@@ -88,12 +88,12 @@ def _help_lines(command: NodeCommand) -> Iterator[str]:
 
 
 def run(namespace: argparse.Namespace, group: Group) -> int:
-    """Send the command and print the answers; returns the exit code. Raises GreenworkerError."""
+    """Send the command, print the replies and return the exit code."""
     if not namespace.words:
         raise UsageError(f"expected a command, such as: greenworker {group} {_example(group)}; see --help")
     name, *words = namespace.words
     if namespace.custom:
-        command, arguments = NodeCommand(name, group, _on_the_node), own_arguments(words)
+        command, arguments = NodeCommand(name, group, _custom_placeholder), own_arguments(words)
     else:
         command = find_command(group, name)
         arguments = arguments_of(command, words)
@@ -102,53 +102,56 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
     with app.control.connected() as control:
         nodes = namespace.destination
         if nodes is None and command.timeout > DEFAULT_TIMEOUT:
-            # Find out first which nodes there are, which is quick. Otherwise we would have to wait for the whole
-            # timeout, in case there are more nodes than have answered.
-            told_within = DEFAULT_TIMEOUT if namespace.timeout is None else timeout
-            nodes = list(by_node(control.ping(timeout=told_within)))
-            timeout = timeout if nodes else told_within
-        answers = {} if nodes == [] else _ask(control, command, arguments, nodes, timeout)
+            # Discover the nodes with a quick ping first. Otherwise we would have to wait out the whole timeout in case
+            # more nodes reply.
+            ping_timeout = DEFAULT_TIMEOUT if namespace.timeout is None else timeout
+            nodes = list(by_node(control.ping(timeout=ping_timeout)))
+            timeout = timeout if nodes else ping_timeout
+        answers = {} if nodes == [] else _send(control, command, arguments, nodes, timeout)
     if namespace.json:
         print_json(answers)
     elif answers:
-        show_answers(make_console(), name, answers)
+        show_answers(make_console(), name, answers if command.answered else dict.fromkeys(answers, "sent"))
     code = exit_code(group, name, answers, namespace.destination, timeout)
     if not (answers or namespace.destination) and revoked_by(name, arguments) is not None:
-        warn(group, "the broker keeps it all the same: greenworker's nodes that start later do not run these tasks")
+        warn(
+            group, "the revocation is stored on the broker anyway: greenworker nodes that start later skip these tasks"
+        )
     return code
 
 
-def _ask(
+def _send(
     control: Control, command: NodeCommand, arguments: Mapping[str, Any], nodes: Sequence[str] | None, timeout: float
 ) -> dict[str, Any]:
-    """The answers by node. For a command that nodes do not answer: the nodes that answered a ping and were sent it."""
+    """Return the replies by node. If the command has no reply, return a placeholder for each node it was sent to."""
     if command.answered:
         return by_node(control.broadcast(command.name, arguments, nodes, reply=True, timeout=timeout) or [])
-    there = by_node(control.ping(nodes, timeout))
-    if there:
-        control.broadcast(command.name, arguments, list(there))
-    return {node: {"ok": "told"} for node in there}
+    alive = by_node(control.ping(nodes, timeout))
+    if alive:
+        control.broadcast(command.name, arguments, list(alive))
+    return {node: {"ok": "told"} for node in alive}
 
 
 def exit_code(command: str, asked: str, answers: Mapping[str, Any], nodes: Sequence[str] | None, timeout: float) -> int:
-    """The exit code of ``greenworker COMMAND``. Also prints which nodes did not answer, on standard error."""
+    """Return the exit code of ``greenworker COMMAND``, and report on stderr which nodes did not reply."""
     missing = [node for node in nodes or () if node not in answers]
     if missing or not answers:
         who = ", ".join(missing) or "any node"
         tell(
-            f"greenworker {command}: no answer from {who} within {units.format_duration(timeout)}: "
-            "are workers running, on this broker, and not too busy to answer (--timeout)?"
+            f"greenworker {command}: no reply from {who} within {units.format_duration(timeout)}. "
+            "Check that workers are running on this broker, or raise --timeout if they are busy."
         )
-    unable = [node for node, answer in answers.items() if is_unknown(asked, answer)]
-    if unable:
-        tell(f"greenworker {command}: there is no command {asked!r} on {', '.join(unable)}; Celery's nodes lack some")
-    if any(error_of(answer) for node, answer in answers.items() if node not in unable):
+    unsupported = [node for node, answer in answers.items() if is_unknown(asked, answer)]
+    if unsupported:
+        nodes_text = ", ".join(unsupported)
+        tell(f"greenworker {command}: {asked!r} is not supported by {nodes_text}; Celery nodes lack some commands")
+    if any(error_of(answer) for node, answer in answers.items() if node not in unsupported):
         return EXIT_SOFTWARE
-    return EXIT_UNAVAILABLE if missing or len(unable) == len(answers) or (nodes and unable) else EXIT_OK
+    return EXIT_UNAVAILABLE if missing or len(unsupported) == len(answers) or (nodes and unsupported) else EXIT_OK
 
 
 def print_json(answers: Mapping[str, Any]) -> None:
-    """Print the answers as one JSON object, on one line."""
+    """Print the replies as one JSON object on one line."""
     print(json.dumps(answers, ensure_ascii=False, sort_keys=True, default=str))
 
 
@@ -159,72 +162,72 @@ def _example(group: Group) -> str:
 def _nodes(text: str) -> list[str]:
     nodes = [name for name in text.split(",") if name]
     if not nodes or any("@" not in name for name in nodes):
-        raise argparse.ArgumentTypeError(
-            f"expected names of nodes separated by commas, such as worker@host, got {text!r}"
-        )
+        raise argparse.ArgumentTypeError(f"expected node names separated by commas, such as worker@host, got {text!r}")
     return nodes
 
 
-def _on_the_node(node: Any) -> None:
-    """Stands for the function of a command that only some nodes have."""
+def _custom_placeholder(node: Any) -> None:
+    """Stand in for the function of a custom command, which exists only on the nodes."""
 
 
-# --- words ------------------------------------------------------------------------------------------------------------
+# --- argument parsing
+# ---------------------------------------------------------------------------------------------------
 
 
 def find_command(group: Group, name: str) -> NodeCommand:
-    """The command ``name`` of ``group``. Raises UsageError, whose text suggests what may have been meant."""
+    """Return the command ``name`` of ``group``, or raise UsageError with a suggestion."""
     command = CURRENT.get(name)
     if command is not None and command.group == group:
         return command
     if command is not None:
-        raise UsageError(f"{name!r} is a command of: greenworker {command.group} {command.usage}")
+        raise UsageError(f"{name!r} belongs to another group; use: greenworker {command.group} {command.usage}")
     if name in COMMANDS:
-        raise UsageError(f"{name!r} is no command of nodes, but one of its own: greenworker {name} --help")
+        raise UsageError(f"{name!r} is a top-level command, not a remote one; see: greenworker {name} --help")
     names = [command.name for command in CURRENT.values() if command.group == group and not command.internal]
-    near = difflib.get_close_matches(name, names, 1)
-    hint = f"did you mean {near[0]!r}?" if near else f"the commands are: {', '.join(names)}."
-    raise UsageError(
-        f"there is no command {name!r}; {hint} A command that your nodes have of their own is called with {OWN_FLAG}"
-    )
+    matches = difflib.get_close_matches(name, names, 1)
+    hint = f"did you mean {matches[0]!r}?" if matches else f"the commands are: {', '.join(names)}."
+    raise UsageError(f"unknown command {name!r}; {hint} To call a custom command of your nodes, add {CUSTOM_FLAG}")
 
 
 def arguments_of(command: NodeCommand, words: Sequence[str]) -> dict[str, Any]:
-    """The arguments to send, by name. Each word is NAME=VALUE, or the next argument in order. Raises UsageError."""
+    """Return the arguments to send, by name. Each word is NAME=VALUE or the next positional argument.
+
+    Raise UsageError if they do not match the command.
+    """
     single = {name: argument for name, argument in command.arguments.items() if not argument.gather}
     values: dict[str, Any] = {}
-    left: list[str] = []
+    remaining: list[str] = []
     for word in words:
         name, equals, text = word.partition("=")
         if not equals or name not in single:
-            left.append(word)
+            remaining.append(word)
         elif name in values:
-            raise _wrong(command, f"{name} is given twice")
+            raise _usage_error(command, f"{name} is given twice")
         else:
             values[name] = _value(command, name, text)
     for name, argument in command.arguments.items():
         if name in values:
             continue
-        taken = left if argument.gather else left[:1]
-        left = left[len(taken) :]
+        taken = remaining if argument.gather else remaining[:1]
+        remaining = remaining[len(taken) :]
         if taken:
             found = [_value(command, name, text) for text in taken]
             values[name] = argument.gather(found) if argument.gather else found[0]
         elif argument.required:
-            raise _wrong(command, f"expected {argument.kind.metavar}: {argument.help}")
+            raise _usage_error(command, f"expected {argument.kind.metavar}: {argument.help}")
         elif argument.default is not None:
             values[name] = argument.default
-    if left:
-        raise _wrong(command, f"there is no argument for {' '.join(left)!r}")
+    if remaining:
+        raise _usage_error(command, f"unexpected argument {' '.join(remaining)!r}")
     return values
 
 
 def own_arguments(words: Sequence[str]) -> dict[str, Any]:
-    """The arguments of a user's own command, by name. Words are NAME=VALUE, with JSON or text. Raises UsageError."""
+    """Return a custom command's arguments from NAME=VALUE words with JSON or text values, or raise UsageError."""
     pairs = [word.partition("=") for word in words]
     for word, (name, equals, _) in zip(words, pairs, strict=True):
         if not equals or not name.isidentifier():
-            raise UsageError(f"expected NAME=VALUE for an argument of a command of your own, got {word!r}")
+            raise UsageError(f"expected NAME=VALUE as an argument of a custom command, got {word!r}")
     return {name: json_or_text(text) for name, _, text in pairs}
 
 
@@ -232,8 +235,8 @@ def _value(command: NodeCommand, name: str, text: str) -> Any:
     try:
         return command.arguments[name].kind.parse(text)
     except ValueError as exc:
-        raise _wrong(command, f"{name}: expected {exc}, got {text!r}") from None
+        raise _usage_error(command, f"{name}: expected {exc}, got {text!r}") from None
 
 
-def _wrong(command: NodeCommand, what: str) -> UsageError:
-    return UsageError(f"{what}\nusage: greenworker {command.group} {command.usage}")
+def _usage_error(command: NodeCommand, problem: str) -> UsageError:
+    return UsageError(f"{problem}\nusage: greenworker {command.group} {command.usage}")

@@ -1,8 +1,7 @@
-"""Prints the answers of nodes to a remote-control command: as one table if all are short, else node by node.
+"""Prints the replies to a remote-control command: in one table if all are short, otherwise node by node.
 
-The format of an answer depends only on the answer and not on the command, so that commands of the users' own look well,
-too. There are formats for tasks and queues as Celery describes them, records with the same fields, lists, names with
-values, and text.
+The layout depends on the shape of the reply, not on the command, so that custom commands look good too. There are
+layouts for Celery-style tasks and queues, uniform records, lists, mappings and text.
 """
 
 from __future__ import annotations
@@ -24,43 +23,43 @@ from greenworker.app.remote.commands import NO_COMMAND
 from greenworker.cli.output import harmless
 
 PIPED_WIDTH = 160  # columns if the output is not a terminal
-LONGEST_LINE = 100  # characters that an answer may have in the table of all nodes
-ARGUMENTS_FROM_WIDTH = 100  # columns a terminal must have for tasks to be shown with their arguments
-LONGEST_ARGUMENTS = 100
-MOST_FOLDING = 1.2  # a table whose cells need more than so many times the terminal's width is split up
-WHOLE = frozenset({"id", "age"})  # fields that are never wrapped
-DIGITS = 4  # decimals of a number; the rest is noise, as in the CPU times that a node measures
+MAX_LINE_CHARS = 100  # longest reply that fits in the table of all nodes
+MIN_WIDTH_FOR_ARGUMENTS = 100  # minimum terminal width for showing task arguments
+MAX_ARGUMENTS_CHARS = 100
+MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
+NO_WRAP_FIELDS = frozenset({"id", "age"})  # fields that are never wrapped
+DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
 
 class Output(Console):
-    """A console that raises BrokenPipeError, which output.py handles. rich itself would exit with 1."""
+    """A console that raises BrokenPipeError for output.py to handle, where rich would exit with 1."""
 
     def on_broken_pipe(self) -> None:
         raise BrokenPipeError
 
 
 def make_console() -> Output:
-    """A console that prints text as it is: rich does not look for markup or emoji in it."""
+    """Return a console that prints text verbatim, without markup, emoji or highlighting."""
     width = None if sys.stdout.isatty() or "COLUMNS" in os.environ else PIPED_WIDTH
     return Output(width=width, markup=False, emoji=False, highlight=False)
 
 
-def error_of(answer: Any) -> str | None:
-    """The error in a node's answer; None if the answer is not an error."""
-    return str(answer["error"]) if isinstance(answer, Mapping) and set(answer) == {"error"} else None
+def error_of(reply: Any) -> str | None:
+    """Return the error message in a node's reply, or None if the reply is not an error."""
+    return str(reply["error"]) if isinstance(reply, Mapping) and set(reply) == {"error"} else None
 
 
-def is_unknown(command: str, answer: Any) -> bool:
-    """Whether the node, one of Celery's or greenworker's, has answered that it does not know ``command``."""
-    return error_of(answer) in {f"KeyError({command!r})", NO_COMMAND.format(command)}
+def is_unknown(command: str, reply: Any) -> bool:
+    """Return whether the reply of a Celery or greenworker node says that it does not know ``command``."""
+    return error_of(reply) in {f"KeyError({command!r})", NO_COMMAND.format(command)}
 
 
-def show_answers(console: Console, command: str, answers: Mapping[str, Any]) -> None:
-    """Print the answers, by node."""
-    answers = harmless(answers)
-    lines = {node: _line(command, answer) for node, answer in sorted(answers.items())}
+def show_answers(console: Console, command: str, replies: Mapping[str, Any]) -> None:
+    """Print the replies by node."""
+    replies = harmless(replies)
+    lines = {node: _line(command, reply) for node, reply in sorted(replies.items())}
     if all(line is not None for line in lines.values()):
-        table = make_table("Node", "Answer")
+        table = make_table("Node", "Reply")
         for node, line in lines.items():
             table.add_row(node, line)
         console.print(table)
@@ -68,33 +67,33 @@ def show_answers(console: Console, command: str, answers: Mapping[str, Any]) -> 
     for node, line in lines.items():
         console.print(Text(node, "bold"))
         console.print(
-            Padding(body_of(answers[node], console.width) if line is None else line, (0, 0, 0, 2), expand=False)
+            Padding(render_reply(replies[node], console.width) if line is None else line, (0, 0, 0, 2), expand=False)
         )
         console.print()
 
 
-def _line(command: str, answer: Any) -> Text | None:
-    """The answer as text of one line; None if it does not fit."""
-    if is_unknown(command, answer):
-        return Text(f"has no command {command!r}", "dim")
-    error = error_of(answer)
+def _line(command: str, reply: Any) -> Text | None:
+    """Return the reply as one line, or None if it does not fit."""
+    if is_unknown(command, reply):
+        return Text(f"does not support {command!r}", "dim")
+    error = error_of(reply)
     if error is not None:
         return Text(error, "red")
-    if isinstance(answer, Mapping) and len(answer) == 1:
-        [(name, value)] = answer.items()
+    if isinstance(reply, Mapping) and len(reply) == 1:
+        [(name, value)] = reply.items()
         text = text_of(value) if name == "ok" else f"{name}: {text_of(value)}"
         short = not isinstance(value, (Mapping, list))
     else:
-        text = "none" if answer in ([], {}) else text_of(answer)
-        short = not isinstance(answer, (Mapping, list)) or not answer
-    return Text(text) if short and len(text) <= LONGEST_LINE and "\n" not in text else None
+        text = "none" if reply in ([], {}) else text_of(reply)
+        short = not isinstance(reply, (Mapping, list)) or not reply
+    return Text(text) if short and len(text) <= MAX_LINE_CHARS and "\n" not in text else None
 
 
-# --- the answer of one node -------------------------------------------------------------------------------------------
+# --- one node's reply -------------------------------------------------------------------------------------------------
 
 
 def make_table(*columns: str) -> Table:
-    """A table without a frame, in the style of all commands."""
+    """Return a borderless table in the style that all commands use."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     for name in columns:
         table.add_column(name, overflow="fold")
@@ -102,7 +101,7 @@ def make_table(*columns: str) -> Table:
 
 
 def text_of(value: Any) -> str:
-    """The text for a single value, which is neither a list nor a mapping."""
+    """Format a scalar value."""
     if value is None:
         return "done"
     if isinstance(value, bool):
@@ -112,35 +111,35 @@ def text_of(value: Any) -> str:
     return str(value).strip("\n")
 
 
-def body_of(answer: Any, width: int) -> RenderableType:
-    """An answer of any form, for a terminal of ``width`` columns."""
-    tasks = list(_tasks(answer))
+def render_reply(reply: Any, width: int) -> RenderableType:
+    """Render a reply of any shape for a terminal of ``width`` columns."""
+    tasks = list(_tasks(reply))
     if tasks:
         return _task_table(tasks, width)
-    if answer and isinstance(answer, list) and all(map(_is_queue, answer)):
-        return _queue_table(answer)
-    records = _records(answer)
+    if reply and isinstance(reply, list) and all(map(_is_queue, reply)):
+        return _queue_table(reply)
+    records = _records(reply)
     if records:
         return _record_table(records, width)
-    if isinstance(answer, Mapping):
-        return Text(text_of(answer["ok"])) if set(answer) == {"ok"} else _rows(answer, width)
-    if isinstance(answer, list):
-        return Group(*(body_of(item, width) for item in answer))
-    return Text(text_of(answer))
+    if isinstance(reply, Mapping):
+        return Text(text_of(reply["ok"])) if set(reply) == {"ok"} else _rows(reply, width)
+    if isinstance(reply, list):
+        return Group(*(render_reply(item, width) for item in reply))
+    return Text(text_of(reply))
 
 
-def _rows(answer: Mapping[str, Any], width: int) -> Table:
-    """A mapping as rows of a name and a value. The names in nested mappings are joined by dots."""
+def _rows(reply: Mapping[str, Any], width: int) -> Table:
+    """Render a mapping as name-value rows. Nested names are joined with dots."""
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(style="dim", overflow="fold")
     table.add_column(overflow="fold")
-    rows = list(_flat(answer))
+    rows = list(_flat(reply))
     left = width - max((len(name) for name, _ in rows), default=0) - 2
     for name, value in rows:
         if value in ([], {}):
             table.add_row(name, "none")
         elif isinstance(value, list) and any(isinstance(item, (Mapping, list)) for item in value):
-            table.add_row(name, body_of(value, left))
+            table.add_row(name, render_reply(value, left))
         elif isinstance(value, list):
             table.add_row(name, ", ".join(map(text_of, value)))
         else:
@@ -148,8 +147,8 @@ def _rows(answer: Mapping[str, Any], width: int) -> Table:
     return table
 
 
-def _flat(answer: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in answer.items():
+def _flat(reply: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in reply.items():
         if isinstance(value, Mapping) and value:
             yield from _flat(value, f"{prefix}{name}.")
         else:
@@ -159,15 +158,15 @@ def _flat(answer: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
 # --- records ---------------------------------------------------------------------------------------------------------
 
 
-def _records(answer: Any) -> Sequence[Mapping[str, Any]]:
-    """The records in ``answer``: mappings with the same fields, without nested values. Empty if it is anything else.
+def _records(reply: Any) -> Sequence[Mapping[str, Any]]:
+    """Return the records in ``reply``: flat mappings with identical fields. Return none if it has another shape.
 
-    The answer is a list of them, or a mapping whose keys are the values of one of their fields.
+    The reply is either a list of records, or a mapping keyed by one of their fields.
     """
-    items: list[Any] = answer if isinstance(answer, list) else []
-    if isinstance(answer, Mapping):
-        items = [item for key, item in answer.items() if isinstance(item, Mapping) and key in item.values()]
-    if not items or len(items) < len(answer) or not all(isinstance(item, Mapping) for item in items):
+    items: list[Any] = reply if isinstance(reply, list) else []
+    if isinstance(reply, Mapping):
+        items = [item for key, item in reply.items() if isinstance(item, Mapping) and key in item.values()]
+    if not items or len(items) < len(reply) or not all(isinstance(item, Mapping) for item in items):
         return []
     same = len({tuple(item) for item in items}) == 1
     flat = not any(isinstance(value, (Mapping, list)) for item in items for value in item.values())
@@ -175,7 +174,7 @@ def _records(answer: Any) -> Sequence[Mapping[str, Any]]:
 
 
 def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
-    """A table with a row for each record. Texts of several lines, such as a stack, follow after the record's row."""
+    """Render a table with a row per record. Multiline values, such as stack traces, follow their record's row."""
     long = [name for name in records[0] if any("\n" in text_of(record[name]) for record in records)]
     short = [name for name in records[0] if name not in long]
     if not long:
@@ -188,15 +187,15 @@ def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> Renderabl
 
 
 def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], width: int) -> RenderableType:
-    """A table; if it would have to wrap most cells, a list of names and values for each record instead."""
+    """Render a table, or name-value rows for each record if most cells would wrap."""
     cells = [[_cell(name, record[name]) for name in names] for record in records]
     needed = sum(max(map(len, column)) + 3 for column in zip(*cells, strict=True))
-    if needed > MOST_FOLDING * width:
+    if needed > MAX_OVERFLOW * width:
         parts = [{name: record[name] for name in names} for record in records]
         return Group(*(Padding(_rows(part, width), (0, 0, 1, 0)) for part in parts))
     table = make_table(*(name.replace("_", " ").capitalize() for name in names))
     for name, column in zip(names, table.columns, strict=True):
-        column.no_wrap = name in WHOLE
+        column.no_wrap = name in NO_WRAP_FIELDS
     for row in cells:
         table.add_row(*row)
     return table
@@ -211,9 +210,9 @@ def _cell(name: str, value: Any) -> str:
 # --- tasks -----------------------------------------------------------------------------------------------------------
 
 
-def _tasks(answer: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """``(when, task)`` for each task of an answer, if it has tasks in one of Celery's three forms."""
-    items = answer.values() if isinstance(answer, Mapping) else answer if isinstance(answer, list) else ()
+def _tasks(reply: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield ``(when, task)`` for each task in a reply that has one of Celery's three task formats."""
+    items = reply.values() if isinstance(reply, Mapping) else reply if isinstance(reply, list) else ()
     for item in items:
         if _is_task(item):  # active, reserved
             yield _since(item), item
@@ -229,7 +228,7 @@ def _is_task(item: Any) -> bool:
 
 def _since(task: Mapping[str, Any]) -> str:
     started = task.get("time_start")
-    return f"for {span(time.time() - started)}" if isinstance(started, (int, float)) else "waits"
+    return f"for {span(time.time() - started)}" if isinstance(started, (int, float)) else "waiting"
 
 
 def _until(eta: Any) -> str:
@@ -240,7 +239,7 @@ def _until(eta: Any) -> str:
 
 
 def span(seconds: float) -> str:
-    """Seconds as text in one or two units: ``3.2s``, ``12m 30s``, ``2h 05m``, ``3d 4h``."""
+    """Format seconds in one or two units: ``3.2s``, ``12m 30s``, ``2h 05m``, ``3d 4h``."""
     if seconds < 60:
         return f"{max(0.0, seconds):.1f}s"
     minutes, rest = divmod(int(seconds), 60)
@@ -251,13 +250,13 @@ def span(seconds: float) -> str:
 
 
 def _task_table(tasks: Sequence[tuple[str, Mapping[str, Any]]], width: int) -> Table:
-    """A table of tasks. Their ids are never wrapped, so that they can be copied."""
-    wide = width >= ARGUMENTS_FROM_WIDTH
+    """Render a table of tasks. Ids are never wrapped, so that they can be copied."""
+    wide = width >= MIN_WIDTH_FOR_ARGUMENTS
     table = make_table("Task", "Id", "When", *(["Arguments"] if wide else []))
     table.columns[1].no_wrap = table.columns[2].no_wrap = True
     for when, task in tasks:
         arguments = Text(_arguments(task), no_wrap=True, overflow="ellipsis")
-        arguments.truncate(LONGEST_ARGUMENTS, overflow="ellipsis")
+        arguments.truncate(MAX_ARGUMENTS_CHARS, overflow="ellipsis")
         table.add_row(str(task["name"]), str(task["id"]), when, *([arguments] if wide else []))
     return table
 
@@ -277,7 +276,7 @@ def _is_queue(item: Any) -> bool:
 
 
 def _queue_table(queues: Sequence[Mapping[str, Any]]) -> Table:
-    """A table of queues. Of the thirty fields in kombu's description it shows only those that tell the routing."""
+    """Render a table of queues. Of the thirty fields in kombu's description, only the routing ones are shown."""
     table = make_table("Queue", "Exchange", "Type", "Routing key")
     for queue in queues:
         exchange = queue["exchange"]

@@ -1,4 +1,4 @@
-"""Starts several workers and looks after them, for ``greenworker worker`` with ``[worker] processes``."""
+"""Starts and supervises the worker processes of ``greenworker worker`` with ``[worker] processes``."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from greenworker.supervisor.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)
 
-LOCK_FILE = Purpose("lock of this supervisor", "[worker] state_directory")
+LOCK_FILE = Purpose("supervisor lock", "[worker] state_directory")
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Run the workers until a signal ends them; returns the exit code."""
+    """Run the workers until a signal stops them, and return the exit code."""
     invocation = Invocation.of_this_process()
     settings = settings_from(namespace)
     if invocation.is_trial:
         return EXIT_OK
     prepare(namespace)
     name = settings.worker.name.replace("%h", socket.gethostname())
-    with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), alone_with_its_name(settings, name):
+    with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_lock(settings, name):
         stream = log_stream(settings.log.file and node_path(settings.log.file, name))
         set_up(settings.log, library("threads"), cast(Any, stream))  # nothing is patched here
-        count = settings.worker.processes  # None: one that tells all this itself
+        count = settings.worker.processes  # None: a single worker, which prints all this itself
         if count is not None:
             for flag, reason in without_effect(namespace).items():
                 logger.warning("%s has no effect here: %s", flag, reason)
@@ -56,33 +56,33 @@ def run(namespace: argparse.Namespace) -> int:
             {BEGUN: "yes"},
             Service.of_this_process(invocation.environ),
         )
-        with serving(settings, supervisor, invocation.environ):
+        with http_server(settings, supervisor, invocation.environ):
             return supervisor.run()
 
 
 @contextlib.contextmanager
-def alone_with_its_name(settings: Settings, name: str) -> Iterator[None]:
-    """Keep other supervisors, for the length of the block, from the name that the operator has given to these workers.
+def name_lock(settings: Settings, name: str) -> Iterator[None]:
+    """Hold a lock on the workers' explicit name for the duration of the block. Raise UsageError if it is taken.
 
-    They would go on as further workers of that name, and nobody would notice that a service was started twice. Raises
-    UsageError if another one has it.
+    Without it, a second supervisor would just add workers of the same name, and a service that was started twice would
+    go unnoticed.
     """
     if settings.worker.processes is None or settings.origin("worker", "name").is_default:
         yield
         return
     path = state_directory(settings, os.environ) / f"{quote(name, safe='@')}.supervisor"
-    with contextlib.ExitStack() as leaving:
+    with contextlib.ExitStack() as stack:
         try:
             create_files(path, LOCK_FILE, None)
-            file = leaving.enter_context(path.open("r+"))
+            file = stack.enter_context(path.open("r+"))
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise UsageError(
-                f"[worker] name: process {file.read().strip()} runs workers called {name} already. To have more of "
-                "them, raise [worker] processes and reload it; or give these another name (-n)"
+                f"[worker] name: process {file.read().strip()} is already running workers named {name}. To add "
+                "workers, raise [worker] processes and reload it, or use another name (-n)"
             ) from None
-        except (OSError, StateFolderError) as exc:  # the workers tell more if they need the folder
-            logger.warning("It will go unnoticed if this service is started twice: %s", exc)
+        except (OSError, StateFolderError) as exc:  # the workers report details if they need the directory
+            logger.warning("Cannot detect whether this service is started twice: %s", exc)
         else:
             file.truncate()
             file.write(f"{os.getpid()}\n")
@@ -91,12 +91,14 @@ def alone_with_its_name(settings: Settings, name: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def serving(settings: Settings, supervisor: Supervisor, environ: Mapping[str, str]) -> Iterator[None]:
-    """Answer over HTTP for the length of the block, if ``[http] listen`` is set. Raises SettingsError."""
+def http_server(settings: Settings, supervisor: Supervisor, environ: Mapping[str, str]) -> Iterator[None]:
+    """Run the HTTP server for the duration of the block, if ``[http] listen`` is set. Raise SettingsError on
+    failure.
+    """
     if settings.http.listen is None:
         yield
         return
-    from greenworker.supervisor.web.setup import open_server  # here, for it takes memory
+    from greenworker.supervisor.web.setup import open_server  # imported lazily to save memory
 
     server = open_server(settings.http, supervisor, environ)
     server.start()

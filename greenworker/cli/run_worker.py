@@ -1,4 +1,4 @@
-"""Runs one worker process in the foreground, for ``greenworker worker``."""
+"""Runs one worker process in the foreground for ``greenworker worker``."""
 
 from __future__ import annotations
 
@@ -47,35 +47,39 @@ from greenworker.worker.steps import STEPS, check_steps
 
 logger = logging.getLogger(__name__)
 
-FILES = 65_536  # as in the systemd unit; with far more, programs that close every possible file take long to start
+OPEN_FILES = (
+    65_536  # as in the systemd unit; a much higher limit slows down programs that close every possible descriptor
+)
 FILES_PER_SLOT = 2  # for tasks that hold a connection or two
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Run the worker until it is stopped; returns the exit code."""
+    """Run the worker until it is stopped, and return the exit code."""
     invocation = Invocation.of_this_process()
     settings = settings_from(namespace)
     prepare(namespace)
     if invocation.is_trial:
-        _try_out(namespace, settings)
+        _run_trial(namespace, settings)
         return EXIT_OK
-    place = Place.of_this_process(os.environ)
-    own = OwnName.choose(settings, os.environ, numbered=place is not None and not place.alone)
-    pid_path = namespace.pidfile if place is None else None  # else it is the supervisor's
+    identity = Place.of_this_process(os.environ)
+    node_name = OwnName.choose(settings, os.environ, numbered=identity is not None and not identity.alone)
+    pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
     try:
-        with pid_file(pid_path and node_path(pid_path, own.name)):
-            return _run(namespace, own, invocation, place)
+        with pid_file(pid_path and node_path(pid_path, node_name.name)):
+            return _run(namespace, node_name, invocation, identity)
     except NameTakenError as exc:
-        other = own.after(exc, os.environ)
-    # Log, signals and state have the old name in them, and so has what the project made of it: all begin anew.
+        other = node_name.after(exc, os.environ)
+    # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
     invocation.repeat(other.handed_on())
     return EXIT_OK
 
 
-def _run(namespace: argparse.Namespace, own: OwnName, invocation: Invocation, place: Place | None) -> int:
-    settings = own.settings
-    green = library(settings.worker.pool)
-    set_up(settings.log, green, cast(Any, log_stream(settings.log.file and node_path(settings.log.file, own.name))))
+def _run(namespace: argparse.Namespace, node_name: OwnName, invocation: Invocation, identity: Place | None) -> int:
+    settings = node_name.settings
+    backend = library(settings.worker.pool)
+    set_up(
+        settings.log, backend, cast(Any, log_stream(settings.log.file and node_path(settings.log.file, node_name.name)))
+    )
     for flag, reason in without_effect(namespace).items():
         logger.warning("%s has no effect here: %s", flag, reason)
     if settings.worker.app is None:
@@ -83,24 +87,24 @@ def _run(namespace: argparse.Namespace, own: OwnName, invocation: Invocation, pl
     try:
         app = _load(settings.worker.app, settings.worker.include)
     except AppError as exc:
-        if not (settings.worker.reload and invocation.repeated):  # at the first start, the app's name may be wrong
+        if not (settings.worker.reload and invocation.repeated):  # on the first start, the app name itself may be wrong
             raise
         _wait_for_change(invocation.folder, exc)
-        invocation.repeat(own.handed_on())
+        invocation.repeat(node_name.handed_on())
         return EXIT_OK
     if (file := missed_file(app, namespace)) is not None:
-        # It may name the pool, the log and other things that had to be known before the app was imported.
-        invocation.repeat({**own.handed_on(), CONFIG_VARIABLE: file})
+        # The file may set the pool, logging and other things that must be known before the app is imported.
+        invocation.repeat({**node_name.handed_on(), CONFIG_VARIABLE: file})
         return EXIT_OK
-    lock_handlers_of_the_app(green)
+    lock_handlers_of_the_app(backend)
     settings = app.begin_worker(settings)
-    if place is not None:  # now, for a Celery project may have settings of its own
-        settings = place.shared_out(settings)
+    if identity is not None:  # only now, because a Celery project may have its own settings
+        settings = identity.shared_out(settings)
     _report_unpatched(namespace.audit, settings)
-    _allow_open_files(settings.worker.slots.maximum)
-    family = None if place is None else os.environ.get(FAMILY)
+    _raise_open_file_limit(settings.worker.slots.maximum)
+    family = None if identity is None else os.environ.get(FAMILY)
     controller = WorkController(app, settings, STEPS, on_ready=_print_ready, try_anew=invocation.try_out, family=family)
-    finish = _begin_reports(controller, place, invocation.environ)
+    finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and BEGUN in invocation.environ)):
         announce(banner(controller))
     if namespace.purge and BEGUN not in invocation.environ:
@@ -110,35 +114,38 @@ def _run(namespace: argparse.Namespace, own: OwnName, invocation: Invocation, pl
         logger.warning("%s", text)
     try:
         exit_code = controller.run()
-    except OSError:  # the caller would take it for a fault in writing the output
-        logger.exception("The worker has ended")
+    except OSError:  # the caller would mistake it for an error writing the output
+        logger.exception("The worker crashed")
         return EXIT_SOFTWARE
     finish()
     if controller.restart_wanted:
-        invocation.repeat(own.handed_on())
+        invocation.repeat(node_name.handed_on())
     return exit_code
 
 
-def _begin_reports(controller: WorkController, place: Place | None, environ: Mapping[str, str]) -> Callable[[], None]:
-    """Tell the supervisor, or systemd, how the worker is; returns what to call when it has stopped."""
-    if place is None:
+def _start_reporting(
+    controller: WorkController, identity: Place | None, environ: Mapping[str, str]
+) -> Callable[[], None]:
+    """Start reporting the worker's status to the supervisor or systemd. Return a function to call after it stops."""
+    if identity is None:
         service = Service.of_this_process(environ)
         service.follow(controller.report, lambda: controller.loop_watch.looks, controller.library)
         return lambda: None
     inspector = None
     if controller.measures is not None:
-        from greenworker.worker.process.inspector import WorkerInspector  # here, for most workers need none
+        # Imported lazily: most workers need no inspector
+        from greenworker.worker.process.inspector import WorkerInspector
 
         inspector = WorkerInspector(controller, controller.measures)
-    line = place.report(controller.report, controller.end, inspector)
-    line.on_worker_exit = lambda: controller.call_soon(controller.recover)
-    controller.on_block = line.on_look
-    controller.report_now = line.report_now
-    return line.report_now
+    channel = identity.report(controller.report, controller.end, inspector)
+    channel.on_worker_exit = lambda: controller.call_soon(controller.recover)
+    controller.on_block = channel.on_look
+    controller.report_now = channel.report_now
+    return channel.report_now
 
 
-def _try_out(namespace: argparse.Namespace, settings: Settings) -> None:
-    """Do what a start does as far as that harms no worker beside this one. Raises what would keep it from starting."""
+def _run_trial(namespace: argparse.Namespace, settings: Settings) -> None:
+    """Run the startup checks that cannot affect a running worker. Raise any error that would prevent a start."""
     if settings.worker.app is None:
         raise _no_app()
     app = _load(settings.worker.app, settings.worker.include)
@@ -152,83 +159,85 @@ def _no_app() -> SettingsError:
 
 
 def _load(name: str, include: Iterable[str]) -> App:
-    """The App of that name, with the tasks of the modules ``include``. Raises AppError."""
+    """Load the named App and import the modules in ``include``. Raise AppError on failure."""
     replace_build_tracer()
     app = load_project(name)
     for module in include:
         try:
             importlib.import_module(module)
-        except (Exception, SystemExit) as exc:  # raised by the user's code, whatever it is
+        except (Exception, SystemExit) as exc:  # user code can raise anything
             problem = f"[worker] include: importing {module} failed: {type(exc).__name__}: {exc}"
             raise AppImportError(problem) from exc
     return app
 
 
 def _purge(settings: Settings, queues: Iterable[QueueSpec]) -> None:
-    """Delete the messages that wait on the broker for ``queues``. Raises BrokerError."""
+    """Delete the messages in ``queues`` on the broker. Raise BrokerError on failure."""
     try:
         purge = Purge(settings, tuple(queues))
     except StateFolderError:
-        return  # no worker has made the embedded broker's file yet; if there is another fault, the start will tell it
+        return  # the embedded broker's file does not exist yet; startup reports any other problem
     try:
-        for place, deleted in purge.purge_broker().items():
-            logger.warning("--purge: %d messages deleted that waited in %s", deleted, place)
+        for location, deleted in purge.purge_broker().items():
+            logger.warning("--purge: deleted %d message(s) from %s", deleted, location)
         for note in purge.notes:
             logger.warning("--purge: %s", note)
     finally:
         purge.close()
 
 
-def _wait_for_change(folder: str, fault: AppError) -> None:
-    """Wait until a Python file in ``folder`` changes, after a restart in which the app could not be imported.
+def _wait_for_change(directory: str, error: AppError) -> None:
+    """Wait until a Python file in ``directory`` changes, after a restart that failed to import the app.
 
-    Autoreload had tried the import before the restart, so the project must have changed once more since. Raises
-    ``fault`` if the folder cannot be watched.
+    Autoreload tested the import before restarting, so the project must have changed again since. Raise ``error`` if the
+    directory cannot be watched.
     """
     try:
-        changes = changes_below(folder)
-        logger.error("%s\nThe worker starts when a Python file in %s or below it has changed.", fault, folder)
+        changes = changes_below(directory)
+        logger.error("%s\nThe worker will start when a Python file under %s changes.", error, directory)
         while not next(changes):
             time.sleep(LOOK_INTERVAL)
     except (OSError, RuntimeError):
-        raise fault from None
+        raise error from None
 
 
-def _allow_open_files(slots: int) -> None:
-    """Raise the limit of open files, as far as we may: a shell gives 1,024, which a thousand connections use up.
+def _raise_open_file_limit(slots: int) -> None:
+    """Raise the open file limit as far as allowed: a shell's default of 1,024 is used up by a thousand connections.
 
-    Logs a warning if it stays too low for tasks in all ``slots``.
+    Log a warning if it is still too low for ``slots`` concurrent tasks.
     """
     needed = FILES_PER_SLOT * slots
-    limit, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError):  # a sandbox may forbid it
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limit, min(most, max(FILES, needed))), most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limit, min(hard_limit, max(OPEN_FILES, needed))), hard_limit))
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit < needed:
         logger.warning(
-            "This process may open %d files, which can be too few for %d tasks at once: raise the hard limit "
+            "The open file limit of %d may be too low for %d concurrent tasks: raise the hard limit "
             "(ulimit -Hn, or LimitNOFILE in a systemd unit)",
             *(limit, slots),
         )
 
 
 def _report_unpatched(audit: Audit, settings: Settings) -> None:
-    """Log what may block all tasks. With ``[worker] strict``, raise PatchError instead."""
+    """Log anything that may block the event loop. With ``[worker] strict``, raise PatchError instead."""
     findings = (*audit.findings, *blocking_drivers(settings.worker.pool))
     check(findings, settings.worker.strict)
     if audit.early:
         logger.debug("Imported before patching, and patched in place: %s", ", ".join(audit.early))
     for finding in findings:
-        logger.warning("Not green: %s", finding)
+        logger.warning("Incompatible with green threads: %s", finding)
 
 
 def banner(controller: WorkController) -> str:
-    """The text that a starting worker prints about itself."""
+    """Return the worker's startup banner."""
     settings, app = controller.settings, controller.app
     span = settings.worker.autoscale
     slots = f"{span.minimum} to {span.maximum}" if span else str(controller.pool.size)
     reason = why_no_hub(controller.capabilities.green, settings.broker.url[0])
-    loop = f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker can)"
+    loop = (
+        f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"
+    )
     rows = {
         "app": f"{app.name}, {own_tasks(app)} tasks",
         "pool": f"{settings.worker.pool}, {slots} slots",

@@ -1,4 +1,4 @@
-"""Converts words of the command line to values: JSON or text, JSON objects, durations, whole numbers."""
+"""Converters for command-line arguments: JSON or text, JSON objects, durations and integers."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from greenworker.base import units
 
 
 def json_or_text(text: str) -> Any:
-    """Decode ``text`` if it is JSON, or else return it unchanged."""
+    """Decode ``text`` if it is valid JSON, otherwise return it unchanged."""
     try:
-        return json.loads(text, parse_constant=_no_json)
+        return json.loads(text, parse_constant=_reject_constant)
     except ValueError:
         return text
 
 
 def json_object(text: str) -> dict[str, Any]:
-    """Decode a JSON object. A converter for argparse."""
+    """Decode a JSON object (an argparse converter)."""
     try:
-        value = json.loads(text, parse_constant=_no_json)
+        value = json.loads(text, parse_constant=_reject_constant)
     except ValueError as exc:
         raise argparse.ArgumentTypeError(f"expected a JSON object such as '{{\"z\": 1}}': {exc}") from None
     if not isinstance(value, dict):
@@ -29,24 +29,24 @@ def json_object(text: str) -> dict[str, Any]:
     return value
 
 
-def _no_json(text: str) -> NoReturn:
-    raise ValueError(f"{text} is no JSON")  # NaN and Infinity, which only Python's parser would accept
+def _reject_constant(text: str) -> NoReturn:
+    raise ValueError(f"{text} is not valid JSON")  # NaN and Infinity, which only Python's parser would accept
 
 
 def duration(text: str) -> float:
-    """Convert a duration to seconds. A converter for argparse."""
+    """Convert a duration to seconds (an argparse converter)."""
     try:
         return units.parse_duration(text)
     except ValueError as exc:
         raise argparse.ArgumentTypeError(f"{exc}, got {text!r}") from None
 
 
-def whole_number(most: int) -> Callable[[str], int]:
-    """A converter for argparse that accepts 1 to ``most``."""
+def whole_number(maximum: int) -> Callable[[str], int]:
+    """Return an argparse converter that accepts 1 to ``maximum``."""
 
     def convert(text: str) -> int:
-        if not text.isdecimal() or not 1 <= int(text) <= most:
-            raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {most}, got {text!r}")
+        if not text.isdecimal() or not 1 <= int(text) <= maximum:
+            raise argparse.ArgumentTypeError(f"expected an integer from 1 to {maximum}, got {text!r}")
         return int(text)
 
     return convert

@@ -1,1 +1,1 @@
-"""Remote control: what each command does, and the mailbox that they come through."""
+"""Remote control: the commands, and the mailbox that receives them."""

@@ -1,4 +1,4 @@
-"""The table of the remote-control commands that every node has, by name."""
+"""The built-in remote-control commands, by name."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from greenworker.app.remote.commands import NodeCommand
 from greenworker.control import control_commands, inspect_commands
 
-# The names that clients before Celery 5 use
-OLD_NAMES = {
+# Aliases used by clients before Celery 5
+LEGACY_ALIASES = {
     "dump_active": "active",
     "dump_conf": "conf",
     "dump_reserved": "reserved",
@@ -21,4 +21,4 @@ OLD_NAMES = {
 CURRENT: Mapping[str, NodeCommand] = {
     command.name: command for command in (*inspect_commands.commands, *control_commands.commands)
 }
-COMMANDS: Mapping[str, NodeCommand] = {**CURRENT, **{old: CURRENT[name] for old, name in OLD_NAMES.items()}}
+COMMANDS: Mapping[str, NodeCommand] = {**CURRENT, **{old: CURRENT[name] for old, name in LEGACY_ALIASES.items()}}

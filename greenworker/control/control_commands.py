@@ -1,7 +1,7 @@
-"""The remote-control commands that change something: tasks, queues, the pool, the node.
+"""The remote-control commands that change state: of tasks, queues, the pool or the node.
 
-As in ``control/inspect_commands``, all else is made from the signatures and docstrings, in the order of this file. What
-stands after ``*`` in a signature follows ``destination`` in the client's method, where Celery has it.
+As in ``control/inspect_commands``, the client methods and the help are generated from the signatures and docstrings, in
+file order. Keyword-only parameters follow ``destination`` in the client method, as they do in Celery.
 """
 
 import dataclasses
@@ -39,15 +39,15 @@ logger = logging.getLogger(__name__)
 
 commands = NodeCommands()
 
-DROP_TIMEOUT = 30.0  # seconds for the loop to delete what a node has
-ADD_TIMEOUT = 10.0  # seconds for the broker to agree to one more queue
+DROP_TIMEOUT = 30.0  # seconds for the consumer loop to delete the node's waiting tasks
+ADD_TIMEOUT = 10.0  # seconds for the broker to confirm a new consumer
 
-TaskIds = Annotated[str | list[str], Argument(ID, "ids of tasks", gather=list)]
-TaskName = Annotated[str, Argument(TASK, "name of the task")]
-QueueName = Annotated[str, Argument(QUEUE, "name of the queue")]
-Slots = Annotated[int, Argument(COUNT, "how many (default: 1)")]
-Terminate = Annotated[bool, Argument(YES_NO, "end them if they run (default: no)")]
-_SIGNAL_HELP = "signal for the process that runs a task (Celery's prefork)"
+TaskIds = Annotated[str | list[str], Argument(ID, "task ids", gather=list)]
+TaskName = Annotated[str, Argument(TASK, "task name")]
+QueueName = Annotated[str, Argument(QUEUE, "queue name")]
+Slots = Annotated[int, Argument(COUNT, "number of slots (default: 1)")]
+Terminate = Annotated[bool, Argument(YES_NO, "also terminate running tasks (default: no)")]
+_SIGNAL_HELP = "signal to send to the task's process (Celery's prefork pool only)"
 Signal = Annotated[str | None, Argument(SIGNAL, _SIGNAL_HELP)]
 SentSignal = Annotated[str | None, Argument(SIGNAL, _SIGNAL_HELP, default=TERMINATE_SIGNAL)]
 
@@ -56,10 +56,10 @@ SentSignal = Annotated[str | None, Argument(SIGNAL, _SIGNAL_HELP, default=TERMIN
 
 @commands.control
 def revoke(node: Node, task_id: TaskIds, *, terminate: Terminate = False, signal: Signal = TERMINATE_SIGNAL) -> Any:
-    """Let tasks not run; with terminate=yes, end those that do.
+    """Prevent tasks from running. With terminate=yes, also terminate running ones.
 
-    If it goes to all nodes, it also reaches greenworker's nodes that start later: the broker keeps it for them.
-    ``signal`` is what Celery's prefork workers send to the process that runs a task.
+    If sent to all nodes, the revocation is stored on the broker and also reaches greenworker nodes that start later.
+    ``signal`` is what Celery's prefork workers send to the process that runs the task.
     """
     ids = [task_id] if isinstance(task_id, str) else task_id
     node.consumer.revoke(ids)
@@ -74,21 +74,21 @@ def revoke(node: Node, task_id: TaskIds, *, terminate: Terminate = False, signal
 @commands.control
 def revoke_by_stamped_headers(
     node: Node,
-    headers: Annotated[dict[str, Any] | list[str], Argument(STAMP, "stamps of tasks", gather=stamps)],
+    headers: Annotated[dict[str, Any] | list[str], Argument(STAMP, "stamped headers", gather=stamps)],
     *,
     terminate: Terminate = False,
     signal: Signal = TERMINATE_SIGNAL,
 ) -> Any:
-    """The same for all tasks with one of these stamps; a header may have several.
+    """Revoke all tasks with any of these stamps. A header can be given several times.
 
-    Stamps are written ``{"tenant": ["a", "b"]}`` or ``["tenant=a", "tenant=b"]``. The rest is as with ``revoke``.
+    Stamps are written ``{"tenant": ["a", "b"]}`` or ``["tenant=a", "tenant=b"]``. Otherwise this works like ``revoke``.
     """
-    marks = stamps_in(headers) if isinstance(headers, dict) else headers
-    node.consumer.revoke((), marks)
+    stamp_list = stamps_in(headers) if isinstance(headers, dict) else headers
+    node.consumer.revoke((), stamp_list)
     if not terminate:
         return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
-    running = node.dispatcher.running((), marks)
-    node.dispatcher.terminate((), marks)
+    running = node.dispatcher.running((), stamp_list)
+    node.dispatcher.terminate((), stamp_list)
     return {
         "ok": f"headers {headers} revoked: {_names(running)}" if running else f"headers {headers} were not terminated"
     }
@@ -96,7 +96,7 @@ def revoke_by_stamped_headers(
 
 @commands.control
 def terminate(node: Node, task_id: TaskIds, *, signal: SentSignal = TERMINATE_SIGNAL) -> Any:
-    """Revoke tasks, and end them if they run.
+    """Revoke tasks, and terminate them if they are running.
 
     This is ``revoke`` with ``terminate=True``.
     """
@@ -107,12 +107,12 @@ def terminate(node: Node, task_id: TaskIds, *, signal: SentSignal = TERMINATE_SI
 def rate_limit(
     node: Node,
     task_name: TaskName,
-    rate_limit: Annotated[str | float, Argument(RATE, "starts in a time, such as 10/s")],
+    rate_limit: Annotated[str | float, Argument(RATE, "maximum rate, such as 10/s")],
 ) -> Any:
-    """Limit how often a task starts, on each node; 0 takes the limit away.
+    """Set a task's rate limit on each node. 0 removes the limit.
 
-    A rate is written ``"100/s"``, ``"10/m"`` or ``"1/h"``. If it goes to all nodes, it also holds for greenworker's
-    nodes that start later.
+    A rate is written ``"100/s"``, ``"10/m"`` or ``"1/h"``. If sent to all nodes, it also applies to greenworker nodes
+    that start later.
     """
     node.task_limits.set_rate(task_name, rate_limit)
     limited = node.app.tasks[task_name].rate_limit not in (None, 0, "0")
@@ -123,13 +123,13 @@ def rate_limit(
 def time_limit(
     node: Node,
     task_name: TaskName,
-    soft: Annotated[float | None, Argument(DURATION, "after this, SoftTimeLimitExceeded is raised in it")] = None,
-    hard: Annotated[float | None, Argument(DURATION, "after this it is ended")] = None,
+    soft: Annotated[float | None, Argument(DURATION, "raise SoftTimeLimitExceeded after this time")] = None,
+    hard: Annotated[float | None, Argument(DURATION, "terminate the task after this time")] = None,
 ) -> Any:
-    """Limit how long a task may run; a limit that is not given is taken away.
+    """Set a task's time limits. An omitted limit is removed.
 
-    ``soft`` and ``hard`` are seconds. Without both, the limits in the task's code hold again. If it goes to all nodes,
-    it also holds for greenworker's nodes that start later.
+    ``soft`` and ``hard`` are in seconds. If both are omitted, the limits in the task's code apply again. If sent to all
+    nodes, they also apply to greenworker nodes that start later.
     """
     node.task_limits.set_time(task_name, soft, hard)
     return {"ok": "time limits set successfully"}
@@ -146,13 +146,13 @@ def _names(requests: list[Request]) -> str:
 def add_consumer(
     node: Node,
     queue: QueueName,
-    exchange: Annotated[str | None, Argument(NAME, "exchange that it is bound to")] = None,
-    exchange_type: Annotated[str | None, Argument(NAME, "type of the exchange (default: direct)")] = None,
-    routing_key: Annotated[str | None, Argument(NAME, "key that it is bound with")] = None,
+    exchange: Annotated[str | None, Argument(NAME, "exchange to bind the queue to")] = None,
+    exchange_type: Annotated[str | None, Argument(NAME, "exchange type (default: direct)")] = None,
+    routing_key: Annotated[str | None, Argument(NAME, "routing key of the binding")] = None,
 ) -> Any:
-    """Take tasks from one more queue.
+    """Start consuming from a queue.
 
-    It is declared as ``[queue NAME]`` of the node's settings says. The node answers when it consumes the queue.
+    The queue is declared according to the node's ``[queue NAME]`` settings. The node replies once it is consuming.
     """
     spec = node.app.queue_spec(queue)
     if exchange:
@@ -162,38 +162,34 @@ def add_consumer(
     try:
         node.consumer.add_queue(spec).result(ADD_TIMEOUT)
     except TimeoutError:
-        raise BrokerError(f"queue {queue}: the broker has not agreed within {ADD_TIMEOUT:g} s") from None
+        raise BrokerError(f"queue {queue}: the broker did not confirm within {ADD_TIMEOUT:g} s") from None
     return {"ok": f"add consumer {queue}"}
 
 
 @commands.control
 def cancel_consumer(node: Node, queue: QueueName) -> Any:
-    """Take no more tasks from a queue.
+    """Stop consuming from a queue.
 
-    Those that came from it already are still run.
+    Tasks that were already received from it still run.
     """
     node.consumer.cancel_queue(queue)
     return {"ok": f"no longer consuming from {queue}"}
 
 
 @commands.command("control", timeout=DROP_TIMEOUT)
-def drop_waiting(
-    node: Node, queues: Annotated[str | list[str], Argument(QUEUE, "names of the queues", gather=list)]
-) -> Any:
-    """Delete the tasks of queues that wait in a node: for a slot, their ETA or their rate limit.
+def drop_waiting(node: Node, queues: Annotated[str | list[str], Argument(QUEUE, "queue names", gather=list)]) -> Any:
+    """Delete the tasks from these queues that wait in a node for a slot, their ETA or their rate limit.
 
-    The answer is ``{"ok": {queue: number}}``. ``greenworker purge`` and ``app.control.purge()`` do this, too, and also
-    delete what waits on the broker. Celery's nodes do not know this command.
+    The reply is ``{"ok": {queue: count}}``. ``greenworker purge`` and ``app.control.purge()`` do this too, and also
+    delete the messages on the broker. Celery nodes do not support this command.
     """
     try:
         dropped = node.consumer.drop_waiting([queues] if isinstance(queues, str) else queues).result(DROP_TIMEOUT)
     except TimeoutError:
-        raise BrokerError(
-            f"the node has not got to it within {DROP_TIMEOUT:g} s: has it lost its connection?"
-        ) from None
+        raise BrokerError(f"timed out after {DROP_TIMEOUT:g} s; the node may have lost its broker connection") from None
     counts = Counter(request.delivery.queue for request in dropped)
     for queue, count in counts.items():
-        logger.warning("%d messages of queue %s were deleted here, whose tasks had not started", count, queue)
+        logger.warning("Deleted %d unstarted task(s) from queue %s on this node", count, queue)
     unique = [request.id for request in dropped if lock_claim(request.message, SystemClock()) is not None]
     if unique:
         tell_revoked(node.settings, unique)
@@ -202,9 +198,9 @@ def drop_waiting(
 
 @commands.control
 def pause(node: Node, queue: QueueName) -> Any:
-    """Take no tasks from a queue until it is resumed, restarts included.
+    """Pause a queue until it is resumed, even across restarts.
 
-    If it goes to all nodes, it also holds for greenworker's nodes that start later. Celery's nodes do not know this
+    If sent to all nodes, it also applies to greenworker nodes that start later. Celery nodes do not support this
     command.
     """
     node.consumer.pause_queue(queue)
@@ -213,9 +209,9 @@ def pause(node: Node, queue: QueueName) -> Any:
 
 @commands.control
 def resume(node: Node, queue: QueueName) -> Any:
-    """Take tasks from a paused queue again.
+    """Resume a paused queue.
 
-    If it goes to all nodes, it also reaches those that are away.
+    If sent to all nodes, it also reaches nodes that are currently offline.
     """
     node.consumer.resume_queue(queue)
     return {"ok": f"queue {queue} resumed"}
@@ -232,34 +228,34 @@ def pool_grow(node: Node, n: Slots = 1) -> Any:
 
 @commands.control
 def pool_shrink(node: Node, n: Slots = 1) -> Any:
-    """Take slots from the pool.
+    """Remove slots from the pool.
 
-    Running tasks are finished.
+    Running tasks are allowed to finish.
     """
     return {"ok": f"pool will shrink to {node.pool_size.shrink(n)}"}
 
 
 @commands.control
 def pool_restart(node: Node, modules: list[str] | None = None, reload: bool = False, reloader: Any = None) -> Any:
-    """Restart the worker's process, after the running tasks."""
-    # The pool's greenlets live in this process, so a new pool means a new process. Celery's arguments, which say what
-    # code to reload, are ignored: all code is reloaded.
+    """Restart the worker process after its running tasks finish."""
+    # The pool's greenlets live in this process, so a new pool means a new process. Celery's arguments, which select the
+    # code to reload, are ignored because all code is reloaded.
     node.worker.renew()
-    return {"ok": "the worker starts again when its running tasks have ended"}
+    return {"ok": "restarting after the running tasks finish"}
 
 
 @commands.control
 def autoscale(
     node: Node,
-    max: Annotated[int | None, Argument(MOST, "most slots", required=True)] = None,
-    min: Annotated[int | None, Argument(FEWEST, "fewest slots")] = None,
+    max: Annotated[int | None, Argument(MOST, "maximum number of slots", required=True)] = None,
+    min: Annotated[int | None, Argument(FEWEST, "minimum number of slots")] = None,
 ) -> Any:
-    """Change the limits between which the pool's size moves.
+    """Change the pool's autoscale bounds.
 
-    A limit that is not given stays as it is.
+    An omitted bound is left unchanged.
     """
-    span = node.pool_size.update(max, min)
-    return {"ok": f"autoscale now max={span.maximum} min={span.minimum}"}
+    bounds = node.pool_size.update(max, min)
+    return {"ok": f"autoscale now max={bounds.maximum} min={bounds.minimum}"}
 
 
 # --- nodes -----------------------------------------------------------------------------------------------------------
@@ -267,7 +263,7 @@ def autoscale(
 
 @commands.control
 def enable_events(node: Node) -> Any:
-    """Send events of tasks."""
+    """Enable task events."""
     already = node.events.task_events
     node.events.task_events = True
     return {"ok": "task events already enabled" if already else "task events enabled"}
@@ -275,7 +271,7 @@ def enable_events(node: Node) -> Any:
 
 @commands.control
 def disable_events(node: Node) -> Any:
-    """Send no events of tasks."""
+    """Disable task events."""
     already = not node.events.task_events
     node.events.task_events = False
     return {"ok": "task events already disabled" if already else "task events disabled"}
@@ -289,20 +285,20 @@ def heartbeat(node: Node) -> Any:
 
 @commands.command("control", answered=False)
 def shutdown(node: Node, msg: str | None = None) -> Any:  # Celery's clients may send ``msg``
-    """Shut down, after the running tasks."""
+    """Shut down after the running tasks finish."""
     node.worker.end()
-    return {"ok": "shutting down when the running tasks have ended"}
+    return {"ok": "shutting down after the running tasks finish"}
 
 
 @commands.command("control", internal=True)
 def election(
     node: Node,
-    id: Annotated[str, Argument(NAME, "id of the election")],
-    topic: Annotated[str, Argument(NAME, "what it is about")],
-    action: Annotated[Any, Argument(NAME, "what the elected one does")] = None,
+    id: Annotated[str, Argument(NAME, "election id")],
+    topic: Annotated[str, Argument(NAME, "election topic")],
+    action: Annotated[Any, Argument(NAME, "action for the elected node")] = None,
 ) -> None:
-    """Choose the node that does something.
+    """Elect one node to perform an action.
 
-    The nodes elect one among them, which then does ``action``: see docs/several-workers.md.
+    The nodes elect one of them, which then performs ``action``. See docs/several-workers.md.
     """
     node.cluster.elect(id, topic, action)

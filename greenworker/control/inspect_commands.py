@@ -1,8 +1,8 @@
-"""The remote-control commands that describe a node and the tasks that it has.
+"""The remote-control commands that describe a node and its tasks.
 
-Clients, the command line and docs/operating.md get a command from its signature and docstring (app/remote/commands has
-the rules), in the order of this file: run scripts/check --fix after a change. For that, annotations must be objects, so
-there is no ``from __future__ import annotations`` here.
+The client methods, the command line and docs/operating.md are generated from each command's signature and docstring
+(see app/remote/commands for the rules), in file order. Run scripts/check --fix after a change. Generation needs
+evaluated annotations, so this module has no ``from __future__ import annotations``.
 """
 
 import importlib
@@ -37,115 +37,115 @@ from greenworker.settings.secrets import mask_url
 
 commands = NodeCommands()
 
-IN_HAND = (Stage.RUNNING, Stage.DEFERRED, Stage.WAITING)
-WHOLE_BODY_BYTES = 4096  # arguments of larger messages are cut, for an answer may describe a thousand tasks
-MOST_TOLD = 5_000  # tasks in one answer: to describe 100,000 would keep the worker's loop for seconds
-TIMER_PRIORITY = 6  # the priority that Celery gives with each scheduled task
-MOST_STACKS = 100
+HELD_STAGES = (Stage.RUNNING, Stage.DEFERRED, Stage.WAITING)
+MAX_FULL_BODY_BYTES = 4096  # arguments of larger messages are truncated, because a reply may describe a thousand tasks
+MOST_TOLD = 5_000  # tasks per reply; describing 100,000 would block the event loop for seconds
+TIMER_PRIORITY = 6  # the priority that Celery reports for every scheduled task
+MAX_STACKS = 100
 TASK_OPTIONS = ("exchange", "routing_key", "rate_limit")  # the options that Celery's ``registered`` shows
 PACKAGES = ("kombu", "amqp", "redis", "gevent", "eventlet", "greenlet")
 
-# --- what is running, what waits -------------------------------------------------------------------------------------
+# --- running and waiting tasks ---------------------------------------------------------------------------------------
 
 
 @commands.inspect
 def active(node: Node, safe: bool | None = None) -> Any:  # Celery's clients send ``safe``
-    """Tasks that are running."""
+    """List the running tasks."""
     return _tasks(node, "active")
 
 
 @commands.inspect
 def reserved(node: Node) -> Any:
-    """Tasks that were taken off the broker and wait for a slot.
+    """List the prefetched tasks that are waiting for a slot.
 
-    Those that wait for their rate limit are among them.
+    This includes tasks that are waiting for their rate limit.
     """
     return _tasks(node, "reserved")
 
 
 @commands.inspect
 def scheduled(node: Node) -> Any:
-    """Tasks that wait in a node for their ETA. Those that are due in more than a minute may still be on the broker."""
+    """List the tasks waiting in a node for their ETA. Tasks due in over a minute may still be on the broker."""
     return [
         {
             "eta": request.message.eta.isoformat() if request.message.eta else None,
             "priority": TIMER_PRIORITY,
-            "request": _described(request, node.hostname),
+            "request": _describe(request, node.hostname),
         }
-        for request in _told(node, "scheduled")
+        for request in _requests_in(node, "scheduled")
     ]
 
 
 @commands.inspect
-def query_task(node: Node, ids: Annotated[str | list[str], Argument(ID, "ids of tasks", gather=list)]) -> Any:
-    """What a node knows of these tasks.
+def query_task(node: Node, ids: Annotated[str | list[str], Argument(ID, "task ids", gather=list)]) -> Any:
+    """Show the state of these tasks.
 
-    The answer is ``{id: [state, task]}`` for each of ``ids`` that it has.
+    The reply is ``{id: [state, task]}`` for each of ``ids`` that the node holds.
     """
     wanted = {ids} if isinstance(ids, str) else set(ids)
     return {
-        request.id: (_state_of(request), _described(request, node.hostname))
-        for request in node.ledger.at(*IN_HAND)
+        request.id: (_state_of(request), _describe(request, node.hostname))
+        for request in node.ledger.at(*HELD_STAGES)
         if request.id in wanted
     }
 
 
 @commands.inspect
 def revoked(node: Node) -> Any:
-    """Ids of revoked tasks."""
+    """List the ids of revoked tasks."""
     return node.revocations.listing()
 
 
 @commands.inspect
-def slow(node: Node, n: Annotated[int, Argument(COUNT, "how many (default: 10)")] = 10) -> Any:
-    """The tasks that have run for the longest time.
+def slow(node: Node, n: Annotated[int, Argument(COUNT, "number of tasks (default: 10)")] = 10) -> Any:
+    """List the longest-running tasks.
 
-    Each has its age in seconds. Celery's nodes do not know this command.
+    Each has its age in seconds. Celery nodes do not support this command.
     """
     return node.loop_watch.running(n)
 
 
 @commands.inspect
-def stacks(node: Node, ids: Annotated[list[str] | None, Argument(ID, "ids of tasks", gather=list)] = None) -> Any:
-    """Where running tasks are in their code just now, and for how long they have run.
+def stacks(node: Node, ids: Annotated[list[str] | None, Argument(ID, "task ids", gather=list)] = None) -> Any:
+    """Show the stack traces and ages of running tasks.
 
-    The answer has the call stacks by id: those of ``ids``, or of the 100 tasks that have run for the longest time.
-    Celery's nodes do not know this command.
+    The reply maps task ids to stack traces, for ``ids`` or else for the 100 longest-running tasks. Celery nodes do not
+    support this command.
     """
     running = {request.id: request for request in node.ledger.at(Stage.RUNNING)}
-    ages = {each["id"]: each for each in node.loop_watch.running(len(running) if ids else MOST_STACKS)}
+    ages = {each["id"]: each for each in node.loop_watch.running(len(running) if ids else MAX_STACKS)}
     wanted = [task_id for task_id in ages if task_id in running and (not ids or task_id in ids)]
     return {task_id: {**ages[task_id], "stack": node.loop_watch.stack_of(running[task_id])} for task_id in wanted}
 
 
 def _tasks(node: Node, state: str) -> list[dict[str, Any]]:
-    return [_described(request, node.hostname) for request in _told(node, state)]
+    return [_describe(request, node.hostname) for request in _requests_in(node, state)]
 
 
-def _told(node: Node, state: str) -> Iterator[Request]:
-    """The first MOST_TOLD requests in this state."""
-    return itertools.islice((each for each in node.ledger.at(*IN_HAND) if _state_of(each) == state), MOST_TOLD)
+def _requests_in(node: Node, state: str) -> Iterator[Request]:
+    """Return the first MAX_LISTED_TASKS requests in this state."""
+    return itertools.islice((each for each in node.ledger.at(*HELD_STAGES) if _state_of(each) == state), MOST_TOLD)
 
 
 def _state_of(request: Request) -> str:
-    """``active``: it runs. ``scheduled``: it waits for its ETA. ``reserved``: it waits for a slot or its rate limit."""
+    """Return ``active`` (running), ``scheduled`` (waiting for its ETA) or ``reserved`` (for a slot or rate limit)."""
     if request.stage is Stage.RUNNING:
         return "active"
     if request.stage is Stage.DEFERRED and request.message.eta is not None:
         return "scheduled"
-    return "reserved" if request.stage in IN_HAND else "ready"
+    return "reserved" if request.stage in HELD_STAGES else "ready"
 
 
-def _described(request: Request, hostname: str) -> dict[str, Any]:
-    """A task as ``inspect active`` of Celery describes it, on the node ``hostname``. Long arguments become cut text."""
+def _describe(request: Request, hostname: str) -> dict[str, Any]:
+    """Describe a task in the format of Celery's ``inspect active``. Long arguments become truncated text."""
     message, delivery = request.message, request.delivery
-    whole = delivery.size <= WHOLE_BODY_BYTES
+    in_full = delivery.size <= MAX_FULL_BODY_BYTES
     running = request.stage is Stage.RUNNING
     return {
         "id": request.id,
         "name": request.name,
-        "args": list(message.args) if whole else message.argsrepr or bounded_repr(message.args),
-        "kwargs": dict(message.kwargs) if whole else message.kwargsrepr or bounded_repr(message.kwargs),
+        "args": list(message.args) if in_full else message.argsrepr or bounded_repr(message.args),
+        "kwargs": dict(message.kwargs) if in_full else message.kwargsrepr or bounded_repr(message.kwargs),
         "type": request.name,
         "hostname": hostname,
         "time_start": time.time() - (time.monotonic() - request.started_at) if running else None,
@@ -155,23 +155,23 @@ def _described(request: Request, hostname: str) -> dict[str, Any]:
     }
 
 
-# --- what a node is --------------------------------------------------------------------------------------------------
+# --- the node --------------------------------------------------------------------------------------------------------
 
 
 @commands.inspect
 def ping(node: Node) -> Any:
-    """Which nodes answer.
+    """Check which nodes respond.
 
-    The answer is ``{"ok": "pong"}``.
+    The reply is ``{"ok": "pong"}``.
     """
     return {"ok": "pong"}
 
 
 @commands.inspect
 def stats(node: Node) -> Any:
-    """Pool, broker, counts of tasks, memory and CPU time.
+    """Show statistics: pool, broker, task counts, memory and CPU time.
 
-    They have Celery's names. Under ``steps``, greenworker's nodes also tell what each boot step has to say.
+    The keys match Celery's. greenworker nodes also include each boot step's info under ``steps``.
     """
     steps = node.worker.info()
     return {
@@ -193,7 +193,7 @@ def stats(node: Node) -> Any:
 
 
 def _broker(broker: BrokerSettings) -> dict[str, Any]:
-    """What kombu tells of a connection with these settings, without its password."""
+    """Return kombu's connection info for these settings, without the password."""
     url = kombu_url(broker.url[0].removeprefix(KOMBU_PREFIX))
     heartbeat, timeout = broker.heartbeat, broker.connect_timeout
     info: dict[str, Any] = Connection(url, heartbeat=heartbeat, connect_timeout=timeout).info()  # type: ignore[no-untyped-call]
@@ -202,16 +202,16 @@ def _broker(broker: BrokerSettings) -> dict[str, Any]:
 
 
 def _resource_usage() -> dict[str, float]:
-    """``getrusage`` of this process, by Celery's names."""
+    """Return ``getrusage`` for this process, with Celery's key names."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return {name[3:]: getattr(usage, name) for name in dir(usage) if name.startswith("ru_")}
 
 
 @commands.inspect
 def active_queues(node: Node) -> Any:
-    """Queues that tasks are taken from.
+    """List the queues being consumed.
 
-    They are described as Celery's nodes do it. ``paused`` is since when the queue is paused, or None.
+    The format matches Celery's. ``paused`` is the time when the queue was paused, or None.
     """
     paused = node.consumer.queues.paused
     return [{**_queue(queue), "paused": paused.get(queue.name)} for queue in node.consumer.queues.specs]
@@ -234,27 +234,27 @@ def _queue(queue: QueueSpec) -> dict[str, Any]:
 @commands.inspect
 def registered(
     node: Node,
-    taskinfoitems: Annotated[list[str] | None, Argument(OPTION, "names of options", gather=list)] = None,
-    builtins: bool = False,  # also Celery's own tasks
+    taskinfoitems: Annotated[list[str] | None, Argument(OPTION, "option names", gather=list)] = None,
+    builtins: bool = False,  # include Celery's built-in tasks
 ) -> Any:
-    """Names of the tasks that a node knows, with these options of each, such as rate_limit."""
+    """List the registered tasks, with the given options of each, such as rate_limit."""
     items = [item for item in taskinfoitems or TASK_OPTIONS if not item.startswith("_")]
     described = []
     for task in sorted(node.app.tasks.values(), key=lambda task: task.name):
         if task.name.startswith("celery.") and not builtins:
             continue
         options = {item: getattr(task, item, None) for item in items}
-        told = " ".join(f"{item}={value}" for item, value in options.items() if value is not None)
-        described.append(f"{task.name} [{told}]" if told else task.name)
+        shown = " ".join(f"{item}={value}" for item, value in options.items() if value is not None)
+        described.append(f"{task.name} [{shown}]" if shown else task.name)
     return described
 
 
 @commands.inspect
 def conf(
     node: Node,
-    with_defaults: Annotated[bool, Argument(YES_NO, "with those that have their default value (default: no)")] = False,
+    with_defaults: Annotated[bool, Argument(YES_NO, "include default values (default: no)")] = False,
 ) -> Any:
-    """Settings, secrets masked.
+    """Show the settings, with secrets masked.
 
     They are named as in an INI file.
     """
@@ -263,9 +263,9 @@ def conf(
 
 @commands.inspect
 def report(node: Node) -> Any:
-    """Versions and settings, as text for a bug report.
+    """Show versions and settings for a bug report.
 
-    The answer is ``{"ok": text}``.
+    The reply is ``{"ok": text}``.
     """
     versions = " ".join(f"{package}:{version}" for package in PACKAGES if (version := _version(package)))
     lines = [
@@ -287,37 +287,37 @@ def _version(package: str) -> str | None:
 
 @commands.inspect
 def clock(node: Node) -> Any:
-    """The logical clock.
+    """Show the logical clock.
 
-    The answer is ``{"clock": number}``.
+    The reply is ``{"clock": number}``.
     """
     return {"clock": node.logical_clock.value}
 
 
-# --- for whoever looks for a fault -----------------------------------------------------------------------------------
+# --- debugging -------------------------------------------------------------------------------------------------------
 
 
 @commands.inspect
 def hub(node: Node) -> Any:
-    """Lag of the event loop, and the tasks that blocked it the longest.
+    """Show the event loop lag, and the tasks that blocked the loop the longest.
 
-    Celery's nodes do not know this command.
+    Celery nodes do not support this command.
     """
     return node.loop_watch.snapshot()
 
 
 @commands.inspect
 def memsample(node: Node) -> Any:
-    """Memory in use; remembers it for memdump."""
+    """Sample the memory usage, and record it for memdump."""
     node.memory_samples.append(resident_bytes())
     return _mebibytes(node.memory_samples[-1])
 
 
 @commands.inspect
-def memdump(node: Node, samples: Annotated[int, Argument(COUNT, "how many (default: 10)")] = 10) -> Any:
-    """The samples that memsample took.
+def memdump(node: Node, samples: Annotated[int, Argument(COUNT, "number of samples (default: 10)")] = 10) -> Any:
+    """Show the samples recorded by memsample.
 
-    The answer is text, with the last ``samples`` of them and the memory in use now.
+    The reply is text with the last ``samples`` values and the current memory usage.
     """
     taken = list(node.memory_samples)[-samples:] if samples > 0 else []
     lines = ["- rss (sample):", *(f"-    > {_mebibytes(sample)}," for sample in taken)]
@@ -327,19 +327,19 @@ def memdump(node: Node, samples: Annotated[int, Argument(COUNT, "how many (defau
 @commands.command("inspect", timeout=60.0)
 def objgraph(
     node: Node,
-    type: Annotated[str, Argument(NAME, "name of the type (default: Request)")] = "Request",
-    num: Annotated[int, Argument(COUNT, "how many objects (default: 200)")] = 200,
+    type: Annotated[str, Argument(NAME, "type name (default: Request)")] = "Request",
+    num: Annotated[int, Argument(COUNT, "number of objects (default: 200)")] = 200,
     max_depth: Annotated[int, Argument(COUNT, "how far to follow references (default: 10)")] = 10,
 ) -> Any:
-    """Draw what refers to objects of a type; answers with the picture's file on the node.
+    """Graph the references to objects of a type, and return the image's path on the node.
 
     No task can run in the meantime.
     """
     try:
         graph: Any = importlib.import_module("objgraph")
     except ImportError:
-        raise GreenworkerError("this needs the package objgraph where the worker runs: pip install objgraph") from None
-    suffix = ".png" if shutil.which("dot") else ".dot"  # dot is part of graphviz, which draws the picture
+        raise GreenworkerError("the objgraph package must be installed on the worker: pip install objgraph") from None
+    suffix = ".png" if shutil.which("dot") else ".dot"  # dot, from Graphviz, renders the image
     handle, path = tempfile.mkstemp(prefix="greenworker-objects-", suffix=suffix)
     os.close(handle)
     objects = graph.by_type(type)[:num]
@@ -357,18 +357,17 @@ def _mebibytes(size: int) -> str:
 @commands.command("inspect", internal=True)
 def hello(
     node: Node,
-    from_node: Annotated[str, Argument(NAME, "name of the node that asks")],
-    revoked: Annotated[Any, Argument(ID, "ids of tasks", gather=list)] = None,
+    from_node: Annotated[str, Argument(NAME, "name of the requesting node")],
+    revoked: Annotated[Any, Argument(ID, "task ids", gather=list)] = None,
 ) -> Any:
-    """Exchange revoked tasks and clocks.
+    """Exchange revoked tasks and logical clocks.
 
-    This is what a starting node asks the others for. A node does not answer itself. It also tells what all
-    nodes were told about queues and limits, and which nodes it knows, so that the one that asks need not wait for more
-    answers than there are.
+    A starting node sends this to the others, and does not reply to itself. The reply also includes the persisted
+    control state for queues and limits, and the known nodes, so that the sender knows how many replies to wait for.
     """
     if from_node == node.hostname:
         return None
-    if isinstance(revoked, (list, dict)):  # older versions of Celery send a mapping whose keys are the ids
+    if isinstance(revoked, (list, dict)):  # older Celery versions send a mapping keyed by id
         node.revocations.merge([task_id for task_id in revoked if isinstance(task_id, str)])
     known: dict[str, Any] = {"nodes": node.cluster.members.names} if node.cluster.running else {}
     if orders := node.consumer.orders.known:

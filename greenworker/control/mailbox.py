@@ -1,14 +1,13 @@
-"""A node's mailbox: receives remote-control messages, runs their commands, and sends the replies.
+"""A node's mailbox: receives remote-control messages, runs their commands and sends the replies.
 
-Rules this file keeps:
+Rules:
 
-* A faulty message gets an error as reply, or is dropped and counted. It never does more to the worker than a line in
-  the log.
-* ``ping`` is answered at once, whatever other commands do. All others run one after another, in order, but one that
-  hangs does not hold up the others.
-* No pattern keeps a node busy. Anybody who can write to the broker can send one, and some regular expressions, such as
-  ``(a+)+$``, take Python years to match. So the number of ways in which a pattern could match a name is estimated
-  first, and a pattern with more than MAX_WAYS is refused.
+* An invalid message gets an error reply, or is dropped and counted. Its only effect on the worker is a log line.
+* ``ping`` is answered immediately, regardless of other commands. All others run in order, one at a time, but a command
+  that hangs does not block the rest.
+* No pattern can tie up a node. Anyone who can write to the broker can send one, and some regular expressions, such as
+  ``(a+)+$``, take Python years to match. So the number of ways a pattern could match a name is estimated first, and a
+  pattern with more than MAX_WAYS is rejected.
 """
 
 from __future__ import annotations
@@ -37,19 +36,19 @@ from greenworker.protocol.pidbox import REPLY_EXCHANGE, Command, decode_command,
 
 logger = logging.getLogger(__name__)
 
-AT_ONCE = "ping"
-ROUTINE = ("enable_events", "heartbeat")  # monitors send these every few seconds
-CLOCK_SKEW = 5.0  # seconds that a client's clock may be behind ours without its commands counting as expired
-REPLY_TIMEOUT = 5.0  # seconds for the broker to take a reply
-REPLY_EXPIRES = 10.0  # seconds; kombu's reply queues live as long without their client
-TELL_INTERVAL = 60.0  # seconds between two log lines about dropped messages
+IMMEDIATE_COMMAND = "ping"
+ROUTINE_COMMANDS = ("enable_events", "heartbeat")  # monitors send these every few seconds
+CLOCK_SKEW = 5.0  # seconds that a client's clock may lag behind ours before its commands count as expired
+REPLY_TIMEOUT = 5.0  # seconds for the broker to accept a reply
+REPLY_EXPIRES = 10.0  # seconds; kombu's reply queues outlive their client by the same time
+LOG_INTERVAL = 60.0  # minimum seconds between log lines about dropped messages
 STOP_TIMEOUT = 1.0
-PATIENCE = 0.25  # seconds that a command waits for the one before; Celery's clients wait 1 s for an answer
-LIMIT = 50  # commands at once
+PATIENCE = 0.25  # seconds that a command waits for the previous one; Celery clients wait 1 s for a reply
+LIMIT = 50  # maximum number of concurrent commands
 
 
 class Mailbox:
-    """``on_message`` is for the listener's thread; any thread may use the rest.
+    """Dispatches remote-control messages. Only the listener's thread calls ``on_message``; the rest is thread-safe.
 
     ``dropped`` counts the messages that could not be answered.
     """
@@ -59,16 +58,16 @@ class Mailbox:
         self._node = node
         self._publisher = publisher
         self._commands = commands
-        self._turns = Turns()
-        self._told_at = float("-inf")  # monotonic; when a dropped message was last logged
+        self._runner = Turns()
+        self._logged_at = float("-inf")  # monotonic; when a dropped message was last logged
         self._failed: set[str] = set()  # commands whose traceback was logged
 
     def queue(self, connection: Any) -> Any:
-        """The queue for this node's messages."""
+        """Return the queue for this node's messages."""
         return node_queue(self._node.hostname)
 
     def on_message(self, message: Any) -> None:
-        """Handle a kombu message: if it is for this node, have its command run and answered."""
+        """Handle a kombu message: if it is addressed to this node, run its command and reply."""
         envelope = Envelope(message.body, message.content_type, message.content_encoding, message.headers, {})
         try:
             command = decode_command(envelope, self._node.settings.broker.accept)
@@ -79,25 +78,23 @@ class Mailbox:
             self._drop(exc.reason)
             return
         if time.time() > command.expires + CLOCK_SKEW:
-            self._drop(
-                f"{command.method!r} came {time.time() - command.expires:.0f} s after its sender stopped to wait"
-            )
-        elif command.method == AT_ONCE:
+            self._drop(f"{command.method!r} arrived {time.time() - command.expires:.0f} s after its sender timed out")
+        elif command.method == IMMEDIATE_COMMAND:
             self._answer(command)
-        elif not self._turns.take(command.method, functools.partial(self._answer, command)):
-            names = ", ".join(self._turns.names)
-            self._reply(command, {"error": f"not begun: {LIMIT} commands have not ended yet ({names})"})
+        elif not self._runner.take(command.method, functools.partial(self._answer, command)):
+            names = ", ".join(self._runner.names)
+            self._reply(command, {"error": f"not started: {LIMIT} commands are still running ({names})"})
 
     def stop(self) -> None:
-        """Wait a moment for running commands, so that whoever asked for a shutdown still gets an answer."""
-        left = self._turns.wait(STOP_TIMEOUT)
-        if left:
-            logger.warning("Remote commands are left behind: %s", ", ".join(left))
+        """Wait briefly for running commands, so that the sender of a shutdown command still gets its reply."""
+        unfinished = self._runner.wait(STOP_TIMEOUT)
+        if unfinished:
+            logger.warning("Abandoning unfinished remote commands: %s", ", ".join(unfinished))
 
     def _drop(self, reason: str) -> None:
         self.dropped += 1
-        if time.monotonic() - self._told_at > TELL_INTERVAL:
-            self._told_at = time.monotonic()
+        if time.monotonic() - self._logged_at > LOG_INTERVAL:
+            self._logged_at = time.monotonic()
             logger.warning("Remote-control message dropped (%d so far): %s", self.dropped, reason)
 
     # --- in the command's thread --------------------------------------------------------------------------------
@@ -110,19 +107,21 @@ class Mailbox:
         if known is None:
             return {"error": NO_COMMAND.format(bounded_text(command.method, 80))}
         if known.group == "control":
-            logger.log(logging.DEBUG if command.method in ROUTINE else logging.INFO, "Remote control: %s", command)
+            logger.log(
+                logging.DEBUG if command.method in ROUTINE_COMMANDS else logging.INFO, "Remote control: %s", command
+            )
         order = ordered_by(command.method, command.arguments)
         if order is not None and command.destination is None and command.pattern is None:
-            self._node.consumer.orders.note(order)  # Celery's clients do not keep it on the broker
+            self._node.consumer.orders.note(order)  # Celery clients do not persist it on the broker
         try:
             return known.run(self._node, command.arguments)
-        except (GreenworkerError, ValueError) as exc:  # the command cannot be carried out; the text says why
-            logger.info("Remote control: %s is refused: %s", command.method, exc)
+        except (GreenworkerError, ValueError) as exc:  # an expected failure; the message explains it
+            logger.info("Remote control: %s rejected: %s", command.method, exc)
             return {"error": str(exc)}
-        except Exception as exc:  # reported to whoever has sent the command; this node goes on
+        except Exception as exc:  # reported to the sender; this node keeps running
             first = command.method not in self._failed
             self._failed.add(command.method)
-            logger.error("The remote command %s failed: %r", command, exc, exc_info=first)
+            logger.error("Remote command %s failed: %r", command, exc, exc_info=first)
             return {"error": f"{type(exc).__name__}: {exc}"}
 
     def _reply(self, command: Command, answer: Any) -> None:
@@ -131,8 +130,8 @@ class Mailbox:
         clock = self._node.logical_clock.forward()
         try:
             envelope = encode_reply(self._node.hostname, answer, command, clock)
-        except EncodeError as exc:  # can happen only with a user's own command
-            error = {"error": f"{command.method} has run, but its answer: {exc}"}
+        except EncodeError as exc:  # only possible with a custom command
+            error = {"error": f"{command.method} ran, but its reply cannot be encoded: {exc}"}
             envelope = encode_reply(self._node.hostname, error, command, clock)
         broker_url = self._node.settings.broker.url[0]
         queue = driver_of(broker_url).reply_queue(f"{command.reply_to}.{REPLY_EXCHANGE}", REPLY_EXPIRES)
@@ -140,84 +139,85 @@ class Mailbox:
             outgoing = Outgoing(envelope, command.reply_to, REPLY_EXCHANGE, queue, mandatory=False)
             self._publisher.publish([outgoing], REPLY_TIMEOUT)
         except (BrokerError, StateFolderError) as exc:
-            self._drop(f"the answer to {command.method} could not be sent: {exc}")
+            self._drop(f"cannot send the reply to {command.method}: {exc}")
 
 
-# --- one after another ------------------------------------------------------------------------------------------------
+# --- command ordering -------------------------------------------------------------------------------------------------
 
 
 @dataclass(eq=False, slots=True)
-class Turn:
-    """One command that runs, or waits for its turn."""
+class _PendingCommand:
+    """A command that is running or waiting to run."""
 
     name: str
-    begun: threading.Event = field(default_factory=threading.Event)
-    ended: threading.Event = field(default_factory=threading.Event)
+    started: threading.Event = field(default_factory=threading.Event)
+    finished: threading.Event = field(default_factory=threading.Event)
 
 
 class Turns:
-    """Each command has a thread of its own (green in a patched process). It begins when the one before it has ended, or
-    PATIENCE seconds after that one has begun. So ``add_consumer`` and ``cancel_consumer`` keep their order, for
-    example.
+    """Runs commands in order, each on its own thread (a greenlet in a patched process).
+
+    A command starts when the previous one finishes, or ORDERING_TIMEOUT seconds after that one started. This keeps
+    ``add_consumer`` and ``cancel_consumer`` in order, for example.
     """
 
     def __init__(self) -> None:
-        self._room = threading.Semaphore(LIMIT)
-        self._turns: set[Turn] = set()  # those that have not ended
-        self._last: Turn | None = None  # written by ``take``
-        self._patience = PATIENCE  # written by ``take``
+        self._capacity = threading.Semaphore(LIMIT)
+        self._pending: set[_PendingCommand] = set()  # unfinished commands
+        self._last: _PendingCommand | None = None  # written by ``submit``
+        self._admission_timeout = PATIENCE  # written by ``submit``
 
     @property
     def names(self) -> list[str]:
-        """The commands that have not ended, each name once."""
-        return sorted({turn.name for turn in self._turns.copy()})
+        """The distinct names of the unfinished commands."""
+        return sorted({pending.name for pending in self._pending.copy()})
 
     def take(self, name: str, call: Callable[[], None]) -> bool:
-        """Run ``call`` in its turn. Only one thread may use this.
+        """Schedule ``call`` after the previous command. Only one thread may call this.
 
-        If LIMIT commands are running, it waits PATIENCE seconds for one to end. Returns False, and does not run
-        ``call``, if none does. After that, calls return False at once until there is room again, so that a hundred
-        commands do not wait PATIENCE seconds each.
+        If MAX_COMMANDS are running, wait ORDERING_TIMEOUT seconds for one to finish, and return False without running
+        ``call`` if none does. Further calls then return False immediately until there is room again, so that a hundred
+        commands do not wait ORDERING_TIMEOUT seconds each.
         """
-        if not self._room.acquire(timeout=self._patience):
-            self._patience = 0.0
+        if not self._capacity.acquire(timeout=self._admission_timeout):
+            self._admission_timeout = 0.0
             return False
-        self._patience = PATIENCE
-        previous, turn = self._last, Turn(name)
-        self._last = turn
-        self._turns.add(turn)
-        threading.Thread(target=self._run, args=(turn, previous, call), name=f"control {name}", daemon=True).start()
+        self._admission_timeout = PATIENCE
+        previous, pending = self._last, _PendingCommand(name)
+        self._last = pending
+        self._pending.add(pending)
+        threading.Thread(target=self._run, args=(pending, previous, call), name=f"control {name}", daemon=True).start()
         return True
 
     def wait(self, timeout: float) -> list[str]:
-        """Wait until all have ended; returns the names of those that have not after ``timeout`` seconds."""
+        """Wait up to ``timeout`` seconds for all commands, and return the names of the unfinished ones."""
         deadline = time.monotonic() + timeout
-        for turn in self._turns.copy():
-            turn.ended.wait(max(0.0, deadline - time.monotonic()))
+        for pending in self._pending.copy():
+            pending.finished.wait(max(0.0, deadline - time.monotonic()))
         return self.names
 
-    def _run(self, turn: Turn, previous: Turn | None, call: Callable[[], None]) -> None:
+    def _run(self, pending: _PendingCommand, previous: _PendingCommand | None, call: Callable[[], None]) -> None:
         if previous is not None:
-            previous.begun.wait(LIMIT * PATIENCE)
-            previous.ended.wait(PATIENCE)
-        turn.begun.set()
+            previous.started.wait(LIMIT * PATIENCE)
+            previous.finished.wait(PATIENCE)
+        pending.started.set()
         try:
             call()
-        except Exception:  # the next one must get its turn
-            logger.exception("The remote command %s could not be run to its end", turn.name)
+        except Exception:  # the next command must still run
+            logger.exception("Unexpected error in remote command %s", pending.name)
         finally:
-            self._turns.discard(turn)  # before ``ended`` is set, because ``wait`` looks at the set after that
-            turn.ended.set()
-            self._room.release()
+            self._pending.discard(pending)  # before setting ``finished``, because ``wait`` reads the set afterwards
+            pending.finished.set()
+            self._capacity.release()
 
 
-# --- for which nodes a message is -------------------------------------------------------------------------------------
+# --- destination matching ---------------------------------------------------------------------------------------------
 
 
 MAX_PATTERN_CHARS = 1_000
-MAX_WAYS = 1_000_000  # so many take some hundredths of a second
+MAX_WAYS = 1_000_000  # this many take a few hundredths of a second
 
-_match: Any = matcher.match  # its annotations say bytes, but it is made for text
+_match: Any = matcher.match  # annotated as bytes, but meant for str
 _TOKENS = re.compile(
     r"""  \\.                                      # an escaped character
         | \[\^?\]?(?:\\.|[^\]\\])*\]               # a set of characters
@@ -233,31 +233,31 @@ _TOKENS = re.compile(
 
 
 def is_for(hostname: str, command: Command) -> bool:
-    """Whether ``command`` is for the node called ``hostname``. Raises MalformedMessage for an unusable pattern."""
+    """Return whether ``command`` is addressed to ``hostname``. Raise MalformedMessage for an unusable pattern."""
     if command.destination is not None:
         return hostname in command.destination
     if command.pattern is None or command.matcher is None:
         return True
-    fault = _fault(command.pattern, command.matcher, len(hostname))
-    if fault is None:
+    error = _pattern_error(command.pattern, command.matcher, len(hostname))
+    if error is None:
         try:
             return bool(_match(hostname, command.pattern, command.matcher))
-        except Exception as exc:  # re.error, and what kombu and matchers of others raise
-            fault = str(exc)
-    raise MalformedMessage(f"pattern {bounded_text(command.pattern, 80)!r}: {fault}")
+        except Exception as exc:  # re.error, or whatever kombu or a custom matcher raises
+            error = str(exc)
+    raise MalformedMessage(f"pattern {bounded_text(command.pattern, 80)!r}: {error}")
 
 
-def _fault(pattern: str, matcher_name: str, length: int) -> str | None:
-    """Why this pattern is refused for a name of ``length`` characters; None if it is not."""
+def _pattern_error(pattern: str, matcher_name: str, length: int) -> str | None:
+    """Return why the pattern is rejected for a name of ``length`` characters, or None if it is acceptable."""
     if len(pattern) > MAX_PATTERN_CHARS:
         return f"expected at most {MAX_PATTERN_CHARS} characters, got {len(pattern)}"
-    if matcher_name != "pcre":  # glob patterns, the other kind, are always fast
+    if matcher_name != "pcre":  # glob patterns, the only other kind, are always fast
         return None
     ways, alternatives = 1, [1]  # ``alternatives`` has an entry for each open group
     for token in _TOKENS.finditer(pattern):
         match token.lastgroup:
             case "extension" | "repeated_group":
-                return "expected no group that is repeated or begins with (?, other than (?:...)"
+                return "repeated groups are not allowed, nor groups that start with (? other than (?:...)"
             case "open":
                 alternatives.append(1)
             case "branch":

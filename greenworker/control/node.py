@@ -1,4 +1,4 @@
-"""What remote-control commands can use of their worker. ``consumer/control`` implements it."""
+"""The worker interface that remote-control commands can use. ``consumer/control`` implements it."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from greenworker.watchdog.loop_monitor import LoopWatch
 
 
 class Worker(Protocol):
-    """The whole worker. ``end`` and ``restart`` do not wait; running tasks are finished as after a SIGTERM."""
+    """The worker as a whole. Stopping and restarting do not block; running tasks finish as after SIGTERM."""
 
     def info(self) -> Mapping[str, Any]:
-        """The ``info`` of each boot step, by the step's name."""
+        """Return the ``info`` of each boot step, by step name."""
 
     def end(self) -> None: ...
 
@@ -38,8 +38,8 @@ class Worker(Protocol):
     def renew(self) -> None: ...
 
 
-class Queues(Protocol):
-    """The queues that tasks are taken from. ``paused``: since when, for those of them that are paused."""
+class QueuesView(Protocol):
+    """The queues being consumed. ``paused`` maps each paused queue to the time it was paused."""
 
     @property
     def specs(self) -> Sequence[QueueSpec]: ...
@@ -48,8 +48,8 @@ class Queues(Protocol):
     def paused(self) -> Mapping[str, str]: ...
 
 
-class Orders(Protocol):
-    """What all nodes were told about queues and limits; see consumer/control_state."""
+class ControlStateView(Protocol):
+    """The persisted cluster-wide commands about queues and limits (see consumer/control_state)."""
 
     @property
     def known(self) -> Sequence[Order]: ...
@@ -57,17 +57,17 @@ class Orders(Protocol):
     def note(self, order: Order) -> None: ...
 
 
-class Consumer(Protocol):
-    """The consumer; see consumer/consumer."""
+class ConsumerView(Protocol):
+    """The consumer (see consumer/consumer)."""
 
     @property
-    def queues(self) -> Queues: ...
+    def queues(self) -> QueuesView: ...
 
     @property
-    def orders(self) -> Orders: ...
+    def orders(self) -> ControlStateView: ...
 
     def revoke(self, ids: Collection[str], stamps: Collection[str] = ()) -> None:
-        """Revoke tasks here and for workers that start later."""
+        """Revoke tasks on this worker and for workers that start later."""
 
     def add_queue(self, queue: QueueSpec) -> Future[None]: ...
 
@@ -81,12 +81,12 @@ class Consumer(Protocol):
 
 
 class Node(Protocol):
-    """This worker, as its commands see it."""
+    """This worker, as seen by remote-control commands."""
 
     hostname: str
     app: App
     settings: Settings
-    logical_clock: LamportClock  # which all nodes share
+    logical_clock: LamportClock  # shared by all nodes
     events: EventDispatcher
     ledger: Ledger
     dispatcher: Dispatcher
@@ -101,7 +101,7 @@ class Node(Protocol):
     memory_samples: deque[int]  # bytes; written by memsample
 
     @property
-    def consumer(self) -> Consumer: ...
+    def consumer(self) -> ConsumerView: ...
 
     def beat(self) -> None:
         """Send a heartbeat event now."""

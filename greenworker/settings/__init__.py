@@ -1,7 +1,7 @@
-"""One table describes all settings. Their values come from INI files, the environment and the command line, and become
-frozen Settings objects, which know the origin of each value.
+"""Settings, all declared in one table. Values come from INI files, the environment and the command line, and end up in
+frozen Settings objects that record the origin of each value.
 
-Names are handed out lazily: ``settings.early`` is imported before patching, and must bring nothing else in.
+Names are exported lazily: ``settings.early`` is imported before monkey-patching and must not pull in anything else.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = [
     "state_directory",
 ]
 
-_HOMES = {
+_MODULES = {
     "Origin": "greenworker.settings.model",
     "QueueSettings": "greenworker.settings.named",
     "Settings": "greenworker.settings.model",
@@ -43,6 +43,6 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+    return getattr(importlib.import_module(_MODULES[name]), name)

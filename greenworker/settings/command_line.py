@@ -1,4 +1,4 @@
-"""The flags that all commands share, and how Settings are made from them."""
+"""The flags that all commands share, and their conversion to Settings."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from greenworker.settings.printing import masked_rows
 from greenworker.settings.urls import PARAMETERS, unknown_parameters
 
 WORDS = "words"
-# The settings that say where the broker is and how to connect to it, for ``shown`` of ``add_arguments``.
+# The broker connection settings, for the ``shown`` argument of ``add_arguments``.
 BROKER_SETTINGS = (
     "worker.state_directory",
     "broker.url",
@@ -29,15 +29,15 @@ BROKER_SETTINGS = (
 )
 _CONFIG_DESTINATION = "config_files"
 _POOL = "worker.pool"
-_PRECEDENCE = "The command line counts over the environment, that over the files, and those over the defaults."
-_OTHERS = 'The flags of all other settings, which "greenworker worker --help" lists, work too.'
+_PRECEDENCE = "Flags override environment variables, which override files, which override the defaults."
+_OTHERS = 'The flags of all other settings are accepted too; "greenworker worker --help" lists them.'
 
 
 class SettingsHelpFormatter(argparse.HelpFormatter):
-    """Keeps the help readable although there are many flags: the usage line has only the common ones, and the name of a
-    flag's value is shown once, after all spellings.
+    """A formatter that keeps the help readable despite the many flags.
 
-    Paragraphs of the description and the epilog are re-wrapped, except for those with indented lines.
+    The usage line lists only the common flags, and a flag's metavar is shown once, after all its spellings. Paragraphs
+    of the description and the epilog are rewrapped unless they contain indented lines.
     """
 
     def add_usage(
@@ -47,7 +47,7 @@ class SettingsHelpFormatter(argparse.HelpFormatter):
         groups: Iterable[argparse._MutuallyExclusiveGroup],
         prefix: str | None = None,
     ) -> None:
-        """Called by argparse with all actions, in the order they were added."""
+        """Add the usage line, leaving out settings that have no one-letter flag."""
         short = [action for action in actions if "." not in action.dest or min(map(len, action.option_strings)) == 2]
         super().add_usage(usage, short, groups, prefix)
 
@@ -66,12 +66,12 @@ class SettingsHelpFormatter(argparse.HelpFormatter):
 
 
 def add_arguments(parser: argparse.ArgumentParser, shown: Collection[str] | None = None) -> None:
-    """Add ``-C/--config`` and the flags of all settings, grouped by section; read them with :func:`settings_from`.
+    """Add ``-C/--config`` and the flags of all settings, grouped by section. Read them with :func:`settings_from`.
 
-    ``shown`` names the settings that ``--help`` lists, such as ``broker.url``; None means all. The others are accepted
-    too, so that a worker's flags can be used with every command. Values stay text, so that their mistakes are reported
-    together with those of other places. Also sets the formatter, and switches off abbreviated flags: ``--broker-u``
-    might mean something else after an update.
+    ``shown`` names the settings that ``--help`` lists, such as ``broker.url``; None means all. The others are still
+    accepted, so that a worker's flags work with every command. Values stay strings, so that their errors are reported
+    together with those from files and the environment. This also sets the formatter and disables abbreviated flags,
+    because ``--broker-u`` might mean something else after an upgrade.
     """
     parser.allow_abbrev = False
     parser.formatter_class = SettingsHelpFormatter
@@ -82,19 +82,19 @@ def add_arguments(parser: argparse.ArgumentParser, shown: Collection[str] | None
         metavar="FILE",
         action="append",
         default=[],
-        help="An INI file; conf.d/*.ini beside it are read after it. May be given several times, later ones counting "
-        f"over earlier ones. Without it, ${CONFIG_VARIABLE} names one.",
+        help="INI file to read, followed by conf.d/*.ini in the same directory. Can be repeated; later files override "
+        f"earlier ones. Default: ${CONFIG_VARIABLE}.",
     )
     for section in table.SECTIONS:
         visible = [row for row in section.rows if shown is None or _destination(row) in shown]
         group = parser.add_argument_group(section.title, section.help) if visible else parser
         for row in section.rows:
-            alone: dict[str, Any] = {"nargs": "?", "const": "yes"} if isinstance(row.kind, Boolean) else {}
+            optional_value: dict[str, Any] = {"nargs": "?", "const": "yes"} if isinstance(row.kind, Boolean) else {}
             group.add_argument(
                 *row.flags,
                 dest=_destination(row),
                 metavar=row.kind.metavar,
-                **alone,
+                **optional_value,
                 default=argparse.SUPPRESS,
                 help=_help(row) if row in visible else argparse.SUPPRESS,
             )
@@ -105,7 +105,7 @@ def add_arguments(parser: argparse.ArgumentParser, shown: Collection[str] | None
                     action="store_const",
                     const=text,
                     default=argparse.SUPPRESS,
-                    help=f"The same as {row.flag} {text}." if row in visible else argparse.SUPPRESS,
+                    help=f"Same as {row.flag} {text}." if row in visible else argparse.SUPPRESS,
                 )
 
 
@@ -114,11 +114,12 @@ def _help(row: table.Row) -> str:
 
 
 def parse_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> argparse.Namespace:
-    """Parse a command line with options and arguments in any order. Calls ``parser.error`` for unknown ones.
+    """Parse a command line with options and arguments in any order. Call ``parser.error`` for unknown ones.
 
-    A command with arguments declares a single positional, WORDS, for all of them. What follows ``--`` is added to it
-    here, since argparse loses a ``--`` before the first one. ``parser.parse_intermixed_args`` is not used because it
-    prints unknown arguments whole, and the value of a misspelt flag may be a secret.
+    A command that takes arguments declares a single positional, WORDS, for all of them. Everything after ``--`` is
+    appended to it here, because argparse drops a ``--`` that precedes the first argument.
+    ``parser.parse_intermixed_args`` is not used because it prints unknown arguments in full, and the value of a
+    misspelled flag may be a secret.
     """
     end = arguments.index("--") if "--" in arguments else len(arguments)
     namespace, unknown = parser.parse_known_intermixed_args(list(arguments[:end]))
@@ -141,7 +142,7 @@ def _unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
 
 
 def settings_from(namespace: argparse.Namespace, environ: Mapping[str, str] | None = None) -> Settings:
-    """Return the settings for a command line parsed with the flags of :func:`add_arguments`. Raises SettingsError."""
+    """Return the settings for a command line parsed with the flags of :func:`add_arguments`, or raise SettingsError."""
     given = vars(namespace)
     if is_celerys_pool(given.get(_POOL)):
         given = {name: value for name, value in given.items() if name != _POOL}
@@ -160,30 +161,30 @@ def config_files(namespace: argparse.Namespace) -> tuple[str, ...]:
 
 
 def process_list_warnings(settings: Settings) -> tuple[str, ...]:
-    """Return a warning for each secret on the command line. A URL without a password is no secret."""
+    """Return a warning for each secret on the command line. A URL without a password is not a secret."""
     return tuple(
-        f"{row.name} was given on the command line, where every user sees it; "
-        "put it in an INI file: the process list shows its password"
+        f"{row.name} was given on the command line, where the process list shows its password to every user; "
+        "put it in an INI file"
         for row in masked_rows(settings)
         if settings.origin(row.section, row.key).kind == "override"
     )
 
 
 def warnings_of(settings: Settings) -> tuple[str, ...]:
-    """What is not wrong, but not as it was meant: ``process_list_warnings``, and parameters of URLs without effect."""
+    """Return warnings about valid but probably unintended settings: exposed secrets and options with no effect."""
     urls = (("[broker] url", settings.broker.url), ("[results] url", (settings.results.url or "",)))
-    without_effect = tuple(
-        f"{setting}: {', '.join(names)}: no effect here; known are {', '.join(PARAMETERS)}"
+    ignored = tuple(
+        f"{setting}: no effect: {', '.join(names)}; the supported URL parameters are {', '.join(PARAMETERS)}"
         for setting, given in urls
         if (names := list(dict.fromkeys(name for url in given for name in unknown_parameters(url))))
     )
     if settings.worker.processes is None:
-        without_effect += tuple(
+        ignored += tuple(
             f"[worker] {key} has no effect without [worker] processes"
             for key in ("max_tasks", "max_memory", "max_age")
             if not settings.origin("worker", key).is_default
         )
-    return (*process_list_warnings(settings), *without_effect)
+    return (*process_list_warnings(settings), *ignored)
 
 
 def _destination(row: table.Row) -> str:

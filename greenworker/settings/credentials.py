@@ -1,6 +1,6 @@
-"""Secrets with a setting of their own, the broker's password among them, which may be in credentials of systemd's.
+"""Secrets that have their own setting, such as the broker password, and may come from systemd credentials.
 
-See LoadCredential= in systemd.exec(5): the service finds each credential as a file in a folder that nobody else reads.
+See LoadCredential= in systemd.exec(5): each credential is a file in a directory that only the service can read.
 """
 
 from __future__ import annotations
@@ -14,39 +14,44 @@ from greenworker.errors import SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import is_embedded
 
-CREDENTIAL = "credential:"
-FOLDER_VARIABLE = "CREDENTIALS_DIRECTORY"
+CREDENTIAL_PREFIX = "credential:"
+DIRECTORY_VARIABLE = "CREDENTIALS_DIRECTORY"
 
 
 def with_password(settings: Settings, environ: Mapping[str, str]) -> Settings:
-    """``settings`` with ``[broker] password`` in each URL that has none. Raises SettingsError."""
+    """Return ``settings`` with ``[broker] password`` added to each URL that has none. Raise SettingsError on
+    failure.
+    """
     given, urls = settings.broker.password, settings.broker.url
     if given is None or not urls or is_embedded(urls):
         return settings
     password = quote(secret("[broker] password", given, environ), safe="")
-    return replace(settings, broker=replace(settings.broker, url=tuple(_added(url, password) for url in urls)))
+    return replace(settings, broker=replace(settings.broker, url=tuple(_add_password(url, password) for url in urls)))
 
 
-def _added(url: str, password: str) -> str:
+def _add_password(url: str, password: str) -> str:
     scheme, _, rest = url.partition("://")
-    user, place = rest.rpartition("@")[::2]
-    return url if ":" in user or "/" in user else f"{scheme}://{user}:{password}@{place}"
+    user, location = rest.rpartition("@")[::2]
+    return url if ":" in user or "/" in user else f"{scheme}://{user}:{password}@{location}"
 
 
 def secret(setting: str, given: str, environ: Mapping[str, str]) -> str:
-    """What is given for ``setting``, or the content of the credential that it names. Raises SettingsError."""
-    if not given.startswith(CREDENTIAL):
+    """Return the value given for ``setting``, or the content of the credential that it names.
+
+    Raise SettingsError if the credential cannot be read.
+    """
+    if not given.startswith(CREDENTIAL_PREFIX):
         return given
-    name, folder = given.removeprefix(CREDENTIAL), environ.get(FOLDER_VARIABLE)
-    if not folder:
+    name, directory = given.removeprefix(CREDENTIAL_PREFIX), environ.get(DIRECTORY_VARIABLE)
+    if not directory:
         raise SettingsError(
             [
-                f"{setting}: the credential {name} comes from systemd, which has started no service here: its "
-                f"unit needs LoadCredential={name}:FILE, or this process ${FOLDER_VARIABLE}"
+                f"{setting}: credential {name} must come from systemd, but systemd passed no credentials to this "
+                f"process; add LoadCredential={name}:FILE to the unit, or set ${DIRECTORY_VARIABLE}"
             ]
         )
     try:
-        return Path(folder, name).read_text().rstrip("\n")
+        return Path(directory, name).read_text().rstrip("\n")
     except (OSError, ValueError) as exc:
-        problem = f"{setting}: expected a credential {name} in {folder}: {exc}; see LoadCredential= in the unit"
+        problem = f"{setting}: expected a credential {name} in {directory}: {exc}; see LoadCredential= in the unit"
         raise SettingsError([problem]) from None

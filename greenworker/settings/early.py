@@ -1,7 +1,7 @@
-"""Finds the few settings that count before anything is patched: the pool, and whether there is a supervisor.
+"""The few settings needed before monkey-patching: the pool, and whether there is a supervisor.
 
-A rule of this module: it imports nothing that touches sockets or threads (a test checks this in a new interpreter). It
-reads the same places as ``load_settings``, which runs later, but leaves it to that to report mistakes.
+This module must not import anything that touches sockets or threads (a test checks this in a fresh interpreter). It
+reads the same sources as ``load_settings``, but leaves error reporting to that function, which runs later.
 """
 
 from __future__ import annotations
@@ -16,56 +16,56 @@ from greenworker.settings.ini import CONFIG_FLAGS, read_files, read_ini
 from greenworker.settings.table import ROW_BY_NAME, Row
 from greenworker.settings.worker import PROCESS_POOLS
 
-PLACE = "_GREENWORKER_PLACE"  # in a worker's environment: number, count, descriptor
+PLACE = "_GREENWORKER_PLACE"  # set for a supervised worker: index, count, file descriptor
 _POOL = ROW_BY_NAME["worker", "pool"]
 _PROCESSES = ROW_BY_NAME["worker", "processes"]
 _LISTEN = ROW_BY_NAME["http", "listen"]
 
 
 def find_pool(argv: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Return the pool that a command with these arguments (without the program's name) will use.
+    """Return the pool that a command with these arguments (excluding the program name) will use.
 
     As in ``load_settings``, flags override the environment, which overrides INI files, which override the default. If
-    the name is invalid, returns the default: ``load_settings`` will report it.
+    the name is invalid, return the default; ``load_settings`` will report the error.
     """
     return str(_value(_POOL, argv, environ))
 
 
 def wants_supervisor(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
-    """Whether ``greenworker worker`` with these arguments starts others: several workers, or one beside a server."""
+    """Return whether these worker arguments call for a supervisor: for several processes, or for the HTTP server."""
     return any(_value(row, argv, environ) is not None for row in (_PROCESSES, _LISTEN))
 
 
 def has_place(environ: Mapping[str, str]) -> bool:
-    """Whether a supervisor has started this process: see service/ipc.py."""
+    """Return whether a supervisor started this process (see service/ipc.py)."""
     try:
-        # In a worker that a task has started, which inherits the environment, the descriptor is closed.
+        # A worker started by a task inherits the variable too, but not the descriptor.
         return stat.S_ISSOCK(os.fstat(place_descriptor(environ)).st_mode)
     except (KeyError, OSError):
         return False
 
 
 def place_descriptor(environ: Mapping[str, str]) -> int:
-    """The worker's end of the sockets to its supervisor. Raises KeyError if it has none."""
+    """Return the worker's end of the socket pair to its supervisor. Raise KeyError if it is not supervised."""
     return int(environ[PLACE].split()[-1])
 
 
 def is_celerys_pool(text: str | None) -> bool:
-    """Whether a flag names Celery's pool of processes. There is none here, so the flag counts as not given."""
+    """Return whether a flag names Celery's prefork pool. greenworker has no such pool and ignores the flag."""
     return text is not None and text.strip().lower() in PROCESS_POOLS
 
 
 def _value(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Any:
     try:
-        text = next(_texts(row, argv, environ), None)
+        text = next(_raw_values(row, argv, environ), None)
         return row.default if text is None or not text.strip() else row.kind.parse(text.strip())
     except (_BadCommandLineError, ValueError):
         return row.default
 
 
-def _texts(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
-    """What is given for the setting; what counts comes first."""
-    flags = _Flags(allow_abbrev=False, add_help=False)
+def _raw_values(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
+    """Yield the raw values given for the setting, highest precedence first."""
+    flags = _FlagParser(allow_abbrev=False, add_help=False)
     flags.add_argument(*row.flags, dest="value")
     flags.add_argument(*CONFIG_FLAGS, dest="config_files", action="append", default=[])
     known = flags.parse_known_args(list(argv))[0]
@@ -83,9 +83,9 @@ def _texts(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Iterato
 
 
 class _BadCommandLineError(Exception):
-    """The command line is wrong; the command's own parser will say so."""
+    """The command line is invalid. The command's own parser reports the error."""
 
 
-class _Flags(argparse.ArgumentParser):
+class _FlagParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise _BadCommandLineError(message)

@@ -1,11 +1,10 @@
-"""Finds the INI files to read, and splits their text into entries with line numbers. Whether the names in them exist is
-checked elsewhere.
+"""Finds INI files and parses them into entries with line numbers. Section and key names are validated elsewhere.
 
-The format is stricter than configparser's. Comments need a line of their own, so values may contain ``#`` and ``;``.
-``%`` has no special meaning. ``=`` separates key and value, or ``:`` and a blank. Repeated sections and keys are
-mistakes. An indented line continues the value above it. In keys, ``-`` is the same as ``_``, and case does not matter.
+The format is stricter than configparser's. Comments must be on their own line, so values may contain ``#`` and ``;``.
+``%`` has no special meaning. Key and value are separated by ``=``, or by ``:`` and a space. Duplicate sections and keys
+are errors. An indented line continues the previous value. Keys are case-insensitive, and ``-`` equals ``_``.
 
-Imports only the standard library, and nothing that touches sockets or threads: this runs before patching.
+This runs before monkey-patching, so it imports only standard modules that do not touch sockets or threads.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from greenworker.base.records import record
 
 CONFIG_FLAGS = ("-C", "--config")
 CONFIG_VARIABLE = "GREENWORKER_CONFIG"
-DROP_IN_FOLDER = "conf.d"
+DROP_IN_DIRECTORY = "conf.d"
 
 _SECTION = re.compile(r"\[\s*([^\[\]\s][^\[\]]{0,300}?)\s*\]")
 _KEY = re.compile(r"[A-Za-z0-9_.\-]{1,80}")
 _COLON = re.compile(r"([A-Za-z0-9_.\-]{1,80})\s*:(?:\s|$)")
-COMMENT = re.compile(r"\s[#;]")  # in a value: what some take for the start of a comment
+COMMENT = re.compile(r"\s[#;]")  # looks like the start of an inline comment in a value
 CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f\ud800-\udfff]")
 
 
 @record
 class SourceFile:
-    """The text of a file. If it cannot be read, ``text`` is None, and ``problem`` says why (at ``line``, if known)."""
+    """The text of a file. If it is unreadable, ``text`` is None and ``problem`` says why (at ``line``, if known)."""
 
     path: Path
     text: str | None
@@ -40,10 +39,10 @@ class SourceFile:
 
 
 def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, str]) -> tuple[SourceFile, ...]:
-    """Read the ``named`` files, or else the one that GREENWORKER_CONFIG names. Later files override earlier ones.
+    """Read the ``named`` files, or else the one in GREENWORKER_CONFIG. Later files override earlier ones.
 
-    Each file is followed by the ``*.ini`` files in the folder ``conf.d`` beside it, sorted by name. If several files
-    are in the same folder, ``conf.d`` follows the last of them.
+    Each file is followed by the ``*.ini`` files in the ``conf.d`` directory next to it, sorted by name. If several
+    files share a directory, ``conf.d`` follows the last of them.
     """
     paths = [Path(path) for path in named]
     if not paths and environ.get(CONFIG_VARIABLE):
@@ -52,19 +51,19 @@ def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, st
     for index, path in enumerate(paths):
         sources.append(_read(path))
         if path.parent not in (later.parent for later in paths[index + 1 :]):
-            sources.extend(_read_drop_ins(path.parent / DROP_IN_FOLDER))
+            sources.extend(_read_drop_ins(path.parent / DROP_IN_DIRECTORY))
     return tuple(sources)
 
 
-def _read_drop_ins(folder: Path) -> list[SourceFile]:
+def _read_drop_ins(directory: Path) -> list[SourceFile]:
     try:
-        names = sorted(path.name for path in folder.iterdir())
+        names = sorted(path.name for path in directory.iterdir())
         names = [name for name in names if name.endswith(".ini") and not name.startswith(".")]
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:
-        return [SourceFile(folder, None, _cannot_read(error))]
-    return [_read(folder / name) for name in names]
+        return [SourceFile(directory, None, _cannot_read(error))]
+    return [_read(directory / name) for name in names]
 
 
 def _read(path: Path) -> SourceFile:
@@ -77,24 +76,22 @@ def _read(path: Path) -> SourceFile:
         return SourceFile(path, text.replace("\r\n", "\n").replace("\r", "\n"))
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        return SourceFile(path, None, "expected UTF-8 text, got bytes that are none; save the file as UTF-8", line)
+        return SourceFile(path, None, "expected UTF-8 text, got invalid bytes; save the file as UTF-8", line)
 
 
 def _cannot_read(error: OSError | ValueError) -> str:
-    reason = (
-        (error.strerror or "unknown reason") if isinstance(error, OSError) else "its name is not one a file can have"
-    )
+    reason = (error.strerror or "unknown reason") if isinstance(error, OSError) else "invalid file name"
     advice: dict[type[Exception], str] = {
-        FileNotFoundError: "; name a file that exists with -C/--config or GREENWORKER_CONFIG",
-        PermissionError: "; make it readable to the user who runs this",
-        IsADirectoryError: "; name a file in it",
+        FileNotFoundError: "; check the path in -C/--config or GREENWORKER_CONFIG",
+        PermissionError: "; make it readable by the user who runs greenworker",
+        IsADirectoryError: "; specify a file instead",
     }
     return f"cannot read: {reason}{advice.get(type(error), '')}"
 
 
 @dataclass(slots=True)
 class Entry:
-    """One ``key = value``; ``continued`` has the number and text of each line that continues the value."""
+    """One ``key = value``. ``continued`` holds the number and text of each continuation line."""
 
     section: str
     key: str
@@ -111,7 +108,7 @@ class Entry:
 
 @dataclass(slots=True)
 class Document:
-    """The entries of an INI file in order, and its mistakes as (line, problem)."""
+    """The entries of an INI file in order, and its syntax errors as (line, message)."""
 
     sections: list[tuple[int, str]] = field(default_factory=list)
     entries: list[Entry] = field(default_factory=list)
@@ -119,20 +116,20 @@ class Document:
 
 
 def normal_key(key: str) -> str:
-    """Return a key in the spelling of the settings table."""
+    """Normalize a key to the spelling used in the settings table."""
     return key.lower().replace("-", "_")
 
 
 def read_ini(text: str) -> Document:
     """Return the entries and problems of an INI file's text. Problems never quote a value, which may be a secret."""
-    reader = _Reader()
+    reader = _IniParser()
     for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
         reader.feed(number, line.removesuffix("\r"))
     return reader.document
 
 
-class _Reader:
-    """Reads line by line. Indented lines continue ``_entry``; after a wrong line they are ignored (``_skipping``)."""
+class _IniParser:
+    """A line-by-line parser. Indented lines continue ``_entry``, but are skipped after an invalid line."""
 
     def __init__(self) -> None:
         self.document = Document()
@@ -164,21 +161,19 @@ class _Reader:
             self._entry.lines.append(stripped)
             self._entry.continued.append((number, stripped))
         elif not self._skipping:
-            self._problem(
-                number, "an indented line goes on with the value above it, and there is none; remove the indentation"
-            )
+            self._problem(number, "indented line, but there is no value above it to continue; remove the indentation")
 
     def _start_section(self, number: int, stripped: str) -> None:
         header = _SECTION.fullmatch(stripped)
         if header is None:
             self._section = None
-            self._problem(number, "expected a section such as [worker] or [queue NAME], alone on its line")
+            self._problem(number, "expected a section such as [worker] or [queue NAME] on its own line")
             return
         self._section, self._entry, self._skipping = " ".join(header[1].split()), None, False
         first = self._section_lines.setdefault(self._section, number)
         self.document.sections.append((number, self._section))
         if first != number:
-            # its keys are still read, so that mistakes among them are reported in the same run
+            # Keep parsing its keys, so that errors in them are reported in the same run.
             self.document.problems.append((number, f"duplicate section [{self._section}] (first on line {first})"))
 
     def _start_entry(self, number: int, stripped: str) -> None:

@@ -1,10 +1,10 @@
-"""The kinds of value that a setting can have, and how a setting is declared: as a field of a section's dataclass (in
-``model``, ``worker`` or ``named``) with a Column as metadata.
+"""The value types ("kinds") of settings, and the functions that declare a setting.
 
-Each kind converts text to a value and back, and describes what is valid.
+A setting is a field of a section's dataclass (in ``model``, ``worker`` or ``named``) with a SettingSpec as metadata.
+Each kind parses text, formats a value, and describes the valid input.
 
-A rule of this module: a ValueError raised here never quotes the given value, which may be a secret. Whoever reports the
-mistake decides whether to add it.
+A ValueError raised here never quotes the input, which may be a secret. The code that reports the error decides whether
+to include it.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from greenworker.base.records import record
 
 T = TypeVar("T")
 
-LONGEST_DURATION = 3_650 * units.DAY  # longer waits overflow the clocks of some libraries
+MAX_DURATION = 3_650 * units.DAY  # longer timeouts overflow the clocks of some libraries
 
 _TRUE = ("yes", "true", "on", "1")
 _FALSE = ("no", "false", "off", "0")
 
 
 class Kind(Protocol[T]):
-    """Converts and describes the values of a setting."""
+    """Parses, formats and describes the values of a setting."""
 
     @property
     def metavar(self) -> str:
-        """One word for the value in ``--help``."""
+        """The placeholder for the value in ``--help``."""
 
     @property
     def expected(self) -> str:
-        """What is valid, with unit and range: the text after "expected" in error messages."""
+        """The valid input, with unit and range: the text after "expected" in error messages."""
 
     @property
     def multiline(self) -> bool:
         """Whether the value may continue on indented lines."""
 
     def parse(self, text: str) -> T:
-        """Return the value of ``text`` (stripped, not empty). Raises ValueError."""
+        """Return the value of ``text``, which is stripped and not empty. Raise ValueError if it is invalid."""
 
     def format(self, value: T) -> str:
         """Return text that :meth:`parse` reads back as an equal value."""
@@ -51,7 +51,7 @@ class Kind(Protocol[T]):
 
 @record
 class _OneLine:
-    """Base of the kinds that take one line."""
+    """Base class of single-line kinds."""
 
     @property
     def multiline(self) -> bool:
@@ -68,7 +68,7 @@ def _between(minimum: str | None, maximum: str | None) -> str:
 
 @record
 class Integer(_OneLine):
-    """A whole number."""
+    """An integer."""
 
     minimum: int
     maximum: int
@@ -76,7 +76,7 @@ class Integer(_OneLine):
 
     @property
     def expected(self) -> str:
-        return f"a whole number{_between(str(self.minimum), str(self.maximum))}"
+        return f"an integer{_between(str(self.minimum), str(self.maximum))}"
 
     def parse(self, text: str) -> int:
         if not re.fullmatch(r"[+-]?[0-9]{1,18}", text) or not self.minimum <= int(text) <= self.maximum:
@@ -89,7 +89,7 @@ class Integer(_OneLine):
 
 @record
 class SlotCount(Integer):
-    """How many slots a pool has. ``auto``, with which Celery counts the processors, stands for ``default`` here."""
+    """The number of slots in a pool. ``auto``, which means the CPU count in Celery, means ``default`` here."""
 
     default: int = 1_000
 
@@ -99,11 +99,11 @@ class SlotCount(Integer):
 
 @record
 class ProcessCount(Integer):
-    """How many processes. ``auto`` is one for each processor that this process, or its container, may use."""
+    """A number of processes. ``auto`` means one per CPU available to this process or its container."""
 
     @property
     def expected(self) -> str:
-        return f"{Integer.expected.fget(self)}, or auto, which is one for each processor"  # type: ignore[attr-defined]
+        return f"{Integer.expected.fget(self)}, or auto for one per CPU"  # type: ignore[attr-defined]
 
     def parse(self, text: str) -> int:
         if text.lower() != "auto":
@@ -137,16 +137,16 @@ class Duration(_OneLine):
     """Seconds, written ``30s``, ``5m``, ``1h``, ``500ms``."""
 
     minimum: float = 0.0
-    maximum: float = LONGEST_DURATION
+    maximum: float = MAX_DURATION
     metavar: str = "DURATION"
 
     @property
     def expected(self) -> str:
-        ends = _between(
+        bounds = _between(
             units.format_duration(self.minimum) if self.minimum else None,
-            units.format_duration(self.maximum) if self.maximum < LONGEST_DURATION else None,
+            units.format_duration(self.maximum) if self.maximum < MAX_DURATION else None,
         )
-        return f"a duration{ends}, such as 30s, 5m, 1h or 500ms (a plain number is seconds)"
+        return f"a duration{bounds}, such as 30s, 5m, 1h or 500ms (a plain number is seconds)"
 
     def parse(self, text: str) -> float:
         try:
@@ -173,8 +173,8 @@ class Size(_OneLine):
 
     @property
     def expected(self) -> str:
-        ends = _between(units.format_size(self.minimum), units.format_size(self.maximum))
-        return f"a size{ends}, such as 64MiB or 512KiB (a plain number is bytes)"
+        bounds = _between(units.format_size(self.minimum), units.format_size(self.maximum))
+        return f"a size{bounds}, such as 64MiB or 512KiB (a plain number is bytes)"
 
     def parse(self, text: str) -> int:
         try:
@@ -193,7 +193,7 @@ MOST_SLOTS = 1_000_000
 
 
 class SlotRange(NamedTuple):
-    """The most and the fewest slots of a pool."""
+    """The maximum and minimum number of slots in a pool."""
 
     maximum: int
     minimum: int
@@ -201,10 +201,10 @@ class SlotRange(NamedTuple):
 
 @record
 class SlotRanges(_OneLine):
-    """The most slots and the fewest, in any order, as in Celery. A fewest of 0, or none, means 1."""
+    """The maximum and minimum number of slots, in either order, as in Celery. A minimum of 0, or none, means 1."""
 
     metavar: str = "MAX,MIN"
-    expected: str = f"the most slots and the fewest, such as 500,10, each from 1 to {MOST_SLOTS}"
+    expected: str = f"the maximum and minimum number of slots, such as 500,10, each from 1 to {MOST_SLOTS}"
 
     def parse(self, text: str) -> SlotRange:
         found = re.fullmatch(r"([0-9]{1,7})(?:\s*,\s*([0-9]{1,7}))?", text)
@@ -221,7 +221,7 @@ class SlotRanges(_OneLine):
 
 @record
 class Address:
-    """Where a server listens: at ``host`` and ``port``, or at the Unix socket ``path`` if that is not empty."""
+    """A server's listen address: ``host`` and ``port``, or the Unix socket ``path`` if that is not empty."""
 
     host: str = ""
     port: int = 0
@@ -229,14 +229,14 @@ class Address:
 
     @property
     def is_local(self) -> bool:
-        """Whether only this machine reaches it."""
+        """Whether the address is reachable only from this machine."""
         if self.path or self.host == "localhost":
             return True
-        import ipaddress  # here, for few processes need it
+        import ipaddress  # imported lazily: few processes need it
 
         try:
             return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:  # empty, which means all addresses, or a name
+        except ValueError:  # a hostname, or empty (all interfaces)
             return False
 
     def __str__(self) -> str:
@@ -247,13 +247,13 @@ class Address:
 
 @record
 class ListenAddress(_OneLine):
-    """An Address, written ``HOST:PORT`` or ``unix:/PATH``. Port 0 is any free one."""
+    """A SocketAddress, written ``HOST:PORT`` or ``unix:/PATH``. Port 0 picks a free port."""
 
     metavar: str = "ADDRESS"
     expected: str = "HOST:PORT, such as 127.0.0.1:9270 or [::1]:9270, or unix:/PATH for a Unix socket"
 
     def parse(self, text: str) -> Address:
-        if re.fullmatch(r"unix:/[^\0\n]{1,106}", text):  # a longer path is no socket's
+        if re.fullmatch(r"unix:/[^\0\n]{1,106}", text):  # the length limit of a socket path
             return Address(path=text.removeprefix("unix:"))
         found = re.fullmatch(r"(?:\[([0-9A-Fa-f:.%]+)\]|([\w.\-]*)):([0-9]{1,5})", text)
         if found is None or int(found[3]) > 65_535:
@@ -282,7 +282,7 @@ class Boolean(_OneLine):
 
 @record
 class Choice(_OneLine):
-    """One of a few words, in upper or lower case; the value is spelled as in ``choices``."""
+    """One of a few words, case-insensitive. The parsed value is spelled as in ``choices``."""
 
     choices: tuple[str, ...]
 
@@ -306,7 +306,7 @@ class Choice(_OneLine):
 
 @record
 class Text(_OneLine):
-    """One line of text that matches ``pattern`` as a whole."""
+    """One line of text that fully matches ``pattern``."""
 
     metavar: str = "TEXT"
     expected: str = "one line of text"
@@ -322,17 +322,18 @@ class Text(_OneLine):
 
 
 def one_word(metavar: str, expected: str) -> Text:
-    """Text without blanks."""
+    """Return a kind for text without whitespace."""
     return Text(metavar, expected, r"\S{1,255}")
 
 
 @record
 class Names:
-    """Several names, separated by commas or white space, each matching ``pattern``. Repeated names are dropped."""
+    """Names separated by commas or whitespace, each matching ``pattern``. Duplicates are dropped."""
 
     metavar: str = "NAME,..."
     expected: str = "names separated by commas"
-    # What begins so was meant as a comment, or quoted. A ";" at the end, or a sign alone, was meant to separate names.
+    # Rejects what was probably meant as a comment or a quoted string (leading #, ; or quote), or as a separator (a
+    # trailing ";" or punctuation alone).
     pattern: str = r"(?![#;'\"])(?=[^,]*\w)[^,\s=]{0,199}[^,\s=;]"
     multiline: bool = True
 
@@ -348,9 +349,9 @@ class Names:
 
 @record
 class Arguments:
-    """A broker's own arguments: ``x-max-length=1000, x-overflow=reject-publish``.
+    """Broker-specific queue arguments: ``x-max-length=1000, x-overflow=reject-publish``.
 
-    Brokers expect typed values: whole numbers and true/false are converted, all others stay text.
+    Brokers expect typed values, so integers and true/false are converted. Everything else stays a string.
     """
 
     metavar: str = "x-NAME=VALUE,..."
@@ -382,19 +383,19 @@ def _broker_value(text: str) -> int | bool | str:
 # --- declaring a setting
 
 
-Switches = tuple[tuple[str, str], ...]  # flags without a value, each with the value that it stands for
+Switches = tuple[tuple[str, str], ...]  # flags that take no argument, each with the value it sets
 
 
 @record
 class Column:
-    """Describes a setting, except for its name and default, which the dataclass field has."""
+    """The description of a setting, apart from its name and default, which come from the dataclass field."""
 
     kind: Kind[Any]
     help: str
-    flags: tuple[str, ...] = ()  # besides --section-key, which every setting has
+    flags: tuple[str, ...] = ()  # in addition to --section-key, which every setting has
     switches: Switches = ()
     secret: bool = False
-    default_note: str = ""  # explains in words what happens if the setting is not given
+    default_note: str = ""  # describes the default in words
 
 
 def setting(
@@ -417,6 +418,6 @@ def setting(
 def optional(
     kind: Kind[T], help: str, *, flags: tuple[str, ...] = (), secret: bool = False, default_note: str = "not set"
 ) -> T | None:
-    """Declare a setting that is None if it is not given, or given empty."""
+    """Declare a setting that is None if it is unset or empty."""
     column = Column(kind, help, flags, (), secret, default_note)
     return field(default=None, repr=not secret, metadata={"column": column})

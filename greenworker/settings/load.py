@@ -1,7 +1,7 @@
-"""Makes Settings from files, environment and command line, and reports all their mistakes at once.
+"""Builds Settings from files, the environment and the command line, and reports all errors at once.
 
-All values are checked, even those that another place overrides. ConfigArgParse decides which one counts: the command
-line comes first, then the environment, then the files (the last one first), then the default.
+Every value is validated, even if another source overrides it. ConfigArgParse applies the precedence: the command line,
+then the environment, then the files (last one first), then the default.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from greenworker.settings.model import Settings
 from greenworker.settings.sources import Given, Place, Problem, from_environment, from_file, from_overrides
 from greenworker.settings.state import with_urls
 
-# What ConfigArgParse calls the places that values come from, up to the '|'
-_PLACES = {
+# ConfigArgParse's names for the sources, up to the '|'
+_LAYERS = {
     "config_file": Place.FILES,
     "environment_variables": Place.ENVIRONMENT,
     "command_line": Place.OVERRIDES,
@@ -37,21 +37,21 @@ def load_settings(
 ) -> Settings:
     """Return the settings of this process.
 
-    ``overrides`` has the values from the command line, which override all others: (section, key) -> text as in a file.
-    ``config_files`` are INI files, of which later ones override earlier ones; without any, GREENWORKER_CONFIG names
-    one. ``environ`` is by default ``os.environ``.
+    ``overrides`` holds the command-line values, which take precedence over all others: (section, key) -> text as in a
+    file. ``config_files`` are INI files, where later ones override earlier ones; if there are none, the file in
+    GREENWORKER_CONFIG is read. ``environ`` defaults to ``os.environ``.
 
-    Raises SettingsError, with a line for each mistake, sorted by place.
+    Raise SettingsError with one line per error, sorted by location.
     """
     environ = os.environ if environ is None else environ
     files = read_files(config_files, environ)
     given, problems = _gather(files, environ, overrides or {})
-    counting = _counting(given, files, environ)
-    settings = _settings(counting)
+    effective = _effective(given, files, environ)
+    settings = _settings(effective)
 
-    mistaken = [(value.name, problem) for value in given if (problem := value.convert()[1]) is not None]
-    problems += [problem for _, problem in mistaken]
-    problems += checks.find_problems(settings, counting, {name for name, _ in mistaken})
+    invalid = [(value.name, problem) for value in given if (problem := value.convert()[1]) is not None]
+    problems += [problem for _, problem in invalid]
+    problems += checks.find_problems(settings, effective, {name for name, _ in invalid})
     if problems:
         raise SettingsError([str(problem) for problem in sorted(set(problems))])
     return with_urls(settings, environ)
@@ -62,7 +62,7 @@ def _gather(
     environ: Mapping[str, str],
     overrides: Mapping[tuple[str, str], str],
 ) -> tuple[list[Given], list[Problem]]:
-    """Return all given values, those with the lowest precedence first, and the mistakes in names and lines."""
+    """Return all raw values, lowest precedence first, along with syntax errors and unknown names."""
     given: list[Given] = []
     problems: list[Problem] = []
     for order, source in enumerate(files):
@@ -74,24 +74,24 @@ def _gather(
     return given, problems + more_problems
 
 
-def _counting(
+def _effective(
     given: Iterable[Given], files: Sequence[SourceFile], environ: Mapping[str, str]
 ) -> dict[tuple[str, str], Given]:
-    """Return the value that counts for each section and key; in named sections, which only files have, the last."""
+    """Return the effective value of each setting. In named sections, which only files have, the last value wins."""
     last = {(value.place, value.row.flag): value for value in given}
-    counting = {value.name: value for value in given if table.split_section(value.section)[1]}
+    effective = {value.name: value for value in given if table.split_section(value.section)[1]}
     merger = _merger({value.row.flag for value in given})
     merger.parse_args(
         [f"{flag}={value.text}" for (place, flag), value in last.items() if place is Place.OVERRIDES],
-        # Within one text the first of two equal keys counts, so the last file comes first. "[]" ends its last section.
+        # Within one text the first duplicate key wins, so the last file goes first. "[]" closes a file's last section.
         config_file_contents="\n[]\n".join(source.text for source in reversed(files) if source.text is not None),
         env_vars=environ,
     )
     for source, decided in merger.get_source_to_settings_dict().items():
-        place = _PLACES[source.partition("|")[0]]
+        place = _LAYERS[source.partition("|")[0]]
         for flag in _flags(place, decided):
-            counting[last[place, flag].name] = last[place, flag]
-    return counting
+            effective[last[place, flag].name] = last[place, flag]
+    return effective
 
 
 def _flags(place: Place, decided: Mapping[str, tuple[Any, Any]]) -> list[str]:
@@ -101,7 +101,7 @@ def _flags(place: Place, decided: Mapping[str, tuple[Any, Any]]) -> list[str]:
 
 
 class _IniFormat(configargparse.ConfigFileParser):  # type: ignore[misc]
-    """Lets ConfigArgParse read our INI files: ``[section] key`` becomes ``section-key``. It gets no mistakes."""
+    """Adapts our INI format for ConfigArgParse: ``[section] key`` becomes ``section-key``. Errors are left out."""
 
     def get_syntax_description(self) -> str:
         return "INI"
@@ -113,10 +113,10 @@ class _IniFormat(configargparse.ConfigFileParser):  # type: ignore[misc]
 
 
 class _Merger(configargparse.ArgumentParser):  # type: ignore[misc]
-    """ConfigArgParse's parser, with an option for each given setting. All are text, so that it accepts every value."""
+    """A ConfigArgParse parser with an option per given setting. All are strings, so it accepts any value."""
 
-    def error(self, message: str) -> NoReturn:  # the message may hold a secret
-        raise AssertionError("ConfigArgParse refused settings that were checked before")
+    def error(self, message: str) -> NoReturn:  # the message may contain a secret
+        raise AssertionError("ConfigArgParse rejected settings that were already validated")
 
 
 def _merger(flags: Collection[str]) -> _Merger:
@@ -127,10 +127,10 @@ def _merger(flags: Collection[str]) -> _Merger:
     return merger
 
 
-def _settings(counting: Mapping[tuple[str, str], Given]) -> Settings:
-    """Build Settings from the values that count; invalid ones are replaced by their defaults."""
+def _settings(effective: Mapping[tuple[str, str], Given]) -> Settings:
+    """Build Settings from the effective values, replacing invalid ones with their defaults."""
     values: dict[str, dict[str, Any]] = {section.name: {} for section in table.SECTIONS}
-    for (section, _), value in counting.items():
+    for (section, _), value in effective.items():
         values.setdefault(section, {})[value.row.attribute] = value.convert()[0]
     return Settings(
         **{section.name: section.model(**values[section.name]) for section in table.SECTIONS},
@@ -138,12 +138,12 @@ def _settings(counting: Mapping[tuple[str, str], Given]) -> Settings:
         routes=_named(table.ROUTE, values),
         limits=_named(table.LIMIT, values),
         periodic=_named(table.PERIODIC, values),
-        origins=MappingProxyType({name: value.origin for name, value in counting.items()}),
+        origins=MappingProxyType({name: value.origin for name, value in effective.items()}),
     )
 
 
 def _named(section: table.Section, values: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return the settings of all sections of a kind such as [queue NAME], by NAME."""
+    """Return the settings of all sections of one type, such as [queue NAME], keyed by NAME."""
     headers = ((table.split_section(header), header) for header in values)
     return MappingProxyType(
         {name: section.model(**values[header]) for (word, name), header in headers if name and word == section.name}

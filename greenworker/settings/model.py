@@ -1,9 +1,8 @@
-"""The table of all settings: a dataclass a section, a field a setting, each with its kind, default, flags and help.
+"""The declaration of all settings: a dataclass per section and a field per setting, with kind, default, flags and help.
 
-This is the single place, with ``worker`` for the largest sections and ``named`` for those that a file may have many of:
-flags, INI keys, environment variables, conf/greenworker.ini and the reference page all come from these fields
-(``table`` lists them as rows). To add a setting, add a field. Objects of these classes are frozen; secrets are left out
-of their ``repr``.
+Together with ``worker`` (the largest sections) and ``named`` (repeatable sections), this is the single source of truth.
+Flags, INI keys, environment variables, conf/greenworker.ini and the reference page are all derived from these fields,
+which ``table`` lists as rows. To add a setting, add a field. Instances are frozen, and their ``repr`` omits secrets.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ SERIALIZERS = ("json", "yaml", "msgpack", "pickle")
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 OriginKind = Literal["default", "project", "file", "environment", "override"]
 
-_FILE = Text("FILE", "the path of a file", r"[^\n\0]{1,4096}")
+_FILE = Text("FILE", "a file path", r"[^\n\0]{1,4096}")
 _KEYS = Names(
     "KEY,...",
-    "keys of 32 characters or more (letters, digits and _+/=.~-), separated by commas",
+    "keys of at least 32 characters (letters, digits and _+/=.~-), separated by commas",
     r"[A-Za-z0-9_+/=.~\-]{32,200}",
 )
 _DELAY = Duration(minimum=units.MILLISECOND)
@@ -48,7 +47,7 @@ _DELAY = Duration(minimum=units.MILLISECOND)
 
 @dataclass(frozen=True, slots=True)
 class AgentSettings:
-    """Agents: what runs beside the tasks as long as there is a connection to the broker."""
+    """Agents: background jobs that run alongside the tasks while the worker is connected to the broker."""
 
     class_: tuple[str, ...] = setting(
         (),
@@ -57,313 +56,342 @@ class AgentSettings:
             "backlog, throttle or names such as package.module:Class, separated by commas",
             r"backlog|throttle|[A-Za-z_][\w.]*:[A-Za-z_][\w.]*",
         ),
-        "Agents to run. backlog measures how many messages wait in the queues and how long; throttle takes slots away "
-        "while the loop is late or memory is short; your own are classes.",
+        "Agents to run. backlog measures queue length and waiting time; throttle reduces concurrency while the event "
+        "loop lags or memory is low. Specify your own agents by class.",
         flags=("--agent",),
     )
     lag_limit: float = setting(
-        0.05, _DELAY, "throttle keeps the loop from being later than this, as far as fewer slots can."
+        0.05, _DELAY, "The throttle agent reduces concurrency to keep event loop lag below this."
     )
     memory_limit: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
-        "throttle keeps the process below this much memory, as far as fewer slots can.",
-        default_note="memory is not looked at",
+        "The throttle agent reduces concurrency to keep the process's memory below this.",
+        default_note="no limit",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class TaskSettings:
-    """What holds for every task that does not say otherwise."""
+    """Defaults for all tasks. A task's own options override them."""
 
     acks_late: bool = setting(
-        True, Boolean(), "Acknowledge when the task is done: it runs again if the process dies. No: when it starts."
+        True,
+        Boolean(),
+        "Acknowledge a message after its task finishes, so that the task runs again if the process dies. With no, "
+        "acknowledge it when the task starts.",
     )
     time_limit: float | None = optional(
-        _DELAY, "A task is stopped after this time.", flags=("--time-limit",), default_note="no limit"
+        _DELAY,
+        "Hard time limit: a task is terminated after this time.",
+        flags=("--time-limit",),
+        default_note="no limit",
     )
     soft_time_limit: float | None = optional(
         _DELAY,
-        "SoftTimeLimitExceeded is raised in the task after this time; it may catch it.",
+        "Soft time limit: SoftTimeLimitExceeded is raised in the task after this time. The task can catch it.",
         flags=("--soft-time-limit",),
         default_note="no limit",
     )
-    max_retries: int = setting(3, Integer(0, 1_000_000), "Retries before a task fails with the error it retried for.")
-    default_retry_delay: float = setting(180.0, Duration(), "Wait before a retry that names no time of its own.")
+    max_retries: int = setting(
+        3,
+        Integer(0, 1_000_000),
+        "Maximum number of retries. After that, the task fails with the error that caused the retry.",
+    )
+    default_retry_delay: float = setting(180.0, Duration(), "Delay before a retry that specifies no countdown or ETA.")
     max_crashes: int = setting(
         3,
         Integer(3, 1_000_000),
-        "A task goes to the dead-letter queue when the process has died this many times while it ran.",
+        "Dead-letter a task after the process has died this many times while running it.",
     )
-    ignore_result: bool = setting(False, Boolean(), "Store no results.")
-    track_started: bool = setting(False, Boolean(), "Store the state STARTED when a task begins.")
+    ignore_result: bool = setting(False, Boolean(), "Do not store results.")
+    track_started: bool = setting(False, Boolean(), "Store the STARTED state when a task starts.")
     default_queue: str = setting(
         "celery",
-        Text("NAME", "the name of a queue", r"[^\s,]{1,200}"),
-        "Queue of tasks that are sent without naming one.",
+        Text("NAME", "a queue name", r"[^\s,]{1,200}"),
+        "Queue for tasks that are sent without one.",
     )
-    serializer: str = setting("json", Choice(SERIALIZERS), "How arguments of sent tasks are written.")
+    serializer: str = setting("json", Choice(SERIALIZERS), "Serializer for the arguments of outgoing tasks.")
     compression: str | None = optional(
-        Choice(("gzip", "zlib", "bz2", "zstd")), "How bodies of sent tasks are compressed.", default_note="none"
+        Choice(("gzip", "zlib", "bz2", "zstd")), "Compression for the bodies of outgoing tasks.", default_note="none"
     )
     always_eager: bool = setting(
-        False, Boolean(), "Run tasks where they are sent, at once, without a broker: for tests and debugging."
+        False, Boolean(), "Run tasks immediately in the calling process, without a broker. For tests and debugging."
     )
     eager_propagates: bool = setting(
-        False, Boolean(), "A task that fails where it is run eagerly raises there, at once, and not at get()."
+        False, Boolean(), "Raise the exception of a failed eager task immediately in the caller instead of at get()."
     )
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerSettings:
-    """Where messages come from: RabbitMQ, Redis, or the broker embedded in greenworker."""
+    """The message broker: RabbitMQ, Redis, or greenworker's embedded broker."""
 
     url: tuple[str, ...] = setting(
         (),
         BROKER_URLS,
-        "Broker, or several to fail over to; all must lead to the same queues. A password is safer in a file than on "
+        "Broker URL, or several for failover; all must lead to the same queues. A password is safer in a file than on "
         "the command line.",
         flags=("-b", "--broker"),
         secret=True,
-        default_note="the embedded broker: broker.db in the state folder",
+        default_note="the embedded broker: broker.db in the state directory",
     )
     password: str | None = optional(
         Text("PASSWORD", "a password, or credential:NAME", r"(?!credential:$)[^\0\n]{1,4096}"),
-        "The broker's password, for URLs without one. credential:NAME is the file that systemd hands over by "
+        "Broker password for URLs that have none. credential:NAME reads it from the file that systemd provides with "
         "LoadCredential=NAME:FILE.",
         secret=True,
     )
     accept: tuple[str, ...] = setting(
         ("json",),
         Names(expected=f"any of {', '.join(SERIALIZERS)}, separated by commas", pattern="|".join(SERIALIZERS)),
-        "Serializers accepted from others. Name pickle only where every producer may run code here.",
+        "Serializers accepted in incoming messages. Allow pickle only if you trust every producer to run code here.",
     )
-    connect_timeout: float = setting(5.0, _DELAY, "Time allowed to one try to connect.")
+    connect_timeout: float = setting(5.0, _DELAY, "Timeout for one connection attempt.")
     heartbeat: float = setting(
-        30.0, Duration(), "A connection silent for this long is given up; 0 switches heartbeats off."
+        30.0, Duration(), "Close a connection that has been silent for this long. 0 disables heartbeats."
     )
-    reconnect_delay: float = setting(0.1, _DELAY, "First wait before connecting again; doubled at each failure.")
+    reconnect_delay: float = setting(0.1, _DELAY, "Initial delay before reconnecting. It doubles after each failure.")
     reconnect_delay_max: float = setting(
-        2.0, _DELAY, "Longest wait before connecting again: so soon after the broker's return tasks start."
+        2.0, _DELAY, "Maximum delay before reconnecting. Tasks resume within this time once the broker is back."
     )
     tls_ca: str | None = optional(
-        _FILE, "Certificates that the broker's is checked against.", default_note="the system's"
+        _FILE, "CA certificates used to verify the broker's certificate.", default_note="the system's CA certificates"
     )
-    tls_cert: str | None = optional(_FILE, "Certificate to show to the broker.")
-    tls_key: str | None = optional(_FILE, "Private key of tls_cert.")
-    tls_verify: bool = setting(True, Boolean(), "Check the broker's certificate and name.")
+    tls_cert: str | None = optional(_FILE, "Client certificate to present to the broker.")
+    tls_key: str | None = optional(_FILE, "Private key for tls_cert.")
+    tls_verify: bool = setting(True, Boolean(), "Verify the broker's certificate and hostname.")
     publish_timeout: float = setting(
         10.0,
         _DELAY,
-        "How long publishing waits for a broker that is unavailable or silent. Unless this is set, tasks that publish "
-        "wait for 5 minutes.",
+        "How long publishing waits for an unavailable or unresponsive broker. Unless this is set, publishing from "
+        "inside a task waits for 5 minutes.",
     )
-    publish_connections: int = setting(4, Integer(1, 1_000), "Connections kept for publishing.")
+    publish_connections: int = setting(4, Integer(1, 1_000), "Size of the connection pool for publishing.")
     file_group: str | None = optional(
-        Text("GROUP", "the name of a group", r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,63}"),
-        "Group that may also use the embedded broker's files.",
-        default_note="the user alone",
+        Text("GROUP", "a group name", r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,63}"),
+        "Unix group that may also use the embedded broker's files.",
+        default_note="only the owner",
     )
     synchronous: str = setting(
         "normal",
         Choice(("normal", "full")),
-        "What the embedded broker's messages survive: normal, a killed process; full, loss of power (slower).",
+        "Durability of the embedded broker. With normal, messages survive a killed process; with full, they also "
+        "survive a power failure (slower).",
     )
     lease_timeout: float = setting(
         60.0,
         Duration(minimum=units.SECOND),
-        "A dead worker's messages go to others after this time (Redis and the embedded broker).",
+        "Redeliver a dead worker's messages to other workers after this time (Redis and the embedded broker).",
     )
     visibility_timeout: float = setting(
         units.HOUR,
         Duration(minimum=units.SECOND),
-        "On Redis, messages that a Celery worker has taken go to others after this time: what the Celery workers "
-        "beside this one have as their visibility_timeout. greenworker's own are renewed while they are in hand.",
+        "Redis only: redeliver messages held by a Celery worker after this time. Match the visibility_timeout of the "
+        "Celery workers on this broker. greenworker renews its own messages for as long as it holds them.",
     )
     global_keyprefix: str | None = optional(
-        one_word("PREFIX", "a prefix without blanks"),
-        "On Redis, what all keys begin with: what Celery's clients have as global_keyprefix.",
-        default_note="nothing",
+        one_word("PREFIX", "a prefix without spaces"),
+        "Redis only: prefix for all keys. Match the global_keyprefix of your Celery clients.",
+        default_note="no prefix",
     )
     sep: str | None = optional(
-        one_word("TEXT", "text without blanks"),
-        "On Redis, what stands between a queue's name and a priority: what Celery's clients have as sep.",
+        one_word("TEXT", "text without spaces"),
+        "Redis only: separator between a queue name and a priority. Match the sep of your Celery clients.",
         default_note="two control characters, as in Celery",
     )
     priority_steps: tuple[str, ...] = setting(
         ("0", "3", "6", "9"),
         Names("NUMBER,...", "priorities from 0 to 9, separated by commas", r"\d"),
-        "On Redis, the priorities that a queue has lists for: what Celery's clients have as priority_steps.",
+        "Redis only: the priorities that get their own list in each queue. Match the priority_steps of your Celery "
+        "clients.",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class ResultsSettings:
-    """Where results of tasks are kept."""
+    """Where task results are stored."""
 
     url: str | None = optional(
         RESULTS_URL,
-        "Results store; none keeps no results.",
+        "URL of the results store, or none to store no results.",
         flags=("--result-backend",),
         secret=True,
-        default_note="results.db beside the embedded broker; none with any other broker",
+        default_note="results.db next to the embedded broker; none with any other broker",
     )
-    expires: float = setting(units.DAY, Duration(minimum=units.SECOND), "Results are deleted after this time.")
-    serializer: str = setting("json", Choice(SERIALIZERS), "How results are written.")
+    expires: float = setting(units.DAY, Duration(minimum=units.SECOND), "Delete results after this time.")
+    serializer: str = setting("json", Choice(SERIALIZERS), "Serializer for results.")
     connections: int = setting(
-        10, Integer(2, 1_000), "Connections to Redis at most, however many tasks store results or wait for them."
+        10,
+        Integer(2, 1_000),
+        "Maximum number of Redis connections, regardless of how many tasks store or wait for results.",
     )
-    persistent: bool = setting(False, Boolean(), "Results sent over rpc:// survive a restart of the broker.")
+    persistent: bool = setting(False, Boolean(), "Make results sent over rpc:// survive a broker restart.")
     buffer_limit: int = setting(
-        1_000, Integer(1, 1_000_000), "Results that wait in memory while the store is away; acks wait with them."
+        1_000,
+        Integer(1, 1_000_000),
+        "Maximum number of results buffered in memory while the store is unavailable. Their messages are not "
+        "acknowledged in the meantime.",
     )
     spill_bytes: int = setting(
         64 * units.MIB,
         Size(0, 1_024 * units.GIB),
-        "Results beyond buffer_limit wait in a file of this size in the state folder, each counted as 4 KiB at least. "
-        "When that is full too, no new tasks are taken.",
+        "Results beyond buffer_limit spill to a file of this size in the state directory, where each counts as at "
+        "least 4 KiB. When that is full too, the worker stops accepting tasks.",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class EventsSettings:
-    """What the worker tells about its tasks to monitors: Flower, celery events, greenworker events."""
+    """Task events for monitoring tools such as Flower, celery events and greenworker events."""
 
     tasks: bool = setting(
         False,
         Boolean(),
-        "Send the events of tasks from the start; remote control switches them too.",
+        "Send task events from startup. Remote control can also enable and disable them.",
         flags=("-E", "--task-events", "--events"),
     )
     buffer_limit: int = setting(
-        10_000, Integer(1, 10_000_000), "Events that wait in memory while the broker is away; then the oldest go."
+        10_000,
+        Integer(1, 10_000_000),
+        "Maximum number of events buffered while the broker is unavailable. The oldest are dropped first.",
     )
     buffer_bytes: int = setting(
-        32 * units.MIB, Size(units.KIB, 16 * units.GIB), "How long those events may be together; then the oldest go."
+        32 * units.MIB,
+        Size(units.KIB, 16 * units.GIB),
+        "Maximum total size of the buffered events. The oldest are dropped first.",
     )
     sent: bool = setting(
         False,
         Boolean(),
-        "Whoever sends a task tells it, too (task-sent): monitors then know of tasks that no worker has taken yet.",
+        "Send a task-sent event for each published task, so that monitors see tasks before a worker receives them.",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """How this node lives with others, greenworker's and Celery's."""
+    """How this node interacts with other greenworker and Celery nodes."""
 
-    control: bool = setting(True, Boolean(), "Answer to remote control.")
+    control: bool = setting(True, Boolean(), "Respond to remote-control commands.")
     heartbeat_interval: float = setting(
         15.0,
         Duration(),
-        "How often the node tells others that it is alive; 0 is never. One that is silent for twice that time is lost. "
-        "Monitors that ask get an answer at once.",
+        "Interval between heartbeat events; 0 disables them. A node that is silent for twice this time is considered "
+        "lost. Monitors that request a heartbeat get one immediately.",
         flags=("--heartbeat-interval",),
         switches=(("--without-heartbeat", "0"),),
     )
     gossip: bool = setting(
         True,
         Boolean(),
-        "Listen to other nodes: know who is alive, and take part in elections.",
+        "Listen to other nodes' events, to track which are alive and take part in elections.",
         switches=(("--without-gossip", "no"),),
     )
 
 
 @dataclass(frozen=True, slots=True)
 class SecuritySettings:
-    """Which messages are trusted, where others may write to the broker."""
+    """Message signing, for brokers that untrusted parties can write to."""
 
     keys: tuple[str, ...] = setting(
         (),
         _KEYS,
-        "Sent tasks are signed with the first of these keys; a message that none of them has signed is not run, and "
-        "goes to the dead-letter queue. Two, the new one first, while keys are changed.",
+        "Signing keys. Outgoing tasks are signed with the first one. A message that is not signed with any of them is "
+        "dead-lettered instead of run. To rotate keys, list both, the new one first.",
         secret=True,
-        default_note="nothing is signed, and nothing checked",
+        default_note="messages are neither signed nor verified",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class BeatSettings:
-    """Beat sends periodic tasks: those of [beat NAME], and those that the app schedules."""
+    """Beat sends periodic tasks, both from [beat NAME] sections and from the app's own schedule."""
 
     enabled: bool = setting(
         False,
         Boolean(),
-        "Run beat in this worker. It may run in many: of those with the same app one sends, the others stand by.",
+        "Run beat in this worker. Several workers of an app can run it: one sends tasks and the others stand by.",
         flags=("-B", "--beat"),
     )
-    timezone: str = setting("UTC", TimeZone(), "Time zone in which crontab schedules are read.")
+    timezone: str = setting("UTC", TimeZone(), "Time zone for crontab schedules.")
     lease_timeout: float = setting(
         10.0,
         Duration(minimum=units.SECOND, maximum=5 * units.MINUTE),
-        "When the node that sends is gone, another takes over after this time.",
+        "If the active beat node disappears, another takes over after this time.",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class GuardianSettings:
-    """The guardian watches over green threads: whoever computes, or waits in C, keeps all the others from running."""
+    """The guardian detects a blocked event loop: a task that is CPU-bound or blocks in C code stalls all others."""
 
     block_after: float = setting(
         1.0,
         Duration(minimum=0.1, maximum=5 * units.MINUTE),
-        "A task that has kept the others from running for this time is named in the log, with file and line.",
+        "Log a task, with file and line, when it has blocked the event loop for this long.",
     )
     hang_after: float = setting(
         5 * units.MINUTE,
         Duration(minimum=2 * units.SECOND),
-        "A worker in which nothing has run for this time, and that computes nothing, names the task, puts its messages "
-        "back and ends with exit code 75, to be replaced. (Pools gevent and eventlet.)",
+        "If the event loop is blocked for this long without using CPU, the worker logs the task, requeues its messages "
+        "and exits with code 75 so that it can be restarted (gevent and eventlet pools).",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class HttpSettings:
-    """A page, metrics and health checks over HTTP: see docs/operating.md. A supervisor answers, whatever tasks do."""
+    """Dashboard, metrics and health checks (see docs/operating.md). A supervisor serves them, so tasks cannot stall
+    it.
+    """
 
-    listen: Address | None = optional(  # noqa: RUF009 - it cannot be changed
+    listen: Address | None = optional(  # noqa: RUF009 - immutable
         ListenAddress(),
-        "Where to answer. What other machines reach needs a token.",
+        "Address to listen on. An address that is reachable from other machines requires a token.",
         default_note="off",
     )
     token: str | None = optional(
         Text(
             "TOKEN",
-            "16 characters or more, without blanks (try: openssl rand -hex 20), or credential:NAME",
+            "at least 16 characters without spaces (try: openssl rand -hex 20), or credential:NAME",
             r"credential:[^\0\s/]+|(?!credential:)[!-~]{16,1000}",
         ),
-        "Who has it sees arguments, errors and stacks, too, and may change things. credential:NAME is as for [broker] "
-        "password.",
+        "Access token. It grants access to task arguments, errors and stack traces, and allows changes. "
+        "credential:NAME works as for [broker] password.",
         secret=True,
-        default_note="numbers and names alone are shown, and nothing can be changed",
+        default_note="read-only access to numbers and names",
     )
-    tls_cert: str | None = optional(_FILE, "Certificate to answer with, over HTTPS alone.", default_note="plain HTTP")
-    tls_key: str | None = optional(_FILE, "Private key of tls_cert.", default_note="in the file tls_cert")
+    tls_cert: str | None = optional(
+        _FILE, "Server certificate. If set, only HTTPS is served.", default_note="plain HTTP"
+    )
+    tls_key: str | None = optional(_FILE, "Private key for tls_cert.", default_note="read from the tls_cert file")
 
 
 @dataclass(frozen=True, slots=True)
 class LogSettings:
-    """What is logged, and how."""
+    """Logging."""
 
-    level: str = setting("INFO", Choice(LEVELS), "Least serious level that is logged.", flags=("-l", "--loglevel"))
-    format: str = setting("auto", Choice(("text", "json", "auto")), "auto is text on a terminal and json elsewhere.")
-    tasks: str = setting("INFO", Choice(LEVELS), "Level of the two lines a task: received, done.")
+    level: str = setting("INFO", Choice(LEVELS), "Minimum level to log.", flags=("-l", "--loglevel"))
+    format: str = setting(
+        "auto", Choice(("text", "json", "auto")), "Log format. auto means text on a terminal and json otherwise."
+    )
+    tasks: str = setting(
+        "INFO", Choice(LEVELS), "Level of the two lines logged for each task, when it is received and when it finishes."
+    )
     color: str = setting(
         "auto",
         Choice(("auto", "yes", "no")),
-        "Colours in text logs; auto is yes on a terminal.",
+        "Use color in text logs. auto means yes on a terminal.",
         switches=(("--no-color", "no"),),
     )
     file: str | None = optional(
         _FILE,
-        "File that a worker logs to. In its name %n is the node's name up to the @, %h the host's, %d its domain. If "
-        "logrotate moves the file away, a new one is made.",
+        "The worker's log file. In the path, %n is the node name up to the @, %h the hostname and %d its domain. The "
+        "file is reopened if logrotate moves it.",
         flags=("--logfile",),
         default_note="standard error",
     )
 
 
-def _nothing() -> Mapping[Any, Any]:
+def _empty_mapping() -> Mapping[Any, Any]:
     return MappingProxyType({})
 
 
@@ -371,7 +399,7 @@ def _nothing() -> Mapping[Any, Any]:
 class Origin:
     """Where a value comes from.
 
-    ``where`` is ``FILE:LINE``, an environment variable's name, ``command line``, or what in a Celery project gives it.
+    ``where`` is ``FILE:LINE``, an environment variable name, ``command line``, or the setting in a Celery project.
     """
 
     kind: OriginKind = "default"
@@ -379,12 +407,12 @@ class Origin:
 
     @property
     def is_default(self) -> bool:
-        """Whether the value was not given, and is the default."""
+        """Whether the value is the default because it was not set."""
         return self.kind == "default"
 
     @property
     def is_operators(self) -> bool:
-        """Whether it was set where greenworker's settings are: files, environment or command line."""
+        """Whether the operator set the value, in a file, the environment or on the command line."""
         return self.kind not in {"default", "project"}
 
     def __str__(self) -> str:
@@ -396,7 +424,7 @@ DEFAULT_ORIGIN = Origin()
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """All settings of one process. ``load_settings`` makes it, and fills in the broker's and results' URLs."""
+    """All settings of one process. ``load_settings`` creates it and fills in the default broker and results URLs."""
 
     worker: WorkerSettings = field(default_factory=WorkerSettings)
     consumer: ConsumerSettings = field(default_factory=ConsumerSettings)
@@ -411,14 +439,14 @@ class Settings:
     guardian: GuardianSettings = field(default_factory=GuardianSettings)
     http: HttpSettings = field(default_factory=HttpSettings)
     log: LogSettings = field(default_factory=LogSettings)
-    queues: Mapping[str, QueueSettings] = field(default_factory=_nothing)
-    routes: Mapping[str, RouteSettings] = field(default_factory=_nothing)
-    limits: Mapping[str, LimitSettings] = field(default_factory=_nothing)
-    periodic: Mapping[str, PeriodicSettings] = field(default_factory=_nothing)
-    origins: Mapping[tuple[str, str], Origin] = field(default_factory=_nothing, repr=False, compare=False)
-    # Makes kombu connections with all that a Celery project has set (ConnectionOptions.make_kombu); no setting.
+    queues: Mapping[str, QueueSettings] = field(default_factory=_empty_mapping)
+    routes: Mapping[str, RouteSettings] = field(default_factory=_empty_mapping)
+    limits: Mapping[str, LimitSettings] = field(default_factory=_empty_mapping)
+    periodic: Mapping[str, PeriodicSettings] = field(default_factory=_empty_mapping)
+    origins: Mapping[tuple[str, str], Origin] = field(default_factory=_empty_mapping, repr=False, compare=False)
+    # Not a setting: creates kombu connections with a Celery project's options (ConnectionOptions.make_kombu).
     make_kombu: Callable[..., Any] | None = field(default=None, repr=False, compare=False)
 
     def origin(self, section: str, key: str) -> Origin:
-        """Return who gave ``[section] key``; the section of a queue is ``queue NAME``."""
+        """Return the origin of ``[section] key``. The section of a queue is ``queue NAME``."""
         return self.origins.get((section, key), DEFAULT_ORIGIN)

@@ -1,6 +1,7 @@
-"""The sections that an INI file may have many of, each with a name of its own: a row a setting, as in ``model``.
+"""The sections that can occur many times in an INI file, each with its own name. One field per setting, as in
+``model``.
 
-They are set in INI files alone: neither flags nor the environment have a place for the name.
+They can only be set in INI files, because flags and environment variables have no room for the name.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from greenworker.base.records import record
 from greenworker.schedules import Schedule
 from greenworker.settings.kinds import Arguments, Boolean, Choice, Duration, Integer, Text, one_word, optional, setting
 
-LONGEST_NAME_BYTES = 200  # of a periodic task's name, with which the ids of its messages begin (at most 255 bytes)
+LONGEST_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
 
 
 @record
 class ScheduleText:
-    """When a periodic task is due (greenworker/schedules.py)."""
+    """The schedule of a periodic task (see greenworker/schedules.py)."""
 
     metavar: str = "SCHEDULE"
     expected: str = schedules.EXPECTED
@@ -37,10 +38,10 @@ class ScheduleText:
 
 @record
 class TimeZone:
-    """The name of a time zone; the value is the name."""
+    """A time zone name. The parsed value is the name itself."""
 
     metavar: str = "ZONE"
-    expected: str = "the name of a time zone, such as Europe/Berlin"
+    expected: str = "a time zone name, such as Europe/Berlin"
     multiline: bool = False
 
     def parse(self, text: str) -> str:
@@ -96,48 +97,50 @@ def _json(text: str, expected: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """One queue: how it is declared and served. Its section is [queue NAME]; it is set in INI files alone."""
+    """How a queue is declared and consumed. [queue NAME] sections can only be set in INI files."""
 
-    type: str = setting("classic", Choice(("classic", "quorum")), "RabbitMQ's queue type.")
+    type: str = setting("classic", Choice(("classic", "quorum")), "RabbitMQ queue type.")
     durable: bool = setting(
-        True, Boolean(), "The queue outlives a restart of the broker. From RabbitMQ 4.3 on, it always does."
+        True, Boolean(), "Whether the queue survives a broker restart. Since RabbitMQ 4.3, it always does."
     )
     exchange: str = setting(
         "",
-        one_word("NAME", "the name of an exchange"),
-        "Exchange it is bound to.",
+        one_word("NAME", "an exchange name"),
+        "Exchange to bind the queue to.",
         default_note="the default exchange",
     )
     exchange_type: str = setting("direct", Choice(("direct", "topic", "fanout", "headers")), "Type of that exchange.")
     routing_key: str = setting(
-        "", one_word("KEY", "a routing key"), "Key it is bound with.", default_note="the queue's name"
+        "", one_word("KEY", "a routing key"), "Routing key of the binding.", default_note="the queue name"
     )
     max_priority: int | None = optional(
-        Integer(1, 255), "Highest priority of its messages.", default_note="no priorities"
+        Integer(1, 255), "Highest message priority that the queue supports.", default_note="no priorities"
     )
-    weight: int = setting(1, Integer(1, 1_000), "Share of the slots where [worker] queue_order is weighted.")
+    weight: int = setting(1, Integer(1, 1_000), "The queue's share of the slots if [worker] queue_order is weighted.")
     arguments: Mapping[str, Any] = setting(
-        MappingProxyType({}), Arguments(), "Further arguments of the declaration.", default_note="none"
+        MappingProxyType({}), Arguments(), "Additional arguments for the queue declaration.", default_note="none"
     )
-    dead_letter: bool = setting(True, Boolean(), "Messages no task can be made of go to NAME.dead.")
-    declare: bool = setting(True, Boolean(), "Declare the queue; no where it must exist already.")
+    dead_letter: bool = setting(
+        True, Boolean(), "Move messages that cannot be processed to the dead-letter queue NAME.dead."
+    )
+    declare: bool = setting(True, Boolean(), "Declare the queue. With no, it must already exist.")
 
 
 @dataclass(frozen=True, slots=True)
 class RouteSettings:
-    """Where tasks go whose names match PATTERN, in which * stands for any characters and ? for one.
+    """Routing for tasks whose names match PATTERN, where * matches any characters and ? matches one.
 
-    Its section is [route PATTERN]; it is set in INI files alone. Of several patterns that match, the one counts that
-    spells out the most of the name; of equal ones the first. What a call or App(router=...) says counts over it.
+    [route PATTERN] sections can only be set in INI files. If several patterns match, the one with the most literal
+    characters wins, or the first in case of a tie. Options of the call and App(router=...) override the route.
     """
 
     queue: str | None = optional(
-        Text("NAME", "the name of a queue", r"[^\s,]{1,200}"),
-        "Queue that they are sent to.",
+        Text("NAME", "a queue name", r"[^\s,]{1,200}"),
+        "Queue to send the tasks to.",
         default_note="the task's own, else [task] default_queue",
     )
     priority: int | None = optional(
-        Integer(0, 255), "Priority that they are sent with.", default_note="the task's own, else none"
+        Integer(0, 255), "Priority to send the tasks with.", default_note="the task's own, else none"
     )
 
 
@@ -146,72 +149,73 @@ _SCOPE = Choice(("worker", "cluster"))
 
 @dataclass(frozen=True, slots=True)
 class LimitSettings:
-    """Limits of tasks whose names match PATTERN, in which * stands for any characters and ? for one.
+    """Limits for tasks whose names match PATTERN, where * matches any characters and ? matches one.
 
-    Its section is [limit PATTERN]; it is set in INI files alone, and of several patterns one counts, as for routes. It
-    counts over what the tasks were defined with. docs/limits.md tells what each limit does.
+    [limit PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. These
+    limits override the ones in the task's definition. docs/limits.md explains each limit.
     """
 
     rate_limit: str | None = optional(
         Text("RATE", "a rate such as 100/s, 10/m or 1/h", r"\d{1,9}(\.\d{1,9})?/[smh]"),
-        "How many start in a second, minute or hour at most; 0/s is no limit.",
+        "Maximum number of task starts per second, minute or hour. 0/s means no limit.",
         default_note="the task's own",
     )
     rate_scope: str | None = optional(
-        _SCOPE, "Whether that is the limit of each worker, or of all together.", default_note="the task's own"
+        _SCOPE, "Whether rate_limit applies per worker or across all workers.", default_note="the task's own"
     )
     max_running: str | None = optional(
         Text(
             "N [per ...]",
-            "a number, alone or as in 2 per header tenant, 2 per argument customer",
+            "a number, optionally per key, such as 2 per header tenant or 2 per argument customer",
             r"[1-9]\d{0,5}(\s+per\s+(header|argument)\s+\S+)?",
         ),
-        "How many run at once at most, altogether or of each tenant, customer, ...",
+        "Maximum number of these tasks running at once, in total or per tenant, customer or other key.",
         default_note="the task's own",
     )
     running_scope: str | None = optional(
-        _SCOPE, "Whether that is the limit of each worker, or of all together.", default_note="the task's own"
+        _SCOPE, "Whether max_running applies per worker or across all workers.", default_note="the task's own"
     )
     unique: str | None = optional(
         Text(
             "by ... for DURATION",
-            "what makes calls equal and for how long, as in by args for 1h, by argument order for 10m",
+            "a uniqueness key and a duration, such as by args for 1h or by argument order for 10m",
             r"by\s+(args|argument\s+\S+)\s+for\s+\S+",
         ),
-        "A call is not sent while an equal one waits or runs. Those who send the task must have this setting, too.",
+        "Do not send a task while a duplicate is queued or running. Producers need this setting too.",
         default_note="the task's own",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class PeriodicSettings:
-    """One periodic task, sent by beat. Its section is [beat NAME]; it is set in INI files alone."""
+    """A periodic task that beat sends. [beat NAME] sections can only be set in INI files."""
 
-    task: str | None = optional(one_word("NAME", "the name of a task"), "Task that is sent. Required.")
-    schedule: Schedule | None = optional(  # noqa: RUF009 - a field like the others; ruff does not know Schedule
+    task: str | None = optional(one_word("NAME", "a task name"), "Task to send. Required.")
+    schedule: Schedule | None = optional(  # noqa: RUF009 - ruff cannot see that Schedule is immutable
         ScheduleText(),
-        "When it is sent. Required. Of every DURATION the due times are counted from 1970-01-01 00:00 UTC, so that "
-        "every 1h is each full hour.",
+        "When to send the task. Required. Intervals (every DURATION) are counted from 1970-01-01 00:00 UTC, so every "
+        "1h runs on the hour.",
     )
-    args: Sequence[Any] = setting((), JsonArray(), "Its positional arguments.", default_note="none")
+    args: Sequence[Any] = setting((), JsonArray(), "Positional arguments of the task.", default_note="none")
     kwargs: Mapping[str, Any] = setting(
-        MappingProxyType({}), JsonObject(), "Its keyword arguments.", default_note="none"
+        MappingProxyType({}), JsonObject(), "Keyword arguments of the task.", default_note="none"
     )
     queue: str | None = optional(
-        Text("NAME", "the name of a queue", r"[^\s,]{1,200}"),
-        "Queue that it is sent to.",
-        default_note="where any call of the task goes",
+        Text("NAME", "a queue name", r"[^\s,]{1,200}"),
+        "Queue to send the task to.",
+        default_note="the task's normal route",
     )
     priority: int | None = optional(
-        Integer(0, 255), "Priority that it is sent with.", default_note="the task's own, else none"
+        Integer(0, 255), "Priority to send the task with.", default_note="the task's own, else none"
     )
     expires: float | None = optional(
         Duration(minimum=units.MILLISECOND),
-        "A worker that takes it later than this drops it.",
+        "Discard the task if a worker receives it later than this.",
         default_note="the task's own, else never",
     )
     catch_up_limit: float | None = optional(
         Duration(minimum=units.SECOND),
-        "What was due while no beat ran is sent once, when one runs again; but not if it is later than this.",
-        default_note="however late it is",
+        "A run that was missed while beat was down is sent once when beat is back, unless it is overdue by more than "
+        "this.",
+        default_note="no limit",
     )

@@ -1,4 +1,4 @@
-"""Writes settings as an INI file that can be read back, with the origin of each value."""
+"""Formats settings as an INI file that can be read back, with the origin of each value."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import MASK, mask_url
 
-_HEAD = """\
-# greenworker settings: each value under a line that says where it comes from.
-# This reads back as an INI file. A value with a secret in it is masked, and stands in a comment."""
+_HEADER = """\
+# greenworker settings. The comment above each value shows where it comes from.
+# This output is a valid INI file. Values that contain a secret are masked and commented out."""
 
 
 def settings_text(settings: Settings) -> str:
-    """Return the text of a file with all settings, secrets masked."""
-    lines = [_HEAD]
+    """Return an INI file with all settings, secrets masked."""
+    lines = [_HEADER]
     for name, section, values in sections(settings):
         lines += ["", f"[{name}]"]
         for row in section.rows:
@@ -25,7 +25,7 @@ def settings_text(settings: Settings) -> str:
 
 
 def given_text(settings: Settings, *, masked: bool) -> str:
-    """Return the text of the sections that say all that is not the default; an origin stands above its first value."""
+    """Return an INI file with only the settings that were set. Each origin is noted above its first value."""
     lines: list[str] = []
     for name, section, values in sections(settings):
         rows = [row for row in section.rows if not settings.origin(name, row.key).is_default]
@@ -39,7 +39,7 @@ def given_text(settings: Settings, *, masked: bool) -> str:
 
 
 def sections(settings: Settings) -> Iterator[tuple[str, table.Section, Any]]:
-    """Each section: its name as in the header, its description, and its values."""
+    """Yield each section's header name, description and values."""
     for section in table.SECTIONS:
         yield section.name, section, getattr(settings, section.name)
     for section in table.NAMED_SECTIONS:
@@ -50,8 +50,8 @@ def sections(settings: Settings) -> Iterator[tuple[str, table.Section, Any]]:
 def _value_lines(
     row: table.Row, section: str, value: Any, settings: Settings, *, may_mask: bool = True
 ) -> Iterator[str]:
-    shown = _shown(row, value) if may_mask else _written(row, value)
-    masked = shown != _written(row, value)
+    shown = _masked_lines(row, value) if may_mask else _plain_lines(row, value)
+    masked = shown != _plain_lines(row, value)
     mark = "#" if masked else ""
     yield f"# {settings.origin(section, row.key)}{', masked' if masked else ''}"
     yield f"{mark}{row.key} = {shown[0]}".rstrip()
@@ -59,9 +59,9 @@ def _value_lines(
 
 
 def shown_values(settings: Settings, *, with_defaults: bool) -> dict[str, str]:
-    """Return ``section.key`` -> value as written in a file, with masked secrets."""
+    """Return ``section.key`` -> the value as written in a file, with secrets masked."""
     return {
-        f"{name}.{row.key}": ", ".join(_shown(row, row.value_in(values)))
+        f"{name}.{row.key}": ", ".join(_masked_lines(row, row.value_in(values)))
         for name, section, values in sections(settings)
         for row in section.rows
         if with_defaults or not settings.origin(name, row.key).is_default
@@ -69,19 +69,19 @@ def shown_values(settings: Settings, *, with_defaults: bool) -> dict[str, str]:
 
 
 def masked_rows(settings: Settings) -> tuple[table.Row, ...]:
-    """Return the settings whose present values contain a secret and are therefore masked."""
+    """Return the settings whose current values contain a secret and are therefore masked."""
     values = ((row, row.value_in(getattr(settings, row.section))) for row in table.ROWS)
-    return tuple(row for row, value in values if _shown(row, value) != _written(row, value))
+    return tuple(row for row, value in values if _masked_lines(row, value) != _plain_lines(row, value))
 
 
-def _shown(row: table.Row, value: Any) -> list[str]:
-    written = _written(row, value)
+def _masked_lines(row: table.Row, value: Any) -> list[str]:
+    written = _plain_lines(row, value)
     if not row.secret or value is None:
         return written
     return [mask_url(line) if row.key == "url" else MASK if line else "" for line in written]
 
 
-def _written(row: table.Row, value: Any) -> list[str]:
+def _plain_lines(row: table.Row, value: Any) -> list[str]:
     """Return the lines of a value as written in a file. None is written as an empty value."""
     if value is None:
         return [urls.NO_RESULTS if row.kind is urls.RESULTS_URL else ""]

@@ -1,7 +1,7 @@
-"""Masks secrets in everything that is shown or logged.
+"""Masks secrets in everything that is displayed or logged.
 
-If it is unclear which part of a value is secret, the whole part is hidden: whoever sees too little can look into the
-INI file, but a password that was shown has leaked.
+When it is unclear which part of a value is secret, all of it is hidden. A user who sees too little can check the INI
+file, but a password that was displayed has leaked.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ _HOST_AND_PORT = re.compile(r"(\[[0-9A-Fa-f:.%]*\]|[^:\[\]]*)(:\d*)?")
 
 
 def mask_url(url: str) -> str:
-    """Return ``url`` without its secrets: ``amqp://user:***@host//``.
+    """Return ``url`` with its secrets masked: ``amqp://user:***@host//``.
 
-    This hides the password, a user name without one (``redis://token@host``), every value in the query, the fragment,
-    and anything but digits in place of the port (``amqp://user:password``, where the host was forgotten). Text that is
-    no URL is hidden completely. Passwords may contain any unescaped character, so the user part is taken to end at the
-    *last* ``@``: a malformed URL may be masked too much, but never too little. If a ``?`` stands
-    before that ``@``, this may as well be within a secret in the query, and nothing is shown.
+    This hides the password, a username without a password (``redis://token@host``), all query values, the fragment, and
+    a non-numeric port (``amqp://user:password``, where the host was forgotten). Text that is not a URL is hidden
+    completely. Passwords may contain any unescaped character, so the user part is assumed to end at the *last* ``@``: a
+    malformed URL may be masked too much, but never too little. If a ``?`` precedes that ``@``, the ``@`` could be part
+    of a secret in the query, so only the scheme is shown.
     """
     scheme = _SCHEME.match(url)
     if scheme is None:
@@ -35,7 +35,8 @@ def mask_url(url: str) -> str:
     rest, hash_sign, _ = rest.partition("#")
     rest, question_mark, query = rest.partition("?")
     authority, slash, path = rest.partition("/")
-    if "=" in authority:  # no host: a connection string such as azureblockblob://AccountKey=..., whose key may have a /
+    # Not a host but a connection string, such as azureblockblob://AccountKey=..., whose key may contain a slash.
+    if "=" in authority:
         return scheme.group() + MASK
     return "".join(
         (
@@ -50,7 +51,7 @@ def mask_url(url: str) -> str:
 
 
 def mask(value: object) -> str:
-    """Return a secret value as it may be shown: URLs, or each URL of a list, masked by :func:`mask_url`."""
+    """Return a secret value in a form that is safe to display. URLs, also in a list, go through :func:`mask_url`."""
     if value is None:
         return ""
     if isinstance(value, str):
@@ -62,14 +63,14 @@ def mask(value: object) -> str:
 
 def _mask_user_part(user_part: str) -> str:
     user, _, password = user_part.partition(":")
-    # a user name alone may be a token; one with these characters is a query or a path, its "@" not the user part's
+    # A username alone may be a token. One that contains /?#@ is really a path or query that includes an "@".
     if not password or not _USER.fullmatch(user):
         return MASK
     return f"{user}:{MASK}"
 
 
 def _mask_authority(authority: str) -> str:
-    """Mask all hosts of a URL, which ``,`` or ``;`` separate. Of what follows a ``:``, only numbers are shown."""
+    """Mask a URL's hosts, which are separated by ``,`` or ``;``. After a ``:``, only digits are shown."""
     hosts = re.split(r"([,;])", authority)
     return "".join(
         host if separator or _HOST_AND_PORT.fullmatch(host) else f"{host.partition(':')[0]}:{MASK}"

@@ -1,7 +1,7 @@
-"""Reads settings from the three places that can give them: files, environment and command line.
+"""Reads settings from their three sources: files, the environment and the command line.
 
-A rule of this module: a Problem quotes a value only if the setting is known and not secret. The value of an unknown
-name is never quoted, since the name may be that of a secret, misspelt.
+A SettingsProblem quotes a value only if the setting is known and not secret. The value of an unknown name is never
+quoted, because the name may be a misspelled secret setting.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from greenworker.settings.ini import COMMENT, CONTROL, Document, Entry, SourceFi
 from greenworker.settings.model import Origin
 from greenworker.settings.secrets import HIDDEN, mask_url
 
-_LONGEST_SHOWN = 80
+_MAX_SHOWN_CHARS = 80
 
 
 class Place(enum.IntEnum):
-    """The places that can give a value; later ones override earlier ones."""
+    """The sources of values. Later ones override earlier ones."""
 
     FILES = 0
     ENVIRONMENT = 1
@@ -31,7 +31,7 @@ class Place(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Problem:
-    """One mistake. They sort by place: files in reading order, then the environment, then the command line."""
+    """One configuration error. Errors sort by source: files in reading order, the environment, the command line."""
 
     rank: tuple[Place, int]
     where: str
@@ -44,7 +44,7 @@ class Problem:
 
 @record
 class Given:
-    """A given value of a setting, as text. ``section`` includes the NAME of sections such as ``queue NAME``."""
+    """The unparsed value of a setting. ``section`` includes the NAME of sections such as ``queue NAME``."""
 
     row: table.Row
     section: str
@@ -55,12 +55,12 @@ class Given:
 
     @property
     def place(self) -> Place:
-        """The place that gave it."""
+        """The source of the value."""
         return self.rank[0]
 
     @property
     def name(self) -> tuple[str, str]:
-        """Section and key."""
+        """The section and key."""
         return self.section, self.row.key
 
     @property
@@ -71,25 +71,27 @@ class Given:
         return Origin("environment" if self.place is Place.ENVIRONMENT else "override", self.where)
 
     def problem(self, text: str) -> Problem:
-        """Return a problem at the place of this value."""
+        """Return a problem located where this value was set."""
         where = f"environment: {self.where}" if self.place is Place.ENVIRONMENT else self.where
         return Problem(self.rank, where, self.line, text)
 
     def convert(self) -> tuple[Any, Problem | None]:
-        """Return (value, None), or (the default, the problem) if it is invalid. Empty text means the default."""
+        """Return (value, None), or (default, problem) if the text is invalid. Empty text means the default."""
         if not self.text and _may_be_empty(self.row):
             return self.row.default, None
-        reason = _not_text(self)
+        reason = _syntax_error(self)
         if not reason:
             try:
                 return self.row.kind.parse(self.text), None
             except ValueError as error:  # never quotes the value: see kinds
                 reason = f"expected {error}{self._comment_hint()}"
-        return self.row.default, self.problem(f"bad value {_shown(self)} for [{self.section}] {self.row.key}: {reason}")
+        return self.row.default, self.problem(
+            f"bad value {_quoted(self)} for [{self.section}] {self.row.key}: {reason}"
+        )
 
     def _comment_hint(self) -> str:
-        """What to do where a comment stands behind a value, as many INI dialects allow."""
-        return "; a comment needs a line of its own" if self.line and COMMENT.search(self.text) else ""
+        """Return a hint if the value seems to end in an inline comment, which many INI dialects allow."""
+        return "; comments must be on their own line" if self.line and COMMENT.search(self.text) else ""
 
 
 def from_file(source: SourceFile, order: int) -> tuple[list[Given], list[Problem]]:
@@ -108,7 +110,7 @@ def from_file(source: SourceFile, order: int) -> tuple[list[Given], list[Problem
 
 
 def from_environment(environ: Mapping[str, str]) -> tuple[list[Given], list[Problem]]:
-    """Return the values and problems of the GREENWORKER_ variables; an unknown one is a problem."""
+    """Return the values and problems of the GREENWORKER_ variables. An unknown variable is a problem."""
     rank = (Place.ENVIRONMENT, 0)
     given: list[Given] = []
     problems: list[Problem] = []
@@ -117,12 +119,14 @@ def from_environment(environ: Mapping[str, str]) -> tuple[list[Given], list[Prob
         if row is not None:
             given.append(Given(row, row.section, environ[variable].strip(), rank, variable))
         elif variable.startswith(table.PREFIX) and variable not in table.OTHER_VARIABLES:
-            problems.append(Problem(rank, "environment", 0, f"unknown variable {variable!a}; {_advice_on(variable)}"))
+            problems.append(
+                Problem(rank, "environment", 0, f"unknown variable {variable!a}; {_variable_hint(variable)}")
+            )
     return given, problems
 
 
 def from_overrides(overrides: Mapping[tuple[str, str], str]) -> list[Given]:
-    """Return the values from the command line. Raises KeyError for an unknown setting, which would be a bug."""
+    """Return the values from the command line. Raise KeyError for an unknown setting, which would be a bug."""
     return [
         Given(table.ROW_BY_NAME[name], name[0], text.strip(), (Place.OVERRIDES, 0), "command line")
         for name, text in overrides.items()
@@ -133,28 +137,29 @@ def _may_be_empty(row: table.Row) -> bool:
     return row.default in (None, (), "", {})
 
 
-def _not_text(given: Given) -> str:
-    """Return why a text cannot be a value of any kind; empty if it can."""
+def _syntax_error(given: Given) -> str:
+    """Return why the text is invalid for any kind, or an empty string."""
     if CONTROL.search(given.text):
         return "expected text, got a control character or bytes that are not UTF-8"
     if not given.text:
         return f"expected {given.row.kind.expected}"
-    if given.text[0] in "'\"" and given.text[0] == given.text[-1]:  # unlike in shells, they would be part of the value
+    # Unlike in a shell, quotes would be part of the value
+    if given.text[0] in "'\"" and given.text[0] == given.text[-1]:
         return f"expected {given.row.kind.expected}, without quotation marks"
     if "\n" in given.text and not given.row.kind.multiline:
-        return f"expected {given.row.kind.expected}, on one line (an indented line goes on with the value above it)"
+        return f"expected {given.row.kind.expected}, on one line (an indented line continues the previous value)"
     return ""
 
 
-def _shown(given: Given) -> str:
+def _quoted(given: Given) -> str:
     if given.row.secret:
         return HIDDEN
-    # later lines may belong to a secret that was indented by mistake, and so became part of this value
+    # Show only the first line: the others may be a secret that was accidentally indented into this value.
     text, newline, _ = given.text.partition("\n")
     text = mask_url(text) if "://" in text else text
     if newline:
-        return f"{text[:_LONGEST_SHOWN]!a} and further lines"
-    return ascii(text) if len(text) <= _LONGEST_SHOWN else f"{text[:_LONGEST_SHOWN]!a}..."
+        return f"{text[:_MAX_SHOWN_CHARS]!a} and more lines"
+    return ascii(text) if len(text) <= _MAX_SHOWN_CHARS else f"{text[:_MAX_SHOWN_CHARS]!a}..."
 
 
 def _document_problems(document: Document) -> Iterator[tuple[int, str]]:
@@ -167,7 +172,7 @@ def _document_problems(document: Document) -> Iterator[tuple[int, str]]:
             continue
         if table.find_row(entry.section, entry.key) is None:
             yield entry.line, _unknown_key(entry)
-        yield from _swallowed_lines(entry)
+        yield from _misindented_lines(entry)
 
 
 def _is_section(section: str) -> bool:
@@ -183,50 +188,50 @@ def _unknown_section(section: str) -> str:
     word, _, name = section.partition(" ")
     for named in table.NAMED_SECTIONS:
         if word == named.name:
-            return f"section [{named.name}] needs the {named.of} it is for: expected {named.title}"
-        if name and _nearest(word, (named.name,)):
+            return f"section [{named.name}] needs a {named.of}: expected {named.title}"
+        if name and _closest_match(word, (named.name,)):
             return f"unknown section [{section}]; did you mean {named.header(name)}?"
-    hint = _nearest(section, names)
+    hint = _closest_match(section, names)
     if hint:
         return f"unknown section [{section}]; did you mean [{hint}]?"
     named_titles = ", ".join(named.title for named in table.NAMED_SECTIONS)
     return f"unknown section [{section}]; expected one of {', '.join(f'[{name}]' for name in names)}, {named_titles}"
 
 
-def _advice_on(variable: str) -> str:
+def _variable_hint(variable: str) -> str:
     key = variable.removeprefix(table.PREFIX)
     without_section = [row.variable for row in table.ROWS if row.key.upper() == key]
     if without_section:
         return f"did you mean {' or '.join(without_section)}?"
     names = (name.removeprefix(table.PREFIX) for name in (*table.ROW_BY_VARIABLE, *table.OTHER_VARIABLES))
-    hint = _nearest(key, names)
-    return f"did you mean {table.PREFIX}{hint}?" if hint else "a setting's variable is GREENWORKER_SECTION_KEY"
+    hint = _closest_match(key, names)
+    return f"did you mean {table.PREFIX}{hint}?" if hint else "variables are named GREENWORKER_SECTION_KEY"
 
 
 def _unknown_key(entry: Entry) -> str:
     problem = f"unknown key {entry.written!r} in section [{entry.section}]"
     sections = (*table.SECTIONS, *table.NAMED_SECTIONS)
-    homes = [section.title for section in sections if entry.key in _keys(section)]
-    if homes:
-        return f"{problem}; it belongs in {' or '.join(homes)}"
-    flag = f"--{entry.key}".replace("_", "-")  # many are Celery's names: broker_url, result_backend, loglevel
+    owners = [section.title for section in sections if entry.key in _keys(section)]
+    if owners:
+        return f"{problem}; it belongs in {' or '.join(owners)}"
+    flag = f"--{entry.key}".replace("_", "-")  # these are often Celery's names: broker_url, result_backend
     for row in table.ROWS:
         if flag in row.flags:
-            place = "" if row.section == entry.section else f" in [{row.section}]"
-            return f"{problem}; did you mean {row.key!r}{place}?"
-    here = _section(entry.section)
-    hint = _nearest(entry.key, _keys(here))
+            section_hint = "" if row.section == entry.section else f" in [{row.section}]"
+            return f"{problem}; did you mean {row.key!r}{section_hint}?"
+    current = _section(entry.section)
+    hint = _closest_match(entry.key, _keys(current))
     if hint:
         return f"{problem}; did you mean {hint!r}?"
     for section in sections:
-        hint = _nearest(entry.key, _keys(section), likeness=0.8)
+        hint = _closest_match(entry.key, _keys(section), cutoff=0.8)
         if hint:
             return f"{problem}; did you mean {hint!r} in {section.title}?"
-    return f"{problem}; its keys are {', '.join(_keys(here))}"
+    return f"{problem}; valid keys are {', '.join(_keys(current))}"
 
 
-def _swallowed_lines(entry: Entry) -> Iterator[tuple[int, str]]:
-    """Find continued lines that look like a key or a section that was indented by mistake."""
+def _misindented_lines(entry: Entry) -> Iterator[tuple[int, str]]:
+    """Yield an error for each continuation line that looks like an accidentally indented key or section."""
     for line, text in entry.continued:
         key, equals, _ = text.partition("=")
         header = text[1:-1].strip() if text.startswith("[") and text.endswith("]") else ""
@@ -251,5 +256,5 @@ def _keys(section: table.Section) -> tuple[str, ...]:
     return tuple(row.key for row in section.rows)
 
 
-def _nearest(name: str, names: Iterable[str], likeness: float = 0.6) -> str:
-    return next(iter(difflib.get_close_matches(name, list(names), 1, likeness)), "")
+def _closest_match(name: str, names: Iterable[str], cutoff: float = 0.6) -> str:
+    return next(iter(difflib.get_close_matches(name, list(names), 1, cutoff)), "")

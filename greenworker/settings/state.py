@@ -1,4 +1,4 @@
-"""The folder for state that outlives the process, and the default URLs, which point into it."""
+"""The directory for persistent state, and the default URLs that point into it."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from greenworker.settings import urls
 from greenworker.settings.credentials import with_password
 from greenworker.settings.model import Settings
 
-FOLDER_NAME = "greenworker"
+DIRECTORY_NAME = "greenworker"
 BROKER_FILE = "broker.db"
 RESULTS_FILE = "results.db"
-NO_FOLDER = Path("/dev/null/greenworker")  # where nobody can make one: whoever wants to keep something there says so
+NO_FOLDER = Path("/dev/null/greenworker")  # cannot be created, so code that needs the directory fails and reports it
 STARTS_FILE = "starts.db"
 
 
 def state_directory(settings: Settings, environ: Mapping[str, str] | None = None) -> Path:
-    """Return the state folder, absolute; it may not exist yet.
+    """Return the absolute path of the state directory, which may not exist yet.
 
-    It is ``[worker] state_directory``, else the first folder in systemd's ``STATE_DIRECTORY``, else one in the user's
-    data folder. Raises SettingsError if that cannot be found, and the embedded broker needs it.
+    It is ``[worker] state_directory``, else the first entry of systemd's ``STATE_DIRECTORY``, else a directory in the
+    user's data directory. Raise SettingsError if that cannot be determined and the embedded broker needs it.
     """
     environ = os.environ if environ is None else environ
     given = settings.worker.state_directory or environ.get("STATE_DIRECTORY", "").split(":")[0]
@@ -32,9 +32,9 @@ def state_directory(settings: Settings, environ: Mapping[str, str] | None = None
         return Path(given).absolute()
     data_home = environ.get("XDG_DATA_HOME", "")
     if Path(data_home).is_absolute():  # the XDG specification says to ignore relative ones
-        return Path(data_home) / FOLDER_NAME
+        return Path(data_home) / DIRECTORY_NAME
     try:
-        return _home(environ) / ".local" / "share" / FOLDER_NAME
+        return _home(environ) / ".local" / "share" / DIRECTORY_NAME
     except SettingsError:
         if urls.is_embedded(settings.broker.url):
             raise
@@ -42,9 +42,9 @@ def state_directory(settings: Settings, environ: Mapping[str, str] | None = None
 
 
 def has_shared_broker(settings: Settings) -> bool:
-    """Whether the broker is the embedded one that all projects of this user have that set nothing.
+    """Return whether the broker is the default embedded one, which all of this user's unconfigured projects share.
 
-    Who has set the state folder has it for one project: a service, say, whose releases are in several places.
+    An explicit state directory belongs to one project, for example a service whose releases live at different paths.
     """
     if settings.worker.state_directory is not None or not urls.is_embedded(settings.broker.url):
         return False
@@ -52,9 +52,9 @@ def has_shared_broker(settings: Settings) -> bool:
 
 
 def with_urls(settings: Settings, environ: Mapping[str, str]) -> Settings:
-    """Return settings in which missing URLs of the broker and the results store are filled in.
+    """Return ``settings`` with the default broker and results URLs filled in.
 
-    The results' URL becomes None if it is ``none``, or if it is missing and the broker is not the embedded one.
+    The results URL becomes None if it is ``none``, or if it is unset and the broker is not the embedded one.
     """
     settings = with_password(settings, environ)
     brokers = settings.broker.url or (urls.sqlite_url(state_directory(settings, environ) / BROKER_FILE),)
@@ -74,5 +74,5 @@ def _home(environ: Mapping[str, str]) -> Path:
     try:
         return Path(pwd.getpwuid(os.getuid()).pw_dir)
     except KeyError:
-        problem = "no state folder: this user has no home; set [worker] state_directory, STATE_DIRECTORY or HOME"
+        problem = "no state directory: this user has no home; set [worker] state_directory, STATE_DIRECTORY or HOME"
         raise SettingsError([problem]) from None

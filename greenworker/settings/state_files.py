@@ -1,12 +1,12 @@
-"""Creates SQLite files with the right group and modes, and explains why one cannot be opened.
+"""Creates SQLite files with the right group and mode, and explains why a file cannot be opened.
 
-Rules this file keeps:
+Rules:
 
-* Only the worker creates files. A producer that made a missing one would publish into a queue that nobody reads.
-* SQLite gives ``-wal`` and ``-shm`` the modes of the main file; their group comes from the folder's setgid bit.
-* The group and modes of an existing folder are changed only if we own it and it has no files but ours. A file in
-  ``/tmp`` or ``/var/lib`` must never change those folders.
-* Once the database file exists, it is never opened here: closing any descriptor of it would release the locks that
+* Only the worker creates files. A producer that created a missing one would publish to a queue that no worker reads.
+* SQLite gives ``-wal`` and ``-shm`` the mode of the main file. Their group comes from the directory's setgid bit.
+* The group and mode of an existing directory are changed only if we own it and it contains only our files. A database
+  in ``/tmp`` or ``/var/lib`` must never change those directories.
+* Once the database file exists, it is never opened here: closing any descriptor for it would release the locks that
   SQLite holds for this process (POSIX locks belong to the process, not to the descriptor).
 """
 
@@ -24,81 +24,81 @@ from greenworker.errors import StateFolderError
 
 logger = logging.getLogger(__name__)
 
-FOLDER_MODE, FILE_MODE = 0o750, 0o640
-GROUP_FOLDER_MODE, GROUP_FILE_MODE = 0o2770, 0o660
+DIRECTORY_MODE, FILE_MODE = 0o750, 0o640
+GROUP_DIRECTORY_MODE, GROUP_FILE_MODE = 0o2770, 0o660
 WAKE_SUFFIX = ".wake"
 
 
 @record
 class Purpose:
-    """What a file is used for, in the words of errors. ``setting`` is the setting that its path comes from.
+    """What a file is used for, as named in error messages. ``setting`` is the setting that its path comes from.
 
-    ``waited_at``: consumers wait for messages in this file, so it needs a folder for their bells (bell.py).
+    ``has_consumers``: consumers wait for messages in this file, so it needs a directory for their wakeups.
     """
 
     name: str
     setting: str
-    waited_at: bool = False
+    has_consumers: bool = False
 
 
-BROKER_FILE = Purpose("embedded broker", "[broker] url", waited_at=True)
+BROKER_FILE = Purpose("embedded broker", "[broker] url", has_consumers=True)
 RESULTS_FILE = Purpose("results store", "[results] url")
 
 
 def wake_folder(path: Path) -> Path:
-    """The folder for the bells of the consumers that wait at the file ``path``."""
+    """Return the wakeup directory for the consumers of the file ``path``."""
     return path.with_name(path.name + WAKE_SUFFIX)
 
 
 def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
-    """Create the file, its folder and its wake folder if missing, and give ``file_group`` access to them, if any.
+    """Create the file, its directory and its wakeup directory if missing, and give ``file_group`` (if any) access.
 
-    Raises StateFolderError with the reason if that is not possible.
+    Raise StateFolderError with the reason on failure.
     """
     try:
         gid = None if file_group is None else grp.getgrnam(file_group).gr_gid
     except KeyError:
-        raise StateFolderError(f"[broker] file_group: there is no group {file_group!r} on this machine") from None
+        raise StateFolderError(f"[broker] file_group: group {file_group!r} does not exist on this machine") from None
     try:
-        _create_folder(path.parent, gid)
+        _create_directory(path.parent, gid)
         _create_file(path, gid)
-        if purpose.waited_at:
-            _create_folder(wake_folder(path), gid)
+        if purpose.has_consumers:
+            _create_directory(wake_folder(path), gid)
     except OSError as exc:
         if gid is not None and isinstance(exc, PermissionError) and gid not in {os.getegid(), *os.getgroups()}:
             raise StateFolderError(
-                f"{purpose.name}: user {_user(os.geteuid())} cannot give {path} to group {file_group!r} "
-                f"([broker] file_group), being no member of it; add the user to the group, or unset file_group"
+                f"{purpose.name}: user {_user(os.geteuid())} cannot assign {path} to group {file_group!r} "
+                "([broker] file_group) without being a member; add the user to the group, or unset file_group"
             ) from exc
         raise StateFolderError(f"{cannot_open(path, purpose, str(exc.strerror))}") from exc
 
 
-def _create_folder(folder: Path, gid: int | None) -> None:
-    mode = FOLDER_MODE if gid is None else GROUP_FOLDER_MODE
+def _create_directory(directory: Path, gid: int | None) -> None:
+    mode = DIRECTORY_MODE if gid is None else GROUP_DIRECTORY_MODE
     try:
-        folder.mkdir(mode=mode & 0o777, parents=True)
+        directory.mkdir(mode=mode & 0o777, parents=True)
     except FileExistsError:
         if gid is not None:
-            _open_folder(folder, gid)
+            _share_directory(directory, gid)
         return
-    _grant(folder, gid, mode)
+    _grant(directory, gid, mode)
 
 
-def _open_folder(folder: Path, gid: int) -> None:
-    """Give the group access to an existing folder if it has no files but ours; otherwise log how the operator can."""
-    status = folder.stat()
+def _share_directory(directory: Path, gid: int) -> None:
+    """Give the group access to an existing directory if it contains only our files. Otherwise log how to do so."""
+    status = directory.stat()
     wanted = stat.S_ISGID | stat.S_IRWXG
     if status.st_gid == gid and status.st_mode & wanted == wanted:
         return
-    ours = status.st_uid == os.geteuid() and all(_is_ours(entry.name) for entry in folder.iterdir())
+    ours = status.st_uid == os.geteuid() and all(_is_ours(entry.name) for entry in directory.iterdir())
     if ours:
-        _grant(folder, gid, GROUP_FOLDER_MODE)
+        _grant(directory, gid, GROUP_DIRECTORY_MODE)
     else:
         group = grp.getgrgid(gid).gr_name
         logger.warning(
-            "Group %s cannot produce: %s is %s, and holds other files too, so it is left as it is. "
-            "Mend it with: chgrp %s %s && chmod 2770 %s",
-            *(group, folder, describe(folder), group, folder, folder),
+            "Group %s cannot send tasks: %s (%s) also contains other files, so its permissions were not changed. "
+            "To fix this, run: chgrp %s %s && chmod 2770 %s",
+            *(group, directory, describe(directory), group, directory, directory),
         )
 
 
@@ -129,55 +129,54 @@ def _create_file(path: Path, gid: int | None) -> None:
 
 
 def _grant(path: Path, gid: int | None, mode: int) -> None:
-    # Change only what differs. A hardened service may not set the setgid bit (RestrictSUIDSGID), but its folders
-    # inherit the bit from the folder that they are in.
+    # Change only what differs. A hardened service is not allowed to set the setgid bit (RestrictSUIDSGID), but its
+    # directories inherit the bit from their parent.
     if gid is not None and path.stat().st_gid != gid:
         os.chown(path, -1, gid)
     if stat.S_IMODE(path.stat().st_mode) != mode:
-        path.chmod(mode)  # after chown, which may clear the setgid bit. (mkdir's mode was subject to the umask.)
+        path.chmod(mode)  # after chown, which may clear the setgid bit; mkdir's mode was subject to the umask
 
 
 def check_access(path: Path, purpose: Purpose) -> None:
-    """Raise StateFolderError unless this process may read and write an existing file at ``path``."""
+    """Raise StateFolderError unless ``path`` exists and this process can read and write it."""
     try:
-        path.stat()  # exists() hides a missing right, from Python 3.14 on
+        path.stat()  # exists() hides permission errors since Python 3.14
     except PermissionError as exc:
         raise StateFolderError(cannot_open(path, purpose, "permission denied")) from exc
     except OSError:
         raise StateFolderError(
-            f"{purpose.name}: {path} does not exist, and only the worker creates it. Start the worker first, or name "
-            f"its file in {purpose.setting} (GREENWORKER_CONFIG names the INI file that the service uses)"
+            f"{purpose.name}: {path} does not exist, and only the worker creates it. Start the worker first, or set "
+            f"{purpose.setting} to the worker's file (point GREENWORKER_CONFIG at the service's INI file)"
         ) from None
     if not os.access(path, os.R_OK | os.W_OK, effective_ids=True):
         raise StateFolderError(cannot_open(path, purpose, "permission denied"))
-    if not os.access(path.parent, os.W_OK | os.X_OK, effective_ids=True):  # SQLite makes -wal and -shm beside it
-        raise StateFolderError(cannot_open(path, purpose, "its folder is not writable"))
+    if not os.access(path.parent, os.W_OK | os.X_OK, effective_ids=True):  # SQLite creates -wal and -shm there
+        raise StateFolderError(cannot_open(path, purpose, "its directory is not writable"))
 
 
 def cannot_open(path: Path, purpose: Purpose, reason: str) -> str:
-    """The text of an error: which file, as which user, who owns it, and what to do."""
+    """Return an error message that names the file, the user, the owner and the fix."""
     return (
-        f"{purpose.name}: cannot open {path} as user {_user(os.geteuid())}: {reason}; {_nearest(path)}. A worker "
-        f"needs a folder that it may write to in [worker] state_directory; a client joins the group that the worker's "
-        f"[broker] file_group names, or names another file in {purpose.setting} "
-        f"(GREENWORKER_CONFIG names the INI file that the service uses)"
+        f"{purpose.name}: cannot open {path} as user {_user(os.geteuid())}: {reason}; {_ownership(path)}. A worker "
+        "needs a writable [worker] state_directory. A client must be in the worker's [broker] file_group, or set "
+        f"{purpose.setting} to another file (point GREENWORKER_CONFIG at the service's INI file)"
     )
 
 
 def describe(path: Path) -> str:
-    """Owner and mode of the file at ``path``, as ``user:group, mode 0640``. Raises OSError."""
+    """Return the owner and mode of ``path`` as ``user:group, mode 0640``. Raise OSError if it is inaccessible."""
     status = path.stat()
     return f"{_user(status.st_uid)}:{_group(status.st_gid)}, mode {stat.S_IMODE(status.st_mode):04o}"
 
 
-def _nearest(path: Path) -> str:
-    """The owner and mode of the file, or of the first folder above it that can be seen."""
-    for place in (path, *path.parents):
+def _ownership(path: Path) -> str:
+    """Describe the owner and mode of the file, or of its nearest accessible parent directory."""
+    for candidate in (path, *path.parents):
         try:
-            return f"{place} belongs to {describe(place)}"
+            return f"{candidate} belongs to {describe(candidate)}"
         except OSError:
             continue
-    return "nothing on the way to it can be read"
+    return "none of its parent directories is accessible"
 
 
 def _user(uid: int) -> str:

@@ -1,4 +1,4 @@
-"""The table of settings: a Row for each, with all its names, made from the dataclasses in ``model`` and ``named``."""
+"""The settings table: a SettingRow with all the names of each setting, built from the section dataclasses."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ PREFIX = "GREENWORKER_"
 # Environment variables with our prefix that are not settings, and their purpose
 INSTANCE_VARIABLE = "GREENWORKER_INSTANCE"
 OTHER_VARIABLES = {
-    CONFIG_VARIABLE: "names the INI file when -C/--config does not",
-    INSTANCE_VARIABLE: "the instance of the systemd unit, which is its node's name if [worker] name gives none",
+    CONFIG_VARIABLE: "the INI file to read if -C/--config is not given",
+    INSTANCE_VARIABLE: "the systemd instance name, used as the node name if [worker] name is not set",
 }
 
 
 @record
 class Row:
-    """One setting. ``default`` is None if it is off, or computed, unless given."""
+    """One setting. ``default`` is None if the setting is disabled or computed by default."""
 
     section: str
     key: str
@@ -53,43 +53,45 @@ class Row:
 
     @property
     def attribute(self) -> str:
-        """The name of its dataclass field: the key, changed if it is a reserved word of Python."""
+        """The name of the dataclass field: the key, with an underscore appended if it is a Python keyword."""
         return f"{self.key}_" if keyword.iskeyword(self.key) else self.key
 
     def value_in(self, values: Any) -> Any:
-        """Its value in ``values``, an instance of the section's dataclass."""
+        """Return the setting's value in ``values``, an instance of the section's dataclass."""
         return getattr(values, self.attribute)
 
     def can_be_written(self, value: Any) -> bool:
-        """Whether an INI file can give it ``value``. A Celery project may have values that only Celery's code takes."""
+        """Return whether an INI file can express ``value``. A Celery project may have values that only Celery
+        accepts.
+        """
         try:
             return value is None or value == self.default or bool(self.kind.parse(self.kind.format(value)) == value)
-        except (ValueError, TypeError, AttributeError):  # one of another type may not even be formatted
+        except (ValueError, TypeError, AttributeError):  # a value of the wrong type may fail to format
             return False
 
     @property
     def name(self) -> str:
-        """Its name in messages."""
+        """The name used in messages."""
         return f"[{self.section}] {self.key}"
 
     @property
     def flag(self) -> str:
-        """Its long flag, which every setting has."""
+        """The long flag, which every setting has."""
         return f"--{self.section}-{self.key}".replace("_", "-")
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """All its flags, the common ones first."""
+        """All flags, the short aliases first."""
         return (*self.short_flags, self.flag)
 
     @property
     def variable(self) -> str:
-        """Its environment variable."""
+        """The environment variable."""
         return f"{PREFIX}{self.section}_{self.key}".upper()
 
     @property
     def default_text(self) -> str:
-        """Its default as shown to people: a value as written in a file, or a note in words."""
+        """The default for display: a value as written in a file, or a description."""
         return self.default_note or self.kind.format(self.default)
 
 
@@ -97,8 +99,8 @@ class Row:
 class Section:
     """A section of the INI file, and the dataclass that defines its settings.
 
-    A section with ``of`` can occur many times, such as [queue NAME], where ``of`` is "NAME". Settings has the values in
-    a mapping by that name, in its attribute ``plural``.
+    A section with ``of`` can occur many times, such as [queue NAME], where ``of`` is "NAME". The Settings attribute
+    named by ``plural`` maps each NAME to its values.
     """
 
     name: str
@@ -109,21 +111,21 @@ class Section:
 
     @property
     def help(self) -> str:
-        """The dataclass's docstring, with each paragraph on one line."""
+        """The description, taken from the dataclass's docstring."""
         return inspect.cleandoc(str(self.model.__doc__))
 
     @property
     def title(self) -> str:
-        """Its header in the documentation."""
+        """The header as shown in the documentation."""
         return self.header(self.of)
 
     def header(self, name: str) -> str:
-        """Its header in an INI file; ``name`` is used only for sections such as [queue NAME]."""
+        """Return the header in an INI file. ``name`` is only used for sections such as [queue NAME]."""
         return f"[{self.name} {name}]" if name else f"[{self.name}]"
 
     @property
     def rows(self) -> tuple[Row, ...]:
-        """Its settings, in the order of the dataclass's fields."""
+        """The settings, in field order."""
         return tuple(_rows(self))
 
 
@@ -178,9 +180,9 @@ ROW_BY_VARIABLE = {row.variable: row for row in ROWS}
 
 
 def split_section(section: str) -> tuple[str, str]:
-    """Return ("queue", NAME) for ``queue NAME``, and likewise for other sections of this kind.
+    """Return ("queue", NAME) for ``queue NAME``, and likewise for the other named sections.
 
-    For any other section the second is empty.
+    For any other section, the second item is empty.
     """
     word, _, name = section.partition(" ")
     is_named = any(word == named.name for named in NAMED_SECTIONS)
@@ -188,6 +190,6 @@ def split_section(section: str) -> tuple[str, str]:
 
 
 def find_row(section: str, key: str) -> Row | None:
-    """Return the row of ``[section] key``; ``section`` may be one such as ``queue NAME``."""
+    """Return the row for ``[section] key``, or None. ``section`` may be a named one, such as ``queue NAME``."""
     word, name = split_section(section)
     return NAMED_ROW_BY_NAME.get((word, key)) if name else ROW_BY_NAME.get((word, key))

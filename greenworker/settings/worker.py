@@ -1,4 +1,4 @@
-"""The sections [worker] and [consumer] of the table of all settings: see ``model``."""
+"""The [worker] and [consumer] sections of the settings (see ``model``)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from greenworker.settings.kinds import (
 POOLS = ("gevent", "eventlet", "threads", "solo")
 PROCESS_POOLS = ("prefork", "processes")  # Celery's
 NO_PROCESSES = (
-    "there is no pool of processes. One process runs thousands of tasks at once; [worker] processes uses more cores"
+    "greenworker has no prefork pool. One process runs thousands of tasks at once; "
+    "set [worker] processes to use more cores"
 )
 _STEPS = Names(
     "MODULE:CLASS,...",
@@ -45,183 +46,188 @@ _RELEASES = Names(
 
 @record
 class PoolName(Choice):
-    """One of POOLS. For any other pool that Celery takes, the error says what to use instead."""
+    """One of POOLS. For any other pool that Celery accepts, the error says what to use instead."""
 
     def parse(self, text: str) -> str:
         name = re.sub(r"celery\.concurrency\.(\w+)[:.]TaskPool", r"\1", text).lower()
-        name = {"thread": "threads"}.get(name, name)  # its module
+        name = {"thread": "threads"}.get(name, name)  # Celery's module name
         if name == text.lower() and name in self.choices:
             return name
         advice = ""
         if name in self.choices:
-            advice = f": {name} stands for that class"
+            advice = f": use {name} instead of that class"
         elif name in PROCESS_POOLS:
             advice = f": {NO_PROCESSES}"
         elif name == "custom" or re.search(r"[:.]", name):
             advice = (
-                ". Classes of others cannot be used, nor CELERY_CUSTOM_WORKER_POOL. gevent, the default, runs "
-                "thousands of tasks at once, and async def tasks, too"
+                ". Custom pool classes and CELERY_CUSTOM_WORKER_POOL are not supported. The default, gevent, runs "
+                "thousands of tasks at once, including async def tasks"
             )
         raise ValueError(f"{self.expected}{advice}")
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """The worker process: what it runs, how much at once, and how it ends."""
+    """The worker process: what it runs, its concurrency, and how it shuts down."""
 
     app: str | None = optional(
         Text("MODULE:APP", "module:attribute, such as shop.tasks:app", r"[A-Za-z_][\w.]*(:[A-Za-z_][\w.]*)?"),
-        "The App whose tasks are run, as module:attribute.",
+        "The app whose tasks to run, as module:attribute.",
         flags=("-A", "--app"),
     )
     include: tuple[str, ...] = setting(
         (),
-        Names(
-            "MODULE,...", "names of modules separated by commas, such as shop.tasks, shop.mail", r"[A-Za-z_]\w*(\.\w+)*"
-        ),
-        "Modules with tasks that the worker imports besides those that the App names.",
+        Names("MODULE,...", "module names separated by commas, such as shop.tasks, shop.mail", r"[A-Za-z_]\w*(\.\w+)*"),
+        "Task modules to import in addition to those that the app lists.",
         flags=("-I", "--include"),
         default_note="none",
     )
     pool: str = setting(
         "gevent",
         PoolName(POOLS),
-        "What tasks run on: green threads, native threads, or one at a time.",
+        "How tasks run: on green threads, on native threads, or one at a time.",
         flags=("-P", "--pool"),
     )
     concurrency: int = setting(
-        1_000, SlotCount(1, MOST_SLOTS), "Slots in the pool: tasks that run at once.", flags=("-c", "--concurrency")
+        1_000,
+        SlotCount(1, MOST_SLOTS),
+        "Number of tasks that run at once (slots in the pool).",
+        flags=("-c", "--concurrency"),
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
-        "Worker processes that one command runs, to use more cores: a supervisor starts them, replaces those that end, "
-        "and renews them one by one on a HUP. concurrency, autoscale, prefetch_bytes, database_connections "
-        "and the limits of tasks are those of all together.",
+        "Number of worker processes, to use more cores. A supervisor starts them, replaces any that exit, and restarts "
+        "them one by one on HUP. concurrency, autoscale, prefetch_bytes, database_connections and task limits are "
+        "totals across all processes.",
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
     )
     max_tasks: int | None = optional(
-        Integer(1, 1_000_000_000), "With processes: tasks that each may run before another one takes its place."
+        Integer(1, 1_000_000_000), "Recycle a process after it has run this many tasks. Requires processes."
     )
     max_memory: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
-        "With processes: memory that each may use before it is replaced. Ignored, with a warning, if a fresh process "
-        "already uses that much.",
+        "Recycle a process when it uses this much memory. Requires processes. Ignored, with a warning, if a fresh "
+        "process already uses that much.",
     )
-    max_age: float | None = optional(Duration(1.0), "With processes: how long each may live before it is replaced.")
-    autoscale: SlotRange | None = optional(  # noqa: RUF009 - it is a tuple
+    max_age: float | None = optional(Duration(1.0), "Recycle a process after this time. Requires processes.")
+    autoscale: SlotRange | None = optional(  # noqa: RUF009 - an immutable tuple
         SlotRanges(),
-        "As many slots as there is work for, between these two numbers; concurrency does not count then.",
+        "Scale the number of slots with the load, within these bounds. Overrides concurrency.",
         flags=("--autoscale",),
-        default_note="off: concurrency says how many",
+        default_note="off: concurrency sets a fixed size",
     )
-    queues: tuple[str, ...] = setting(("celery",), Names(), "Queues to take tasks from.", flags=("-Q", "--queues"))
+    queues: tuple[str, ...] = setting(("celery",), Names(), "Queues to consume from.", flags=("-Q", "--queues"))
     exclude_queues: tuple[str, ...] = setting(
-        (), Names(), "Queues to leave out of queues.", flags=("-X", "--exclude-queues")
+        (), Names(), "Queues not to consume from, even if they are listed in queues.", flags=("-X", "--exclude-queues")
     )
     queue_order: str = setting(
         "shared",
         Choice(("shared", "weighted", "strict")),
-        "How queues share the slots: as messages come, by the weight in [queue NAME], or the first in the list first.",
+        "How queues share the slots: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in the "
+        "order listed (strict).",
     )
     name: str = setting(
         "greenworker@%h",
-        one_word("NAME", "one word; %h stands for the host's name, %n for its first part, %d for the rest"),
-        "This node's name in remote control and logs; %h is the host's name, %n its first part, %d the rest. If it is "
-        "not given, the second worker on a host is greenworker-2@%h, and a systemd instance is called by its name.",
+        one_word("NAME", "one word, in which %h is the hostname, %n its first part and %d its domain"),
+        "Node name for remote control and logs. If it is not set, a second worker on the same host is named "
+        "greenworker-2@%h, and a systemd instance uses its instance name. %h is the hostname, %n its first part and %d "
+        "its domain.",
         flags=("-n", "--name", "--hostname"),
     )
     shutdown_timeout: float = setting(
-        60.0, Duration(), "How long a warm shutdown waits for running tasks before it puts them back on the broker."
+        60.0, Duration(), "How long a warm shutdown waits for running tasks before requeuing them."
     )
     prefetch_multiplier: float = setting(
         2.0,
         Number(1, 1_000),
-        "Messages taken from the broker in advance, as a multiple of concurrency.",
+        "Number of messages to prefetch, as a multiple of concurrency.",
         flags=("--prefetch-multiplier",),
     )
     prefetch_bytes: int | None = optional(
         Size(units.KIB, 1_024 * units.GIB),
-        "Messages taken from the broker are no more than this in all (on RabbitMQ up to twice as much), but always "
-        "one. Tasks with large arguments therefore run fewer at a time.",
-        default_note="a twelfth of the memory that is left for the process when it starts",
+        "Maximum total size of the messages that the worker holds (up to twice this on RabbitMQ); one message is "
+        "always allowed. Tasks with large arguments therefore run at lower concurrency.",
+        default_note="a twelfth of the memory available to the process at startup",
     )
     deferred_limit: int = setting(
         1_000,
         Integer(0, 1_000_000),
-        "Tasks held in the process for their ETA or a rate limit; those beyond it wait on the broker.",
+        "Maximum number of tasks held in memory for their ETA or a rate limit. Any more wait on the broker.",
     )
     reuse_greenlets: bool = setting(
         True,
         Boolean(),
-        "Run one task after another on the same greenlet or thread (faster). Say no for code that leans on "
-        "threading.local, where the pool is eventlet or threads: the next task would find there what one left behind. "
-        "gevent needs no such care: it drops a greenlet on which anything was left.",
+        "Reuse greenlets or threads between tasks (faster). With the eventlet or threads pool, disable this if your "
+        "code relies on threading.local, or a task will see the previous task's values. The gevent pool is safe: it "
+        "discards any greenlet that has leftover local state.",
     )
     strict: bool = setting(
-        False, Boolean(), "Refuse to start when a module was imported before patching, or a driver blocks the loop."
+        False,
+        Boolean(),
+        "Refuse to start if a module was imported before monkey-patching, or if a driver blocks the event loop.",
     )
     release: tuple[str, ...] = setting(
         (),
         _RELEASES,
-        "What is given back after every task, in its slot, besides Django's database connections: "
-        "sqlalchemy:package.module:Session (a scoped_session), or a function of your own as package.module:function.",
+        "Resources to release after every task, in the task's slot, besides Django's database connections: "
+        "sqlalchemy:package.module:Session (a scoped_session), or your own function as package.module:function.",
         default_note="django, if the project uses it",
     )
     database_connections: int = setting(
-        20,  # four such workers leave a fifth of PostgreSQL's 100 connections to the web processes
+        20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
-        "Connections to each of Django's databases that the tasks of a Celery project share; the others wait for one. "
-        "If none is released for 3 s, a fifth more and one for logging are allowed.",
+        "Maximum number of connections per Django database, shared by the tasks of a Celery project; other tasks wait "
+        "for a free one. If none is released for 3 s, 20% more are allowed, plus one for logging.",
     )
     steps: tuple[str, ...] = setting(
         (),
         _STEPS,
-        "Boot steps of your own, which start once: see docs/extending.md.",
+        "Custom boot steps that start once. See docs/extending.md.",
     )
     reload: bool = setting(
         False,
         Boolean(),
-        "For development: start again when a module of the project has changed, after the tasks that run. Needs "
-        "the package watchfiles.",
+        "For development: when a project module changes, finish the running tasks and restart. Requires the watchfiles "
+        "package.",
         flags=("--reload",),
     )
     state_directory: str | None = optional(
-        Text("FOLDER", "the absolute path of a folder", r"(?!.*\s[#;])/[^\n\0]{0,4095}"),
-        "Folder of the embedded broker and other state that outlives the process.",
+        Text("DIR", "an absolute directory path", r"(?!.*\s[#;])/[^\n\0]{0,4095}"),
+        "Directory for the embedded broker and other persistent state.",
         default_note="$STATE_DIRECTORY (systemd), else $XDG_DATA_HOME/greenworker, else ~/.local/share/greenworker",
     )
     max_body_bytes: int = setting(
         128 * units.MIB,
         Size(units.KIB, 16 * units.GIB),
-        "Largest message body; larger ones go to the dead-letter queue.",
+        "Maximum size of a message body. Larger messages are dead-lettered.",
     )
     max_headers: int = setting(
-        1_000, Integer(10, 1_000_000), "Headers that a message may have; with more it goes to the dead-letter queue."
+        1_000, Integer(10, 1_000_000), "Maximum number of headers in a message. Messages with more are dead-lettered."
     )
     max_depth: int = setting(
         200,
         Integer(10, 900),
-        "Levels to which lists and mappings in a body may be nested; deeper ones go to the dead-letter queue.",
+        "Maximum nesting depth of lists and mappings in a message body. Deeper messages are dead-lettered.",
     )
 
     @property
     def taken_queues(self) -> tuple[str, ...]:
-        """The queues that tasks are taken from: ``queues`` without ``exclude_queues``, in order."""
+        """The queues to consume from: ``queues`` without ``exclude_queues``, in order."""
         return tuple(name for name in self.queues if name not in self.exclude_queues)
 
     @property
     def slots(self) -> SlotRange:
-        """The most slots that the pool may have, and how many it starts with."""
+        """The pool's maximum size and initial size."""
         return self.autoscale or SlotRange(self.concurrency, self.concurrency)
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerSettings:
-    """The connection to the broker while messages are consumed."""
+    """The broker connection that consumes messages."""
 
     steps: tuple[str, ...] = setting(
         (),
         _STEPS,
-        "Boot steps of your own, which start with each connection to the broker: see docs/extending.md.",
+        "Custom boot steps that start with each broker connection. See docs/extending.md.",
     )

@@ -230,9 +230,9 @@ def test_commands(peer: Peer, capsys: pytest.CaptureFixture[str], monkeypatch: p
     assert ran(f"inspect --custom loudness -d {NODE}")[1].endswith(f"{NODE}   decibel: 3\n")
     assert ran(f"control --custom louder n=4 -d {NODE}")[1].splitlines()[2].split() == [NODE, "4", "louder"]
     code, out, err = ran(f"inspect slow -d {NODE}")
-    assert code == 69 and "has no command 'slow'" in out and f"no command 'slow' on {NODE}; Celery's" in err
+    assert code == 69 and "does not support 'slow'" in out and f"'slow' is not supported by {NODE}; Celery" in err
     code, out, err = ran(f"inspect clock --timeout 300ms --json -d {NODE},nobody@lab")
-    assert code == 69 and json.loads(out).keys() == {NODE} and "no answer from nobody@lab within 300ms" in err
+    assert code == 69 and json.loads(out).keys() == {NODE} and "no reply from nobody@lab within 300ms" in err
     code, out, _ = ran("events --json --limit 1")
     assert code == 0 and json.loads(out)["type"] == "worker-heartbeat"
 
@@ -263,5 +263,5 @@ def test_the_live_events_end_on_an_interrupt_and_with_their_reader(peer: Peer) -
 def test_shutdown_is_told_to_those_who_are_there(peer: Peer, capsys: pytest.CaptureFixture[str]) -> None:
     """Celery's nodes do not answer it. The last test, for the node is gone then."""
     assert run(["control", "shutdown", "-d", NODE, "-b", peer.url]) == 0
-    assert capsys.readouterr().out.splitlines()[2].split() == [NODE, "told"]
+    assert capsys.readouterr().out.splitlines()[2].split() == [NODE, "sent"]
     wait_until(lambda: not peer.app.control.ping([NODE], timeout=0.3), LONG, "the node to be gone")

@@ -28,14 +28,14 @@ def test_every_kind_of_command(tmp_path: Path) -> None:
             sent = app.send_task("shop.add", [1, 2])
             assert node.active_queues()[0]["paused"]
             assert control.pool_grow(3, NODE, reply=True, timeout=20) == [{NODE: {"ok": "pool will grow to 5"}}]
-            assert "not known" in node.hub()["note"]
+            assert "not available" in node.hub()["note"]
             control.resume("celery", NODE)
             assert sent.get(timeout=20) == 3
             assert node.stats()["total"] == {"shop.add": 1}
             [answer] = control.pool_restart(destination=NODE, reply=True, timeout=20)
-            assert "starts again" in answer[NODE]["ok"]
+            assert "restarting" in answer[NODE]["ok"]
             worker.wait_for_line("ready", 20, count=2)
             [answer] = control.shutdown(NODE, reply=True, timeout=20) or []
-            assert answer == {NODE: {"ok": "shutting down when the running tasks have ended"}}
+            assert answer == {NODE: {"ok": "shutting down after the running tasks finish"}}
         wait_until(lambda: not worker.alive)
         assert worker.wait() == 0

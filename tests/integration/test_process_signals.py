@@ -209,7 +209,7 @@ def test_hup_restarts_beat(shop: Shop) -> None:
         shop.words.write_text("WORD = 'new'")
         beat.send(signal.SIGUSR2)
         beat.send(signal.SIGHUP)
-        beat.wait_for_line("Beat: starts again", 20.0)
+        beat.wait_for_line("Beat: restarting", 20.0)
         beat.wait_for_line("Beat: this node sends", 20.0, count=2)
         assert beat.stop() == EXIT_OK
     finally:

@@ -42,14 +42,14 @@ def test_a_node_answers_on_the_embedded_broker(tmp_path: Path) -> None:
         # A minute is what one node may need, and not what is waited for more of them: run() has 30 s.
         assert run(tmp_path, "inspect", "objgraph", "NoType").stdout.count(node) == 1
         worker.send(signal.SIGTSTP)
-        wait_until(lambda: " takes no new tasks " in run(tmp_path, "status", "-d", node, "--timeout", "20s").stdout)
+        wait_until(lambda: " not accepting tasks " in run(tmp_path, "status", "-d", node, "--timeout", "20s").stdout)
         assert worker.stop() == 0
     unheard = run(tmp_path, "inspect", "objgraph")
-    assert (unheard.returncode, "no answer from any node within 1s" in unheard.stderr) == (69, True)
+    assert (unheard.returncode, "no reply from any node within 1s" in unheard.stderr) == (69, True)
     alone = run(tmp_path, "inspect", "ping", "--timeout", "100ms")
     assert alone.returncode == 69
-    assert "no answer from any node within 100ms" in alone.stderr
+    assert "no reply from any node within 100ms" in alone.stderr
     revoked = run(tmp_path, "control", "revoke", "8f7c", "--timeout", "100ms")
     assert revoked.returncode == 69
-    assert "the broker keeps it all the same" in revoked.stderr
+    assert "the revocation is stored on the broker anyway" in revoked.stderr
     assert revoke_store(settings).read(5.0).ids == ("8f7c",)

@@ -85,9 +85,7 @@ def test_the_unsigned_and_the_altered_are_buried_unread(scene: Scene) -> None:
 def test_nobody_without_a_key_has_a_worker_send_a_signed_task(scene: Scene) -> None:
     with app_with(scene, OTHER) as app:
         app.control.election("of an intruder", "task", app.signature("tests.says", ("elected",)))
-    scene.workers[0].wait_for_line(
-        r"Election of an intruder: this node does not stand, for \[security\] keys is set", 20.0
-    )
+    scene.workers[0].wait_for_line(r"Election of an intruder: not taking part because \[security\] keys is set", 20.0)
     assert "elected" not in {line["event"] for line in scene.journal.lines()}
 
 
@@ -144,7 +142,7 @@ def test_a_dead_letter_that_is_sent_again_is_heard(scene: Scene) -> None:
     config = str(scene.folder / "worker.ini")
     wait_until(lambda: run(scene.folder, "dead", "list", "-C", config).returncode == 0, what="the dead letter")
     done = run(scene.folder, "dead", "retry", "--reason", "not now", "-C", config)
-    assert (done.returncode, done.stdout) == (0, "1 letter sent again\n")
+    assert (done.returncode, done.stdout) == (0, "1 message requeued\n")
     [letter] = wait_dead_letters(scene.url, 1)
     assert letter.headers["x-greenworker-kind"] == "rejected", "it ran again, and was not taken for unsigned"
     assert "not now" in letter.headers["x-greenworker-history"]

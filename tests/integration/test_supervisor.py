@@ -42,7 +42,7 @@ def test_workers_share_slots_and_names_and_are_renewed_without_losing_a_task(sce
     assert sorted(each["pool"]["max-concurrency"] for each in stats.values()) == [2, 3]
     assert len(names) == 2 and all(re.match(r"\w+(-2)?@", name) for name in names), names
 
-    with pytest.raises(AssertionError, match=rf"process {supervisor.pid} runs workers called worker@.* already"):
+    with pytest.raises(AssertionError, match=rf"process {supervisor.pid} is already running workers named worker@"):
         scene.worker().start()
     assert supervisor.rss_bytes < 40_000_000, "it never imports the app"
 

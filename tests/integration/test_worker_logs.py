@@ -148,7 +148,7 @@ def test_a_password_on_the_command_line_is_warned_of(open_scene: OpenScene) -> N
     scene = open_scene("rabbitmq", log={"format": "text"})
     with scene.worker(arguments=["-b", scene.url]) as worker:
         worker.wait_for_line(
-            r"WARNING .*\[broker\] url was given on the command line, where every user sees it; put it in an INI"
+            r"WARNING .*\[broker\] url was given on the command line, where the process list shows its password"
         )
         assert worker.stop() == 0
     assert "guest:guest" not in worker.output

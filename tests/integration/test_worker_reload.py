@@ -42,7 +42,7 @@ def test_reload(tmp_path: Path) -> None:
         words.write_text("WORD = 'brand new")
         (tmp_path / "end").touch()
         assert running.get(timeout=15)[:3] == old[:3]
-        worker.wait_for_line(r"The worker starts when a Python file in .* has changed", 20.0)
+        worker.wait_for_line(r"The worker will start when a Python file under .* changes", 20.0)
         words.write_text("WORD = 'brand new'")
         worker.wait_for_line(r"\bready\b", 20.0, count=2)
         word, environ, pid, files_open = say().get(timeout=15)

@@ -53,7 +53,7 @@ def test_a_worker_may_open_as_many_files_as_the_hard_limit_allows(tmp_path: Path
     worker = Worker(tmp_path, app="shop:app", files=files)
     worker._command[:0] = ["prlimit", "--nofile=256:1500"]
     with worker:
-        assert "This process may open 1500 files, which can be too few for 1000 tasks at once" in worker.output
+        assert "The open file limit of 1500 may be too low for 1000 concurrent tasks" in worker.output
 
 
 def cost(worker: Callable[[], AbstractContextManager[object]]) -> tuple[float, float]:

@@ -1,1 +1,5 @@
-"""One module for each command, with ``SUMMARY``, ``configure(parser)`` and ``run(namespace)``."""
+"""One module per command, each with ``SUMMARY``, ``configure(parser)`` and ``run(namespace)``.
+
+``configure`` adds the command's arguments and help to its parser. ``run`` returns the exit code; ``cli/main`` turns any
+GreenworkerError that it raises into a message and an exit code.
+"""

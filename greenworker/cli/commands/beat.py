@@ -1,4 +1,4 @@
-"""``greenworker beat``: sends periodic tasks, or lists them. It does not run tasks."""
+"""``greenworker beat``: sends or lists periodic tasks. It does not run them."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ from greenworker.worker.process.signals import Hangup
 logger = logging.getLogger(__name__)
 
 COMMAND = "beat"
-SUMMARY = "Send periodic tasks when they are due; --list shows them."
+SUMMARY = "Send periodic tasks on schedule, or list them."
 SHOWN = ("worker.app", *BROKER_SETTINGS, "beat.timezone", "beat.lease_timeout", "log.level", "log.format")
 _TITLES = ("NAME", "TASK", "SCHEDULE", "LAST", "NEXT")
 _END_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _DESCRIPTION = """\
-Send the periodic tasks of an app when they are due: those of [beat NAME] in the INI file, and those that its code
-schedules. Workers run them. Workers with -B do the same beside their work; of all these nodes one sends at a time, and
-another takes over when it is gone."""
+Send an app's periodic tasks when they are due, for workers to run. The schedule comes from the [beat NAME] sections of
+the INI file and from the app's code. Workers started with -B do the same alongside their tasks. Only one of these nodes
+sends at a time, and another takes over if it disappears."""
 
 _EPILOG = """\
 signals:
-  TERM, INT  end
-  HUP        start again with new code and settings; if these are wrong, go on
-             as before. On a terminal: end
+  TERM, INT  exit
+  HUP        restart with new code and settings, or keep running if they fail
+             to load. On a terminal: exit
 
-exit codes: 0 ended by TERM or INT; 64 wrong command line; 69 broker unusable; 78 wrong settings
+exit codes: 0 stopped by TERM or INT; 64 usage error; 69 broker unavailable; 78 invalid settings
 
 examples:
   greenworker beat -A shop.tasks:app -C shop.ini
@@ -55,17 +55,16 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.add_argument(
-        "--list", action="store_true", help="show each periodic task, its schedule, when it was last and is next due"
+        "--list", action="store_true", help="list the periodic tasks with their schedules and last and next run times"
     )
     add_arguments(parser, shown=SHOWN)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Send periodic tasks until a signal comes, or list them; returns the exit code. Raises GreenworkerError."""
+    """Send periodic tasks until a signal arrives, or list them."""
     invocation = Invocation.of_this_process()
     settings = settings_from(namespace)
     if settings.worker.app is None:
@@ -79,34 +78,34 @@ def run(namespace: argparse.Namespace) -> int:
         if namespace.list:
             return _list(app)
         set_up(settings.log, library("threads"))  # nothing is patched here
-        restarts = _serve(app, Trial(invocation.try_out))
-    if restarts:
+        restart = _serve(app, Trial(invocation.try_out))
+    if restart:
         invocation.repeat({})
     return EXIT_OK
 
 
 def _serve(app: App, trial: Trial) -> bool:
-    """Send tasks until a signal comes; returns whether to start again."""
+    """Send tasks until a signal arrives. Return whether to restart."""
     scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
     hangup = Hangup.now()
-    heard = {*_END_SIGNALS, *KEPT} - ({signal.SIGHUP} if hangup is Hangup.IGNORED else set())
-    signal.pthread_sigmask(signal.SIG_BLOCK, heard)  # before threads are started, because they inherit the mask
+    handled = {*_END_SIGNALS, *KEPT} - ({signal.SIGHUP} if hangup is Hangup.IGNORED else set())
+    signal.pthread_sigmask(signal.SIG_BLOCK, handled)  # before starting threads, which inherit the mask
     scheduler.start()
-    restarts = False
-    while not restarts:
-        signum = signal.Signals(signal.sigwait(heard))
+    restart = False
+    while not restart:
+        signum = signal.Signals(signal.sigwait(handled))
         if signum in _END_SIGNALS or (signum is signal.SIGHUP and hangup is Hangup.ENDS):
-            logger.info("Beat: ends, for %s came", signum.name)
+            logger.info("Beat: stopping on %s", signum.name)
             break
         if signum is signal.SIGHUP:
             fault = trial.fault()
-            restarts = fault is None
-            logger.log(*((logging.ERROR, NO_RESTART, fault) if fault else (logging.WARNING, "Beat: starts again")))
+            restart = fault is None
+            logger.log(*((logging.ERROR, NO_RESTART, fault) if fault else (logging.WARNING, "Beat: restarting")))
         else:
-            logger.info("Beat: ignores %s", signum.name)
+            logger.info("Beat: ignoring %s", signum.name)
     scheduler.stop()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)
-    return restarts
+    return restart
 
 
 def _list(app: App) -> int:
@@ -117,17 +116,17 @@ def _list(app: App) -> int:
     if tasks:
         print(_table([_TITLES, *_rows(app, tasks, _progress(app, tasks), now)]))
     else:
-        print(f"{app.name} has no periodic tasks: give it some with [beat NAME] in the INI file, or in its code")
+        print(f"{app.name} has no periodic tasks: define them in [beat NAME] sections of the INI file, or in code")
     return EXIT_OK
 
 
 def _progress(app: App, tasks: Sequence[PeriodicTask]) -> Mapping[str, Progress] | None:
-    """The progress of each periodic task by its name. None, after a warning, if the broker cannot be asked."""
+    """Return each periodic task's progress by name. If the broker is unavailable, warn and return None."""
     known = leases(app, beat_store(app), tasks)
     try:
         return known.progress()
     except (BrokerError, StateFolderError) as exc:
-        warn(COMMAND, f"when they were last due is not known: {exc}")
+        warn(COMMAND, f"cannot read the last run times: {exc}")
         return None
     finally:
         known.close()
@@ -138,8 +137,8 @@ def _rows(
 ) -> list[tuple[str, ...]]:
     zone = time_zone(app.settings.beat.timezone)
 
-    def shown(moment: datetime | None) -> str:
-        return "never" if moment is None else moment.astimezone(zone).strftime("%Y-%m-%d %H:%M:%S %Z")
+    def shown(when: datetime | None) -> str:
+        return "never" if when is None else when.astimezone(zone).strftime("%Y-%m-%d %H:%M:%S %Z")
 
     rows: list[tuple[str, ...]] = []
     for task in tasks:
@@ -151,7 +150,7 @@ def _rows(
 
 
 def _next(task: PeriodicTask, known: Progress | None, now: datetime, zone: tzinfo) -> datetime | None:
-    """When the task is due next. Some schedules of Celery projects count from the last time, and not from 1970."""
+    """Return when the task is next due. Some Celery schedules count from the last run instead of the epoch."""
     if known is not None and known.schedule.startswith(str(task.schedule)):
         found = task.schedule.after(datetime.fromtimestamp(known.done, UTC), zone)
         if found is None or found > now:

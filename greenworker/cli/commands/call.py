@@ -1,4 +1,4 @@
-"""``greenworker call``: sends one task, and prints its result if asked to."""
+"""``greenworker call``: sends one task, and optionally prints its result."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS
 
 COMMAND = "call"
-SUMMARY = "Send a task; with --wait, print its result."
+SUMMARY = "Send a task, and optionally wait for its result."
 EXIT_TASK_FAILED = 1
 WAIT_TIMEOUT = 300.0
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id")
-QUIET_TIME = 1.5  # seconds after which a message says that the command waits for the broker
+QUIET_TIME = 1.5  # seconds before a notice says that the command is waiting for the broker
 SHOWN = (
     "worker.app",
     *BROKER_SETTINGS,
@@ -40,21 +40,21 @@ SHOWN = (
 )
 
 _DESCRIPTION = """\
-Send a task, and print its id. With --wait, wait for the task to end and print what it returned, as JSON where that is
-possible. An argument that is valid JSON is read as JSON; any other is text. Options may stand before, between and after
-arguments; everything after -- is an argument, even if it begins with a dash.
+Send a task and print its id. With --wait, wait for the task to finish and print its result, as JSON if possible. Each
+argument is parsed as JSON if it is valid JSON, and passed as a string otherwise. Options and arguments can be mixed in
+any order. Everything after -- is an argument, even if it starts with a dash.
 
-With an app (-A, or [worker] app in the INI file) the task is sent with the options of its definition, such as its
-queue. Without an app it is sent by its name alone, which is not checked: if no worker knows the name, the task fails
+With an app (-A, or [worker] app in the INI file), the task is sent with the options from its definition, such as its
+queue. Without an app, it is sent by name and the name is not checked: if the worker does not know it, the task fails
 with NotRegistered."""
 
 _EPILOG = """\
 exit codes:
-   0  sent; with --wait: and succeeded
-   1  with --wait: the task failed
-  64  wrong command line
-  69  broker or results store unusable, or no result in time
-  78  wrong settings
+   0  the task was sent (with --wait: and succeeded)
+   1  the task failed (with --wait)
+  64  usage error
+  69  broker or results store unavailable, or no result within the timeout
+  78  invalid settings
 
 examples:
   greenworker call shop.tasks.add 2 -2 --wait
@@ -64,7 +64,6 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.usage = "%(prog)s [OPTIONS] TASK [ARG ...]"
@@ -72,42 +71,48 @@ def configure(parser: argparse.ArgumentParser) -> None:
         WORDS,
         metavar="TASK [ARG ...]",
         nargs="*",
-        help="name of the task, such as shop.tasks.add, and its positional arguments, each JSON or text",
+        help="task name, such as shop.tasks.add, and its positional arguments, as JSON or text",
     )
-    parser.add_argument("--kwargs", metavar="JSON", type=json_object, default={}, help="keyword arguments, an object")
-    parser.add_argument("--countdown", metavar="TIME", type=duration, help="start no sooner than this: 30s, 5m")
     parser.add_argument(
-        "--eta", metavar="DATE", help="start no sooner than this date and time, ISO 8601, UTC by default"
+        "--kwargs", metavar="JSON", type=json_object, default={}, help="keyword arguments as a JSON object"
     )
-    parser.add_argument("--expires", metavar="TIME", type=duration, help="do not start after this: 30s, 5m")
+    parser.add_argument(
+        "--countdown", metavar="TIME", type=duration, help="delay the task by this long, such as 30s or 5m"
+    )
+    parser.add_argument("--eta", metavar="DATE", help="earliest start time, in ISO 8601 (UTC by default)")
+    parser.add_argument(
+        "--expires", metavar="TIME", type=duration, help="discard the task if it has not started within this time"
+    )
     parser.add_argument("--queue", metavar="NAME", help="queue (default: the task's own, else [task] default_queue)")
-    parser.add_argument("--priority", metavar="N", type=int, help="priority, 0 to 255, where the queue has them")
-    parser.add_argument("--task-id", metavar="ID", help="id of the task (default: a new one)")
-    parser.add_argument("--wait", action="store_true", help="wait for the task to end and print what it returned")
+    parser.add_argument(
+        "--priority", metavar="N", type=int, help="priority from 0 to 255, if the queue supports priorities"
+    )
+    parser.add_argument("--task-id", metavar="ID", help="task id (default: generated)")
+    parser.add_argument("--wait", action="store_true", help="wait for the task to finish and print its result")
     parser.add_argument(
         "--timeout",
         metavar="TIME",
         type=duration,
         default=WAIT_TIMEOUT,
-        help=f"how long --wait waits (default: {units.format_duration(WAIT_TIMEOUT)})",
+        help=f"timeout for --wait (default: {units.format_duration(WAIT_TIMEOUT)})",
     )
     add_arguments(parser, shown=SHOWN)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Send the task; returns the exit code. Raises GreenworkerError if it cannot be sent."""
+    """Send the task, and wait for its result if requested."""
     if not namespace.words:
-        raise UsageError("expected TASK, the name of a task, such as shop.tasks.add; see --help")
+        raise UsageError("expected a task name, such as shop.tasks.add; see --help")
     name, *texts = namespace.words
     settings = settings_from(namespace)
     if settings.origin("worker", "queues").kind == "override":
-        raise UsageError("-Q names the queues that a worker takes tasks from; name the one to send to with --queue")
+        raise UsageError("-Q sets the queues that a worker consumes from; use --queue to choose where to send")
     warn_of_settings(COMMAND, settings)
     app = _app(namespace, settings, name)
     with app:
         if namespace.wait:
             _check_results(app, name)
-        with _notice_of_long_wait(app.settings):
+        with _long_wait_notice(app.settings):
             result = _send(app, name, [json_or_text(text) for text in texts], namespace)
         if not namespace.wait:
             print(result.id)
@@ -116,48 +121,48 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _app(namespace: argparse.Namespace, settings: Settings, task: str) -> App:
-    """The app that the settings name, or an empty one if there is none or it does not know ``task``.
+    """Return the configured app. Fall back to sending by name if there is none or it does not know ``task``.
 
-    Raises AppError or UsageError instead if the app was given on the command line (-A).
+    If the app was given on the command line (-A), raise AppError or UsageError instead of falling back.
     """
     name = settings.worker.app
-    asked_for = settings.origin("worker", "app").kind == "override"
+    explicit = settings.origin("worker", "app").kind == "override"
     app = App("greenworker")
     try:
         if name is not None:
             app = load_project(name)
             settings = with_missed_file(settings, app, namespace)
     except AppError as exc:
-        if asked_for:
+        if explicit:
             raise
-        warn(COMMAND, f"{exc}\nThe task is sent by its name alone, without options of its own.")
+        warn(COMMAND, f"{exc}\nSending the task by name, without its own options.")
     app.use_settings(settings)
     if len(app.tasks) and app.tasks.find(task) is None:
         unknown = app.tasks.unknown(task)
-        if asked_for:
-            raise UsageError(f"{unknown}\nLeave out -A to send it by its name alone.")
-        warn(COMMAND, f"app {name!r}: {unknown}\nThe task is sent by its name alone.")
+        if explicit:
+            raise UsageError(f"{unknown}\nOmit -A to send it by name.")
+        warn(COMMAND, f"app {name!r}: {unknown}\nSending the task by name.")
     return app
 
 
 def _check_results(app: App, name: str) -> None:
     """Check before sending that there will be a result to wait for.
 
-    Raises UsageError if not, or the error from opening the results store.
+    Raise UsageError if not. Errors from opening the results store propagate.
     """
     if app.settings.results.url in {None, NO_RESULTS}:
-        raise UsageError("--wait: there is no results store to read from; set [results] url, or leave out --wait")
+        raise UsageError("--wait: no results store is configured; set [results] url, or omit --wait")
     task = app.tasks.find(name)
     if task is not None and task.ignore_result:
-        raise UsageError(f"--wait: task {name} leaves no result, for ignore_result is on; leave out --wait")
+        raise UsageError(f"--wait: task {name} stores no result because ignore_result is set; omit --wait")
     _ = app.results
 
 
 @contextlib.contextmanager
-def _notice_of_long_wait(settings: Settings) -> Iterator[None]:
-    """On a terminal, print what the command waits for if this block takes longer than QUIET_TIME."""
-    at_most = units.format_duration(settings.broker.publish_timeout)
-    text = f"greenworker call: waiting for the broker {mask(settings.broker.url)}, for {at_most} at most"
+def _long_wait_notice(settings: Settings) -> Iterator[None]:
+    """On a terminal, print what the command is waiting for if the block takes longer than NOTICE_DELAY."""
+    timeout = units.format_duration(settings.broker.publish_timeout)
+    text = f"greenworker call: waiting up to {timeout} for the broker {mask(settings.broker.url)}"
     timer = threading.Timer(QUIET_TIME, print, [text], {"file": sys.stderr})
     if sys.stderr.isatty():
         timer.start()
@@ -184,25 +189,25 @@ def _print_result(result: AsyncResult, name: str, timeout: float) -> int:
     except ResultTimeoutError:
         print(
             f"greenworker call: task {result.id} was sent, but there is no result after "
-            f"{units.format_duration(timeout)}: is a worker running that takes its queue and stores results in the "
-            "same place?",
+            f"{units.format_duration(timeout)}. Check that a worker is consuming its queue and uses the same "
+            "results store.",
             file=sys.stderr,
         )
         return EXIT_UNAVAILABLE
     if result.successful():
-        print(_shown(value))
+        print(_format_result(value))
         return EXIT_OK
-    print(f"greenworker call: {name} [{result.id}] {result.state}: {_failure(value)}", file=sys.stderr)
-    if result.traceback and result.traceback != str(value):  # equal if there is no such task
+    print(f"greenworker call: {name} [{result.id}] {result.state}: {_format_failure(value)}", file=sys.stderr)
+    if result.traceback and result.traceback != str(value):  # they are equal for an unregistered task
         print(result.traceback.rstrip(), file=sys.stderr)
     return EXIT_TASK_FAILED
 
 
-def _failure(value: Any) -> str:
+def _format_failure(value: Any) -> str:
     return f"{type(value).__name__}: {value}" if isinstance(value, BaseException) else repr(value)
 
 
-def _shown(value: Any) -> str:
+def _format_result(value: Any) -> str:
     try:
         return json.dumps(value, ensure_ascii=False)
     except (TypeError, ValueError):

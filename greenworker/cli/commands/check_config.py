@@ -1,4 +1,4 @@
-"""``greenworker check-config``: reports all mistakes in the INI files, the environment and the flags at once."""
+"""``greenworker check-config``: reports all errors in the INI files, the environment and the flags at once."""
 
 from __future__ import annotations
 
@@ -14,38 +14,37 @@ from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
 
-SUMMARY = "Check INI files, environment and flags; name every mistake."
+SUMMARY = "Validate the settings and report every error."
 
 _DESCRIPTION = """\
-Read the settings as a worker with the same flags, files and environment would, and name every mistake in them at once,
-sorted, as FILE:LINE: what is wrong, what was expected. Nothing is connected to, and no secret is shown. The modules of
-boot steps ([worker] steps, [consumer] steps) are imported, and nothing else.
+Load the settings as a worker would with the same flags, files and environment, and report all errors at once, sorted by
+FILE:LINE. This opens no connections and prints no secrets. The only modules it imports are those of boot steps
+([worker] steps, [consumer] steps).
 
-With --import, the app is imported as well, and what its code sets counts, too. For a Celery project, each of its
-settings is listed: what becomes of it here, or why it has no effect."""
+With --import, it also imports the app and checks the settings in its code. For a Celery project, it lists each setting
+and what it maps to, or why it has no effect."""
 
 _EPILOG = """\
-exit codes: 0 no mistake, 78 mistakes
+exit codes: 0 valid settings; 78 invalid settings
 
 examples:
   greenworker check-config -C /etc/greenworker/shop.ini
-  greenworker check-config -C base.ini -C shop.ini        shop.ini counts over base.ini
+  greenworker check-config -C base.ini -C shop.ini        shop.ini overrides base.ini
   GREENWORKER_WORKER_CONCURRENCY=50 greenworker check-config -C shop.ini
   greenworker check-config -A proj --import               proj is a Celery project
 """
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add this command's flags, description and examples to its parser."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
-    parser.add_argument("--import", dest="imports", action="store_true", help="import the app of -A, too")
+    parser.add_argument("--import", dest="imports", action="store_true", help="also import the app (-A)")
     add_arguments(parser, shown=())
     add_celery_flags(parser, shown=False)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Print a summary of the settings and return 0, or print their mistakes on stderr and return 78."""
+    """Print a summary of the settings and return 0, or print the errors on stderr and return 78."""
     try:
         settings = settings_from(namespace)
         app = import_project(settings, namespace) if namespace.imports else None
@@ -55,7 +54,7 @@ def run(namespace: argparse.Namespace) -> int:
     except SettingsError as error:
         tell(f"{error}\n{_count(len(error.problems))}")
         return EXIT_CONFIG
-    print(_outcome(settings))
+    print(_summary(settings))
     if app is not None:
         print("\n".join([f"  tasks    {own_tasks(app)}", *project_lines(app, settings)]))
     warn_of_settings("check-config", settings)
@@ -63,23 +62,23 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _check_steps(settings: Settings, app: App | None) -> None:
-    """Look at the boot steps that the settings name, and at those of ``app``. Raises SettingsError."""
+    """Validate the boot steps in the settings and those of ``app``. Raise SettingsError if any is invalid."""
     if settings.worker.steps or settings.consumer.steps or app is not None:
-        from greenworker.worker.steps import check_steps  # here, since it imports the worker
+        from greenworker.worker.steps import check_steps  # imported lazily: it imports the worker
 
         add_folder()
         check_steps(settings, app, {} if app is None else project_steps(app))
 
 
 def _count(problems: int) -> str:
-    return "1 mistake" if problems == 1 else f"{problems} mistakes"
+    return "1 error" if problems == 1 else f"{problems} errors"
 
 
-def _outcome(settings: Settings) -> str:
+def _summary(settings: Settings) -> str:
     given = sum(origin.is_operators for origin in settings.origins.values())
     return "\n".join(
         (
-            f"OK: {given} {'setting' if given == 1 else 'settings'} given, the others are defaults",
+            f"OK: {given} {'setting' if given == 1 else 'settings'} given, the rest are defaults",
             f"  app      {settings.worker.app or 'none'}",
             f"  pool     {settings.worker.pool}, {settings.worker.concurrency} slots",
             f"  broker   {mask(settings.broker.url)}",

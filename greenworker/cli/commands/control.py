@@ -1,4 +1,4 @@
-"""``greenworker control``: sends commands to running nodes that change what they do."""
+"""``greenworker control``: sends commands that change the state of running nodes."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import argparse
 
 from greenworker.cli import remote
 
-SUMMARY = "Steer running workers: revoke, limit, pause, grow, shut down."
+SUMMARY = "Control running workers: revoke, limit, pause, resize, shut down."
 
 _DESCRIPTION = """\
-Send a command to the nodes on a broker, greenworker's and Celery's, and print what they answer. All nodes get it unless
--d names some."""
+Send a command to the greenworker and Celery nodes on a broker, and print their replies. It goes to all nodes unless you
+select some with -d."""
 
 _EXAMPLES = """
 examples:
@@ -22,10 +22,8 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     remote.configure(parser, "control", _DESCRIPTION, _EXAMPLES)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Send the command, and show the answers; returns the exit code. Raises GreenworkerError."""
     return remote.run(namespace, "control")

@@ -1,4 +1,4 @@
-"""``greenworker dead``: lists and shows the messages in dead-letter queues, sends them again or deletes them."""
+"""``greenworker dead``: lists, shows, requeues or deletes the messages in dead-letter queues."""
 
 from __future__ import annotations
 
@@ -35,37 +35,37 @@ from greenworker.settings.command_line import WORDS, add_arguments
 from greenworker.settings.secrets import mask
 
 COMMAND = "dead"
-SUMMARY = "List, show, send again or drop dead letters."
-EXIT_NONE = 1
-LISTED = 100  # letters that ``list`` shows without --limit
-MOST = 10_000  # letters that one run handles at most, since they are all in memory
-SHORTEST_ID = 4  # characters that an abbreviated id must have
-SHORT_ID = 8  # characters of an id in the list, or more if needed to tell the letters apart
-LONGEST_BODY = 10_000  # characters that are shown of a body that cannot be decoded
-SHORTEST_REASON = 20
-GAP = 3  # columns between two of the table
-Each = TypeVar("Each")  # a letter, with or without what was read in it
+SUMMARY = "List, show, requeue or delete dead-lettered messages."
+EXIT_NOT_FOUND = 1
+DEFAULT_LIST_LIMIT = 100  # messages that ``list`` shows without --limit
+MAX_MESSAGES = 10_000  # per run, because they are all held in memory
+MIN_ID_CHARS = 4  # minimum length of an abbreviated id
+SHORT_ID_CHARS = 8  # length of an id in the list; longer if needed to keep the ids distinct
+MAX_BODY_CHARS = 10_000  # for a body that cannot be decoded
+MIN_REASON_CHARS = 20
+GAP = 3  # spaces between table columns
+Item = TypeVar("Item")  # a dead letter, with or without its parsed headers
 _NOT_SHOWN = BROKER_HEADERS | {"argsrepr", "kwargsrepr"}
 
 _DESCRIPTION = """\
-Look after the dead-letter queues (NAME.dead) of [worker] queues (-Q): messages that no task could be made of, that were
-not signed, that a task refused, or whose task killed its process again and again.
+Manage the dead-letter queues (NAME.dead) of [worker] queues (-Q). They hold messages that could not be processed, were
+not signed, were rejected by their task, or repeatedly crashed the worker process.
 
-  list          one line for each: what it was, why it is there, how long, how often it was tried
-  show ID...    everything about one: arguments, headers, all its burials
-  retry ID...   send back to the queue it came from, as it was
-  drop ID...    delete for good; asks first
+  list          show one line per message: task, age, attempts and reason
+  show ID...    show all details: arguments, headers and dead-letter history
+  retry ID...   requeue messages, unchanged, to their original queue
+  drop ID...    delete messages permanently, after confirmation
 
-An ID may be shortened to its first letters. In place of IDs, --task and --reason choose letters, and --all takes all.
-A letter leaves its queue only when it is on the other one, so that nothing is lost if the command is stopped."""
+An ID can be abbreviated to a unique prefix. Instead of IDs, select messages with --task, --reason or --all. A message
+is only removed from the dead-letter queue after it has been requeued, so interrupting the command loses nothing."""
 
 _EPILOG = """\
 exit codes:
-   0  done
-   1  there is no such letter, or not for each ID; or you said no
-  64  wrong command line
-  69  broker unusable
-  78  wrong settings
+   0  success
+   1  no message matched, an ID was not found, or you declined
+  64  usage error
+  69  broker unavailable
+  78  invalid settings
 
 examples:
   greenworker dead list -C shop.ini
@@ -77,60 +77,64 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.usage = "%(prog)s list|show|retry|drop [OPTIONS] [ID ...]"
-    parser.add_argument(WORDS, nargs="*", metavar="ACTION [ID ...]", help="what to do, and with which letters")
-    parser.add_argument("--task", metavar="PATTERN", help="letters of tasks with such a name; * stands for any letters")
+    parser.add_argument(WORDS, nargs="*", metavar="ACTION [ID ...]", help="the action, and the messages to apply it to")
+    parser.add_argument("--task", metavar="PATTERN", help="select messages by task name; * matches any characters")
     parser.add_argument(
         "--reason",
         metavar="TEXT",
-        help="letters that are there for this reason: malformed, unsigned, unknown, rejected, crashed, or a part of "
-        "the reason's text",
+        help="select messages by reason: malformed, unsigned, unknown, rejected, crashed, or part of the reason text",
     )
-    parser.add_argument("--all", action="store_true", help="all letters (retry, drop)")
+    parser.add_argument("--all", action="store_true", help="select all messages (retry, drop)")
     parser.add_argument(
-        "--limit", type=whole_number(MOST), metavar="N", help=f"at most so many letters; list: {LISTED}"
+        "--limit",
+        type=whole_number(MAX_MESSAGES),
+        metavar="N",
+        help=f"maximum number of messages (default for list: {DEFAULT_LIST_LIMIT})",
     )
-    parser.add_argument("--json", action="store_true", help="one JSON object a letter, each on a line (list, show)")
-    parser.add_argument("-f", "--force", action="store_true", help="do not ask (drop)")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per line (list, show)")
+    parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation (drop)")
     add_arguments(parser, shown=("worker.app", *SHOWN))
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Do what the command line says; returns the exit code. Raises GreenworkerError."""
+    """Find the selected messages and apply the action to them."""
     action, *ids = namespace.words or [""]
     if action not in ACTIONS:
         raise UsageError(f"expected one of {', '.join(ACTIONS)}, got {action or 'nothing'}; see --help")
     chosen = bool(ids or namespace.task or namespace.reason)
     if action != "list" and not chosen and not namespace.all:
         raise UsageError(
-            f"which letters? Give their IDs, --task, --reason or --all, such as: greenworker dead {action} ID"
+            f"no messages selected; pass IDs, --task, --reason or --all, such as: greenworker dead {action} ID"
         )
-    short = next((word for word in ids if len(word) < SHORTEST_ID), None)
+    short = next((word for word in ids if len(word) < MIN_ID_CHARS), None)
     if short is not None:
-        raise UsageError(f"expected {SHORTEST_ID} letters or more of an ID, got {short!r}")
+        raise UsageError(f"expected at least {MIN_ID_CHARS} characters of an ID, got {short!r}")
     app = client_app(COMMAND, namespace)
-    limit = namespace.limit or (LISTED if action == "list" else MOST)
-    with contextlib.ExitStack() as leaving:
-        letters = matching(find_letters(app, app.settings.worker.taken_queues, leaving), ids, namespace)
-        found = sorted(itertools.islice(letters, min(limit, MOST)), key=lambda each: each.buried.burial.at or "")
-        is_all = next(letters, None) is None
-        if action in LOOKS:
-            leaving.close()  # before all is printed, since on RabbitMQ nobody else sees the letters meanwhile
-        found = _meant(ids, found)
+    limit = namespace.limit or (DEFAULT_LIST_LIMIT if action == "list" else MAX_MESSAGES)
+    with contextlib.ExitStack() as stack:
+        letters = matching(find_letters(app, app.settings.worker.taken_queues, stack), ids, namespace)
+        found = sorted(
+            itertools.islice(letters, min(limit, MAX_MESSAGES)), key=lambda each: each.buried.burial.at or ""
+        )
+        is_complete = next(letters, None) is None
+        if action in READ_ONLY_ACTIONS:
+            # Release the messages before printing: on RabbitMQ they are hidden from other clients while we hold them
+            stack.close()
+        found = _resolve_ids(ids, found)
         if not found:
             names = ", ".join(dead_name(name) for name in app.settings.worker.taken_queues)
-            print(f"No {'such ' if chosen else ''}dead letters in {names}.", file=sys.stderr)
-            return EXIT_NONE
+            print(f"No {'matching ' if chosen else ''}dead letters in {names}.", file=sys.stderr)
+            return EXIT_NOT_FOUND
         code = ACTIONS[action](app, found, namespace)
         missing = [word for word in ids if not any(each.buried.id.startswith(word) for each in found)]
-        if not is_all:
-            print(f"There are more than these {len(found)}; see --limit.", file=sys.stderr)
+        if not is_complete:
+            print(f"Stopped after {len(found)}, but there are more; see --limit.", file=sys.stderr)
         elif missing:
             print(f"No such dead letter: {', '.join(missing)}", file=sys.stderr)
-            return EXIT_NONE
+            return EXIT_NOT_FOUND
         return code
 
 
@@ -138,7 +142,7 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def matching(letters: Iterator[Found], ids: Sequence[str], namespace: argparse.Namespace) -> Iterator[Found]:
-    """Those that were asked for. Once there is one for each ID, and the IDs are whole, no more are read."""
+    """Yield the selected dead letters. Stop reading once every ID has an exact match."""
     missing = set(ids)
     for each in letters:
         if _matches(each.buried, ids, namespace.task, namespace.reason):
@@ -157,17 +161,19 @@ def _matches(buried: Buried, ids: Sequence[str], task: str | None, reason: str |
     return reason is None or reason == burial.kind or reason.lower() in burial.reason.lower()
 
 
-def _meant(ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
-    """Those of ``found`` that ``ids`` stand for: a whole ID means no other that begins with it.
+def _resolve_ids(ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
+    """Return the dead letters that ``ids`` refer to. An exact match excludes longer IDs with that prefix.
 
-    Raises UsageError if an abbreviated ID could be one of several.
+    Raise UsageError if an abbreviated ID is ambiguous.
     """
-    there = {each.buried.id for each in found}
-    short = [word for word in ids if word not in there]
+    known = {each.buried.id for each in found}
+    short = [word for word in ids if word not in known]
     for word in short:
-        meant = sorted(each for each in there if each.startswith(word))
-        if len(meant) > 1:
-            raise UsageError(f"{word!r} is the beginning of {len(meant)} IDs, such as {meant[0]} and {meant[1]}")
+        candidates = sorted(each for each in known if each.startswith(word))
+        if len(candidates) > 1:
+            raise UsageError(
+                f"{word!r} is ambiguous: it matches {len(candidates)} IDs, such as {candidates[0]} and {candidates[1]}"
+            )
     return [each for each in found if not ids or each.buried.id in ids or each.buried.id.startswith(tuple(short))]
 
 
@@ -187,17 +193,17 @@ def _show(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> in
     if namespace.json:
         print_json([buried for buried, _ in letters], [envelope for _, envelope in letters])
     else:
-        show_whole(make_console(), letters)
+        show_details(make_console(), letters)
     return EXIT_OK
 
 
 def _retry(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> int:
-    cut = [each.buried.id for each in found if not has_body(each.letter.envelope)]
-    if cut:
-        print(f"Not sent again, since their bodies were too large to be kept: {', '.join(cut)}", file=sys.stderr)
-        found = [each for each in found if each.buried.id not in cut]
+    truncated = [each.buried.id for each in found if not has_body(each.letter.envelope)]
+    if truncated:
+        print(f"Not requeued because their bodies were too large to store: {', '.join(truncated)}", file=sys.stderr)
+        found = [each for each in found if each.buried.id not in truncated]
 
-    return _done("sent again", _by_queue(found), functools.partial(send_again, app))
+    return _apply("requeued", _by_queue(found), functools.partial(send_again, app))
 
 
 def _drop(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> int:
@@ -205,11 +211,11 @@ def _drop(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> in
     groups = {queue: [each.letter for each in group] for queue, group in _by_queue(found).items()}
     if not namespace.force:
         for queue in groups:
-            queue.put_back()  # a person may think about it for long
+            queue.put_back()  # the user may take a long time to answer
         if not may_delete(f"{letters} on {mask(app.settings.broker.url)}"):
-            return EXIT_NONE
+            return EXIT_NOT_FOUND
         groups = {queue: list(queue.find_again(group)) for queue, group in groups.items()}
-    return _done("deleted", groups, lambda queue, group: queue.drop(group))
+    return _apply("deleted", groups, lambda queue, group: queue.drop(group))
 
 
 def _by_queue(found: Sequence[Found]) -> dict[DeadQueue, list[Found]]:
@@ -219,67 +225,67 @@ def _by_queue(found: Sequence[Found]) -> dict[DeadQueue, list[Found]]:
     return groups
 
 
-def _done(what: str, groups: Mapping[DeadQueue, list[Each]], do: Callable[[DeadQueue, list[Each]], int]) -> int:
-    """Call ``do`` with the letters of each queue, in chunks, and print how many were ``what`` ("deleted")."""
+def _apply(verb: str, groups: Mapping[DeadQueue, list[Item]], action: Callable[[DeadQueue, list[Item]], int]) -> int:
+    """Call ``action`` on each queue's messages in chunks, and print the count with ``verb``, such as "deleted"."""
     count = 0
     try:
         for queue, letters in groups.items():
             for start in range(0, len(letters), CHUNK):
-                count += do(queue, letters[start : start + CHUNK])
+                count += action(queue, letters[start : start + CHUNK])
     finally:
-        print(f"{count} {'letter' if count == 1 else 'letters'} {what}")
-    return EXIT_OK if count else EXIT_NONE
+        print(f"{count} {'message' if count == 1 else 'messages'} {verb}")
+    return EXIT_OK if count else EXIT_NOT_FOUND
 
 
 ACTIONS = {"list": _list, "show": _show, "retry": _retry, "drop": _drop}
-LOOKS = {"list", "show"}  # those that change nothing
+READ_ONLY_ACTIONS = {"list", "show"}
 
 
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
 def print_json(letters: Sequence[Buried], envelopes: Sequence[Envelope] = ()) -> None:
-    """Print a JSON object for each letter, on a line of its own. With ``envelopes``, also the messages themselves."""
+    """Print one line of JSON per dead letter. With ``envelopes``, include the messages themselves."""
     for index, buried in enumerate(letters):
-        burial, *before = [asdict(each) for each in buried.burials]
-        told = {"id": buried.id, "task": buried.task, **burial, "history": before}
+        burial, *history = [asdict(each) for each in buried.burials]
+        fields = {"id": buried.id, "task": buried.task, **burial, "history": history}
         if envelopes:
             envelope = envelopes[index]
-            told |= {"headers": envelope.headers, "properties": envelope.properties, **_content(envelope)}
-        print(json.dumps(told, default=str))
+            fields |= {"headers": envelope.headers, "properties": envelope.properties, **_content(envelope)}
+        print(json.dumps(fields, default=str))
 
 
 def show_list(console: Console, letters: Sequence[Buried]) -> None:
-    """Print a table with a line for each letter. The reason is cut off to fit the terminal."""
-    size = _shortest({buried.id for buried in letters})
+    """Print a table with a row per dead letter. The reason is truncated to fit the terminal."""
+    size = _distinct_prefix_length({buried.id for buried in letters})
     several = len({buried.burial.queue for buried in letters}) > 1
-    table = make_table("ID", "Task", *(["Queue"] if several else []), "Age", "Tries", "Why")
+    table = make_table("ID", "Task", *(["Queue"] if several else []), "Age", "Attempts", "Reason")
     rows = [_cells(buried, size, several, console.width // 3) for buried in letters]
     names = [str(column.header) for column in table.columns]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
-    room = max(SHORTEST_REASON, console.width - sum(widths[:-1]) - GAP * (len(widths) - 1))
+    room = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - GAP * (len(widths) - 1))
     for *cells, reason in rows:
         table.add_row(*map(Text, cells), Text(bounded_text(reason, room)))
     console.print(table)
 
 
-def _cells(buried: Buried, size: int, queue: bool, longest_name: int) -> list[str]:
+def _cells(buried: Buried, size: int, queue: bool, max_width: int) -> list[str]:
     burial = buried.burial
     cells = [buried.id[:size], buried.task or "-", *([burial.queue] if queue else []), _age(burial.at)]
-    cells = [bounded_text(cell, longest_name) for cell in [*cells, str(burial.tries or "-")]]
+    cells = [bounded_text(cell, max_width) for cell in [*cells, str(burial.tries or "-")]]
     return [_plain(cell, breaks=False) for cell in [*cells, f"{burial.kind}: {burial.reason}"]]
 
 
-def show_whole(console: Console, letters: Sequence[tuple[Buried, Envelope]]) -> None:
-    """Print everything about each letter, one below the other."""
+def show_details(console: Console, letters: Sequence[tuple[Buried, Envelope]]) -> None:
+    """Print the full details of each dead letter."""
     for buried, envelope in letters:
         console.print(Text(_plain(f"{buried.task or 'no task'}  {buried.id}"), "bold"))
         table = Table(box=None, pad_edge=False, show_header=False)
         table.add_column(style="dim", no_wrap=True)
         table.add_column(overflow="fold")
         for number, burial in enumerate(buried.burials):
-            table.add_row("before that" if number else "why", Text(_plain(_story(burial))))
-        headers = {name: value for name, value in envelope.headers.items() if not _is_superfluous(name, value)}
+            table.add_row("previously" if number else "reason", Text(_plain(_describe(burial))))
+        headers = {name: value for name, value in envelope.headers.items() if not _is_redundant(name, value)}
         rows = {**_content(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
         for name, value in {**rows, "headers": headers}.items():
             text = value if isinstance(value, str) else pprint.pformat(value, width=max(40, console.width - 16))
@@ -289,22 +295,22 @@ def show_whole(console: Console, letters: Sequence[tuple[Buried, Envelope]]) -> 
 
 
 def _content(envelope: Envelope) -> dict[str, Any]:
-    """The task's arguments and retries, or the body if it cannot be decoded."""
+    """Return the task's arguments and retry count, or the raw body if it cannot be decoded."""
     try:
-        message = decode_task(envelope, ("json",))  # only JSON: decoding pickle would run code from the letter
+        message = decode_task(envelope, ("json",))  # JSON only: unpickling would run code from the message
     except MalformedMessage:
         body = envelope.body if isinstance(envelope.body, str) else envelope.body.decode("utf-8", "backslashreplace")
-        return {"body": bounded_text(body, LONGEST_BODY)}
+        return {"body": bounded_text(body, MAX_BODY_CHARS)}
     return {"args": list(message.args), "kwargs": dict(message.kwargs), "retries": message.retries}
 
 
-def _is_superfluous(header: str, value: Any) -> bool:
-    """Whether a header need not be shown, because it is empty or its content is shown in other rows."""
+def _is_redundant(header: str, value: Any) -> bool:
+    """Return whether a header can be omitted because it is empty or shown in another row."""
     return value is None or header.startswith("x-greenworker-") or header in _NOT_SHOWN
 
 
-def _story(burial: Burial) -> str:
-    tries = f", after {burial.tries} {'try' if burial.tries == 1 else 'tries'}" if burial.tries else ""
+def _describe(burial: Burial) -> str:
+    tries = f", after {burial.tries} {'attempt' if burial.tries == 1 else 'attempts'}" if burial.tries else ""
     where = f" by {burial.hostname}" if burial.hostname else ""
     return (
         f"{burial.kind}: {burial.reason}\n{burial.at or 'at an unknown time'}{where}, from queue {burial.queue}{tries}"
@@ -314,17 +320,19 @@ def _story(burial: Burial) -> str:
 def _age(at: str | None) -> str:
     try:
         return span((datetime.now(UTC) - datetime.fromisoformat(at or "")).total_seconds())
-    except (ValueError, TypeError):  # no time, or one without a time zone, so not written by greenworker
+    except (ValueError, TypeError):  # missing or naive, so not written by greenworker
         return "-"
 
 
-def _shortest(ids: set[str]) -> int:
-    """How many of their first characters are enough to tell the ids apart."""
+def _distinct_prefix_length(ids: set[str]) -> int:
+    """Return the prefix length that keeps the ids distinct."""
     longest = max(map(len, ids))
-    return next((size for size in range(SHORT_ID, longest) if len({each[:size] for each in ids}) == len(ids)), longest)
+    return next(
+        (size for size in range(SHORT_ID_CHARS, longest) if len({each[:size] for each in ids}) == len(ids)), longest
+    )
 
 
 def _plain(text: str, *, breaks: bool = True) -> str:
-    """``text`` without control characters. Without ``breaks``, on one line."""
+    """Return ``text`` with control characters escaped, including newlines unless ``breaks`` is set."""
     shown: str = harmless(text)
     return shown if breaks else shown.replace("\n", "\\n")

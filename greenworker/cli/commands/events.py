@@ -1,7 +1,7 @@
-"""``greenworker events``: shows the events of all nodes live: nodes, tasks by name with their rates, the last events.
+"""``greenworker events``: a live view of all nodes, per-task counts and rates, and the latest events.
 
-The view's memory is bounded. Beyond the bounds, tasks are counted under ``(others)``, and the oldest nodes and ids
-forgotten.
+The view's memory is bounded. Beyond the limits, tasks are counted under ``(others)``, and the oldest nodes and ids are
+evicted.
 """
 
 from __future__ import annotations
@@ -31,33 +31,33 @@ from greenworker.cli.values import whole_number
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
 
-SUMMARY = "Watch tasks and workers live."
-REFRESHES = 4  # a second
-MOST_EVENTS = 1_000_000_000
-MOST_TASKS = 500  # names of tasks that have a row of their own
+SUMMARY = "Monitor tasks and workers in real time."
+REFRESHES_PER_SECOND = 4
+MAX_EVENTS = 1_000_000_000
+MOST_TASKS = 500  # task names that get their own row
 MOST_NODES = 500
-MOST_IDS = 50_000  # tasks whose names are remembered by their ids, since most events have only the id
-MOST_LINES = 50
+MOST_IDS = 50_000  # cached task names by id, because most events carry only the id
+MAX_LINES = 50
 OTHERS = "(others)"
-TIMES_FROM_WIDTH = 80  # columns a terminal must have for the table of tasks to have rates and run times
-RATE_TIME = 10  # a rate is the mean of so many seconds
-NODE_LOST_AFTER = 2.0  # intervals between heartbeats after which a silent node is shown in red
+MIN_WIDTH_FOR_TIMES = 80  # minimum terminal width for the rate and runtime columns
+RATE_WINDOW = 10  # seconds that rates are averaged over
+NODE_LOST_AFTER = 2.0  # missed heartbeat intervals after which a node is shown in red
 
-_HINT = "No events of tasks yet. Nodes send them after: greenworker control enable_events"
+_HINT = "No task events yet. Enable them with: greenworker control enable_events"
 
 _DESCRIPTION = """\
-Show the events of greenworker's and Celery's nodes: which nodes there are, how many tasks run, succeed and fail, by
-name, and the last events. Into a file or a pipe it writes a line for each event. It ends on Ctrl-C, and when the reader
-of its pipe is gone.
+Show live events from greenworker and Celery nodes: the nodes, counts of received, succeeded and failed tasks by name,
+and the latest events. If the output is a file or a pipe, print one line per event instead. Exit on Ctrl-C or when the
+pipe is closed.
 
-Nodes send events of tasks if [events] tasks is on (-E), or after: greenworker control enable_events"""
+Nodes send task events if [events] tasks is on (-E), or after: greenworker control enable_events"""
 
 _EPILOG = """\
 exit codes:
-   0  ended by Ctrl-C, by --limit or by its reader
-  64  wrong command line
-  69  the broker is unusable; later it is waited for
-  78  wrong settings
+   0  stopped by Ctrl-C, --limit or a closed pipe
+  64  usage error
+  69  broker unavailable at startup (later outages are retried)
+  78  invalid settings
 
 examples:
   greenworker events -C shop.ini
@@ -67,16 +67,15 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
-    parser.add_argument("--json", action="store_true", help="print each event as a JSON object on a line of its own")
-    parser.add_argument("--limit", metavar="N", type=whole_number(MOST_EVENTS), help="end after so many events")
+    parser.add_argument("--json", action="store_true", help="print each event as one line of JSON")
+    parser.add_argument("--limit", metavar="N", type=whole_number(MAX_EVENTS), help="exit after N events")
     add_arguments(parser, shown=SHOWN)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Print events until Ctrl-C or the limit; returns the exit code. Raises GreenworkerError."""
+    """Print events until Ctrl-C or the limit."""
     events = client_app("events", namespace).events()
     try:
         if namespace.json:
@@ -89,13 +88,13 @@ def run(namespace: argparse.Namespace) -> int:
         else:
             _watch(events, namespace.limit)
     except KeyboardInterrupt:
-        pass  # the usual end of this command
+        pass  # the normal way to exit this command
     return EXIT_OK
 
 
 def _watch(events: Events, limit: int | None) -> None:
     view = EventView(lambda: events.trouble, SystemClock())
-    with Live(view, console=make_console(), refresh_per_second=REFRESHES):
+    with Live(view, console=make_console(), refresh_per_second=REFRESHES_PER_SECOND):
         for event in itertools.islice(events, limit):
             view.add(harmless(event))
 
@@ -104,51 +103,51 @@ def _watch(events: Events, limit: int | None) -> None:
 
 
 class Rate:
-    """Events per second, over the last RATE_TIME whole seconds, or since the first event if that is shorter."""
+    """Events per second over the last RATE_WINDOW full seconds, or since the first event if that is shorter."""
 
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
-        self._began: int | None = None
+        self._first_second: int | None = None
 
     def add(self, now: float) -> None:
         second = int(now)
-        self._began = second if self._began is None else self._began
+        self._first_second = second if self._first_second is None else self._first_second
         self._counts[second] = self._counts.get(second, 0) + 1
-        while len(self._counts) > RATE_TIME + 1:
+        while len(self._counts) > RATE_WINDOW + 1:
             del self._counts[min(self._counts)]
 
     def per_second(self, now: float) -> float:
-        """The mean rate. The current second does not count, because it is not over."""
-        first = max(int(now) - RATE_TIME, int(now) if self._began is None else self._began)
+        """Return the mean rate, excluding the current, incomplete second."""
+        first = max(int(now) - RATE_WINDOW, int(now) if self._first_second is None else self._first_second)
         counts = [count for second, count in self._counts.items() if first <= second < int(now)]
         return sum(counts) / max(1, int(now) - first)
 
 
 @dataclass(slots=True)
 class TaskRow:
-    """Counts for all tasks with one name."""
+    """Counters for one task name."""
 
-    counts: Counter[str] = field(default_factory=Counter)  # last word of an event's type -> number of such events
-    ended: Rate = field(default_factory=Rate)
-    run_time: float = 0.0  # seconds, the sum for all tasks that succeeded
+    counts: Counter[str] = field(default_factory=Counter)  # event type suffix -> count
+    finished: Rate = field(default_factory=Rate)
+    run_time: float = 0.0  # total seconds of all successful runs
 
 
 @dataclass(slots=True)
 class NodeRow:
-    """The last event from a node, and when it came (monotonic)."""
+    """A node's latest event, and when it arrived (monotonic)."""
 
-    heard_at: float
+    seen_at: float
     event: Mapping[str, Any]
 
 
 class TaskNames:
-    """Remembers the names of tasks by their ids, because most events only have the id."""
+    """A cache of task names by id, because most events carry only the id."""
 
     def __init__(self) -> None:
         self._names: OrderedDict[str, str] = OrderedDict()
 
     def name_of(self, event: Mapping[str, Any]) -> str:
-        """The name of the event's task; empty if it is not known."""
+        """Return the name of the event's task, or an empty string if it is unknown."""
         task_id = str(event.get("uuid"))
         if event.get("name"):
             self._names[task_id] = str(event["name"])
@@ -158,33 +157,33 @@ class TaskNames:
 
 
 class EventView:
-    """Counts events, and draws itself when rich prints it. One thread adds events while another draws."""
+    """Counts events and renders them for rich. One thread adds events while another renders."""
 
-    def __init__(self, trouble: Callable[[], str | None], clock: Clock) -> None:
-        """``trouble`` returns why there is no connection at the moment; None if there is one."""
-        self._trouble = trouble
+    def __init__(self, connection_error: Callable[[], str | None], clock: Clock) -> None:
+        """``connection_error`` returns why the broker connection is down, or None while it is up."""
+        self._connection_error = connection_error
         self._clock = clock
-        self._lock = threading.Lock()  # guards all below
+        self._lock = threading.Lock()  # guards everything below
         self._tasks: dict[str, TaskRow] = {}
-        self._nodes: OrderedDict[str, NodeRow] = OrderedDict()  # the one heard of last is the last
+        self._nodes: OrderedDict[str, NodeRow] = OrderedDict()  # least recently seen first
         self._names = TaskNames()
-        self._lines: deque[str] = deque(maxlen=MOST_LINES)
+        self._lines: deque[str] = deque(maxlen=MAX_LINES)
 
     def add(self, event: Mapping[str, Any]) -> None:
         """Count an event."""
-        group, _, what = str(event["type"]).partition("-")
+        group, _, kind = str(event["type"]).partition("-")
         now = self._clock.monotonic()
         with self._lock:
             name = self._names.name_of(event)
             if group == "worker":
-                self._add_node(str(event.get("hostname")), what, event, now)
+                self._add_node(str(event.get("hostname")), kind, event, now)
             elif group == "task":
-                self._add_task(name or OTHERS, what, event, now)
-            if what != "heartbeat":
+                self._add_task(name or OTHERS, kind, event, now)
+            if kind != "heartbeat":
                 self._lines.append(line_of({**event, "name": name}))
 
-    def _add_node(self, name: str, what: str, event: Mapping[str, Any], now: float) -> None:
-        if what == "offline":
+    def _add_node(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
+        if kind == "offline":
             self._nodes.pop(name, None)
             return
         self._nodes[name] = NodeRow(now, event)
@@ -192,16 +191,16 @@ class EventView:
         if len(self._nodes) > MOST_NODES:
             self._nodes.popitem(last=False)
 
-    def _add_task(self, name: str, what: str, event: Mapping[str, Any], now: float) -> None:
+    def _add_task(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
         if name not in self._tasks and len(self._tasks) >= MOST_TASKS:
             name = OTHERS
         row = self._tasks.setdefault(name, TaskRow())
-        row.counts[what] += 1
-        if what in {"succeeded", "failed"}:
-            row.ended.add(now)
+        row.counts[kind] += 1
+        if kind in {"succeeded", "failed"}:
+            row.finished.add(now)
             row.run_time += number(event.get("runtime"))
 
-    # --- drawing -----------------------------------------------------------------------------------------------------
+    # --- rendering ---------------------------------------------------------------------------------------------------
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = options.height or console.size.height
@@ -213,49 +212,49 @@ class EventView:
             used = sum(len(console.render_lines(part, options)) for part in parts)
             room = max(0, height - used - 2)
             parts += [Text(line, no_wrap=True, overflow="ellipsis") for line in list(self._lines)[-room:] if room]
-        trouble = self._trouble()
-        if trouble:
-            parts.append(Text(f"No connection, trying again: {trouble}", "red", no_wrap=True, overflow="ellipsis"))
+        connection_error = self._connection_error()
+        if connection_error:
+            parts.append(Text(f"Disconnected, retrying: {connection_error}", "red", no_wrap=True, overflow="ellipsis"))
         yield Group(*parts)
 
-    def _node_table(self, now: float, most: int) -> Table:
-        table = make_table("Node", "Running", "Done", "Load", "Heard")
+    def _node_table(self, now: float, max_rows: int) -> Table:
+        table = make_table("Node", "Running", "Processed", "Load", "Last seen")
         for column in table.columns[1:]:
             column.justify = "right"
-        for name, node in sorted(self._nodes.items())[: max(1, most)]:
-            quiet = now - node.heard_at
-            lost = quiet > NODE_LOST_AFTER * (number(node.event.get("freq")) or 2.0)
+        for name, node in sorted(self._nodes.items())[: max(1, max_rows)]:
+            silence = now - node.seen_at
+            lost = silence > NODE_LOST_AFTER * (number(node.event.get("freq")) or 2.0)
             load = node.event.get("loadavg")
             latest = str(load[0]) if isinstance(load, list) and load else "?"
             cells = [name, str(node.event.get("active", "?")), str(node.event.get("processed", "?")), latest]
-            table.add_row(*cells, f"{span(quiet)} ago", style="red" if lost else "")
+            table.add_row(*cells, f"{span(silence)} ago", style="red" if lost else "")
         return table
 
-    def _task_table(self, now: float, most: int, width: int) -> Table:
-        wide = width >= TIMES_FROM_WIDTH
-        table = make_table("Task", "Received", "Succeeded", "Failed", "Retried", *(("Per s", "Mean") if wide else ()))
+    def _task_table(self, now: float, max_rows: int, width: int) -> Table:
+        wide = width >= MIN_WIDTH_FOR_TIMES
+        table = make_table("Task", "Received", "Succeeded", "Failed", "Retried", *(("Per sec", "Mean") if wide else ()))
         for column in table.columns[1:]:
             column.justify = "right"
-            column.no_wrap = True  # so that only the names of tasks are wrapped
+            column.no_wrap = True  # only task names wrap
         rows = sorted(self._tasks.items(), key=lambda item: -sum(item[1].counts.values()))
-        for name, row in rows[: max(1, most)]:
-            counts = [str(row.counts[what]) for what in ("received", "succeeded", "failed", "retried")]
+        for name, row in rows[: max(1, max_rows)]:
+            counts = [str(row.counts[kind]) for kind in ("received", "succeeded", "failed", "retried")]
             succeeded = row.counts["succeeded"]
             mean = f"{row.run_time / succeeded:.3f}s" if succeeded else ""
-            table.add_row(name, *counts, *((f"{row.ended.per_second(now):.1f}", mean) if wide else ()))
+            table.add_row(name, *counts, *((f"{row.finished.per_second(now):.1f}", mean) if wide else ()))
         return table
 
 
 def number(value: Any) -> float:
-    """``value`` if it is a number, else 0: anybody can send an event."""
+    """Return ``value`` if it is a number, otherwise 0. Events are untrusted input."""
     return value if isinstance(value, (int, float)) else 0.0
 
 
 def line_of(event: Mapping[str, Any]) -> str:
-    """An event as one line: time, type, task, exception, id and node."""
+    """Format an event as one line: time, type, task, exception, id and node."""
     try:
         at = datetime.fromtimestamp(float(event["timestamp"])).strftime("%H:%M:%S")
-    except (KeyError, TypeError, ValueError, OverflowError, OSError):  # the sender has given no valid time
+    except (KeyError, TypeError, ValueError, OverflowError, OSError):  # missing or invalid timestamp
         at = "??:??:??"
     words = [event.get(key) for key in ("name", "exception", "uuid", "hostname")]
     return " ".join([at, f"{event['type']:<16}", *(" ".join(str(word).split()) for word in words if word)])

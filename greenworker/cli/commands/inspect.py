@@ -1,4 +1,4 @@
-"""``greenworker inspect``: asks running nodes about themselves, and changes nothing."""
+"""``greenworker inspect``: queries running nodes without changing anything."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import argparse
 
 from greenworker.cli import remote
 
-SUMMARY = "Ask running workers what they do; Celery's answer, too."
+SUMMARY = "Inspect running workers, including Celery's."
 
 _DESCRIPTION = """\
-Ask the nodes on a broker, greenworker's and Celery's, and print what they answer. Nothing is changed."""
+Query the greenworker and Celery nodes on a broker, and print their replies. This changes nothing."""
 
 _EXAMPLES = """
 examples:
@@ -20,10 +20,8 @@ examples:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     remote.configure(parser, "inspect", _DESCRIPTION, _EXAMPLES)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Ask, and show the answers; returns the exit code. Raises GreenworkerError."""
     return remote.run(namespace, "inspect")

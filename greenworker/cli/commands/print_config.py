@@ -1,4 +1,4 @@
-"""``greenworker print-config``: prints all settings, with the origin of each, as an INI file; or those of a project."""
+"""``greenworker print-config``: prints all settings with their origins, or converts a project's, as an INI file."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
 from greenworker.settings.printing import given_text, masked_rows, settings_text
 
-SUMMARY = "Print every setting with where it comes from; or write an INI file from a Celery project's."
+SUMMARY = "Print the effective settings, or convert a Celery project's to INI."
 
 _DESCRIPTION = """\
-Print the settings that a worker with the same flags, files and environment would use. A comment above each value says
-where it comes from: FILE:LINE, an environment variable, the command line, or the default. The output can be used as an
-INI file. Values with a password in them are masked and commented out: fill them in before you use it, since masked
-values are refused wherever settings are read.
+Print the settings that a worker would use with the same flags, files and environment. A comment above each value shows
+its origin: FILE:LINE, an environment variable, the command line or the default. The output is a valid INI file. Values
+that contain a password are masked and commented out. Fill them in before you use them, because masked values are
+rejected.
 
-With --import, the app is imported as well, and the output has only what differs from the defaults: an INI file with the
-settings of a Celery project, and a remark on each that has no counterpart. It has the passwords, too, and works as it
-is. So the file that it is written to is made readable by its owner alone. On a terminal, passwords are masked."""
+With --import, also import the app and print only the values that differ from the defaults. This converts a Celery
+project's settings to an INI file, with a note on each setting that has no equivalent. The file includes passwords and
+is ready to use, so it is made readable only by its owner. On a terminal, passwords are masked."""
 
 _EPILOG = """\
-exit codes: 0 printed, 78 mistakes in the settings
+exit codes: 0 success; 78 invalid settings
 
 examples:
   greenworker print-config -C /etc/greenworker/shop.ini
@@ -41,15 +41,14 @@ _WIDTH = 100
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add this command's flags, description and examples to its parser."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
-    parser.add_argument("--import", dest="imports", action="store_true", help="import the app of -A, too")
+    parser.add_argument("--import", dest="imports", action="store_true", help="also import the app (-A)")
     add_arguments(parser, shown=())
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Print the settings and return 0. Raises SettingsError, and with --import AppError and UsageError."""
+    """Print the settings as an INI file."""
     settings = settings_from(namespace)
     if namespace.imports:
         settings, remarks = ini_of_project(import_project(settings, namespace))
@@ -61,13 +60,13 @@ def run(namespace: argparse.Namespace) -> int:
         print(settings_text(settings), end="")
     names = ", ".join(row.name for row in masked_rows(settings)) if masked else ""
     if names:
-        warn("print-config", f"the output reads back as an INI file, but masked values are to be filled in: {names}")
+        warn("print-config", f"fill in the masked values before using the output as an INI file: {names}")
     warn_of_settings("print-config", settings)
     return EXIT_OK
 
 
 def _keep_private(output: int) -> None:
-    """Take the rights of all but the owner, if the output is a file. Raises UsageError."""
+    """Restrict the output to its owner if it is a file. Raise UsageError if that fails."""
     mode = os.fstat(output).st_mode
     if not stat.S_ISREG(mode) or not mode & 0o077:
         return
@@ -75,17 +74,17 @@ def _keep_private(output: int) -> None:
         os.fchmod(output, 0o600)
     except OSError as exc:
         raise UsageError(
-            f"the file that this is written to can be read by others, and passwords belong into it: {exc.strerror}. "
-            "Write to a new file of your own"
+            f"the output may contain passwords, but its file is readable by others and cannot be made private: "
+            f"{exc.strerror}. Write to a new file that you own"
         ) from None
 
 
 def _project_text(settings: Settings, remarks: Sequence[tuple[str, str]], *, masked: bool) -> str:
-    """The INI file of a project. Each value is under a comment with the name that it has there."""
-    head = f"# The settings of {settings.worker.app}, as greenworker print-config --import has found them."
+    """Return a project's INI file. The comment above each value gives the setting's name in the project."""
+    head = f"# Settings of {settings.worker.app}, generated by greenworker print-config --import."
     lines = [head, "", given_text(settings, masked=masked).rstrip("\n")]
     if remarks:
-        lines += ["", "# Remarks on the project's other settings:"]
+        lines += ["", "# Notes on the project's other settings:"]
     for name, text in remarks:
         lines += textwrap.wrap(
             f"{name}: {text}", _WIDTH, initial_indent="# ", subsequent_indent="#   ", break_on_hyphens=False

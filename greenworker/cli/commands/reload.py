@@ -1,6 +1,6 @@
-"""``greenworker reload``: has a worker on this machine take new code and settings, by a HUP to its process.
+"""``greenworker reload``: sends SIGHUP to a local worker so that it loads new code and settings.
 
-Workers are found in /proc, so that none of them has to be started in a special way.
+Workers are discovered through /proc, so they do not have to be started in any special way.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings import add_arguments, settings_from
 from greenworker.settings.command_line import config_files
 
-SUMMARY = "Have a worker on this machine take new code and settings."
+SUMMARY = "Reload a local worker's code and settings."
 _DESCRIPTION = """\
-Have a worker on this machine take new code and settings, as a HUP does. With [worker] processes, new processes take
-the place of the old ones one by one, and no task waits; a single process starts again when its running tasks are done.
-If the new code or settings are wrong, the worker goes on as it was. Its log says what came of it.
+Reload the code and settings of a worker on this machine by sending it HUP. With [worker] processes, the processes are
+replaced one by one without delaying any task. A single process restarts after its running tasks finish. If the new code
+or settings fail to load, the worker keeps running unchanged. Its log shows the result.
 
-Without arguments, it reloads the only worker there is. For a service of systemd's, use systemctl reload."""
+Without arguments, this reloads the only running worker. For a systemd service, use systemctl reload."""
 _EPILOG = """\
 exit codes:
-   0  told
-  64  wrong command line, or it is not clear which worker is meant
-  78  wrong settings: no worker was told
+   0  the signal was sent
+  64  usage error, or it is unclear which worker to reload
+  78  invalid settings; no signal was sent
 
 examples:
   greenworker reload
@@ -39,16 +39,16 @@ examples:
 """
 
 
-MOST_PIDS = 2**22  # Linux has no higher numbers
+MAX_PID = 2**22  # the highest PID on Linux
 
 
 @record
-class Running:
-    """A worker's process, or the supervisor of several. ``arguments``: those of ``greenworker worker``."""
+class LocalWorker:
+    """A worker or supervisor process. ``arguments`` is its ``greenworker worker`` command line."""
 
     pid: int
     parent: int
-    folder: str
+    cwd: str
     arguments: tuple[str, ...]
     has_terminal: bool
     ignores_hangup: bool
@@ -56,92 +56,95 @@ class Running:
     def __str__(self) -> str:
         return f"process {self.pid}: {harmless(' '.join(('greenworker', *self.arguments)))}"
 
-    def reads(self, configs: Sequence[str]) -> bool:
-        """Whether its command line names all these files."""
+    def uses_configs(self, configs: Sequence[str]) -> bool:
+        """Return whether the command line names all these config files."""
         names = (word.removeprefix("--config=").removeprefix("-C") for word in self.arguments)
-        return set(map(os.path.realpath, configs)) <= {os.path.realpath(Path(self.folder, name)) for name in names}
+        return set(map(os.path.realpath, configs)) <= {os.path.realpath(Path(self.cwd, name)) for name in names}
 
     def reload(self) -> None:
-        """Tell it to. Raises UsageError if it cannot be told, or would not do so."""
+        """Send SIGHUP. Raise UsageError if that fails or would not reload the worker."""
         if self.has_terminal:
-            raise UsageError(f"{self} runs on a terminal, where a HUP ends it: stop it with Ctrl-C, and start it again")
+            raise UsageError(
+                f"{self} runs on a terminal, where HUP shuts it down: stop it with Ctrl-C and start it again"
+            )
         if self.ignores_hangup:
-            raise UsageError(f"{self} was started with nohup, and ignores a HUP: start it with setsid instead")
+            raise UsageError(f"{self} was started with nohup and ignores HUP: start it with setsid instead")
         try:
             os.kill(self.pid, signal.SIGHUP)
         except ProcessLookupError:
-            raise UsageError(f"{self} has just ended") from None
+            raise UsageError(f"{self} has just exited") from None
         except PermissionError:
-            raise UsageError(f"{self} is another user's: do it as that user, or as root") from None
+            raise UsageError(f"{self} belongs to another user: run this as that user or as root") from None
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
-    parser.add_argument("pids", nargs="*", type=whole_number(MOST_PIDS), metavar="PID", help="its process")
-    parser.add_argument("--pidfile", metavar="FILE", help="the worker that was started with this --pidfile")
-    parser.add_argument("--all", action="store_true", help="all of them, if there are several")
+    parser.add_argument("pids", nargs="*", type=whole_number(MAX_PID), metavar="PID", help="the worker's PID")
+    parser.add_argument("--pidfile", metavar="FILE", help="reload the worker that was started with this --pidfile")
+    parser.add_argument("--all", action="store_true", help="reload all matching workers")
     add_arguments(parser, shown=())
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Tell the workers that are meant; returns the exit code. Raises UsageError if it is not clear which, and
-    SettingsError.
-    """
-    settings_from(namespace)  # what is wrong is better told here than in the worker's log
+    """Signal the selected workers. Raise UsageError if the selection is empty or ambiguous."""
+    settings_from(namespace)  # report invalid settings here instead of in the worker's log
     configs = config_files(namespace)
-    pids = [*namespace.pids, *([_read(namespace.pidfile)] if namespace.pidfile else [])]
-    here = list(workers())
-    found = [worker for worker in here if (not pids or worker.pid in pids) and (not configs or worker.reads(configs))]
+    pids = [*namespace.pids, *([_read_pid(namespace.pidfile)] if namespace.pidfile else [])]
+    running = list(workers())
+    found = [
+        worker
+        for worker in running
+        if (not pids or worker.pid in pids) and (not configs or worker.uses_configs(configs))
+    ]
     missing = set(pids) - {worker.pid for worker in found}
     if missing or not found:
-        what = f"no worker is process {min(missing)}" if missing else "there is no such worker here"
-        raise UsageError(f"{what}. {_told(here) or 'None runs here, as far as this user can see'}")
+        problem = f"process {min(missing)} is not a matching worker" if missing else "no matching worker found"
+        raise UsageError(f"{problem}. {_listing(running) or 'No worker on this machine is visible to this user'}")
     if len(found) > 1 and not pids and not namespace.all:
-        raise UsageError(f"which one? Give its number, or --all. {_told(found)}")
+        raise UsageError(f"several workers match; pass a PID or --all. {_listing(found)}")
     for worker in found:
         worker.reload()
-        tell(f"{worker} was told to take new code and settings; its log says what comes of it")
+        tell(f"Sent HUP to {worker}; see its log for the result of the reload")
     return EXIT_OK
 
 
-def _told(found: Sequence[Running]) -> str:
-    return "\n  ".join(["These run here:", *map(str, found)]) if found else ""
+def _listing(found: Sequence[LocalWorker]) -> str:
+    return "\n  ".join(["Running workers:", *map(str, found)]) if found else ""
 
 
-def _read(pidfile: str) -> int:
+def _read_pid(pidfile: str) -> int:
     try:
         return int(Path(pidfile).read_text())
     except (OSError, ValueError) as exc:
-        raise UsageError(f"--pidfile: expected a file with a process's number: {exc}") from None
+        raise UsageError(f"--pidfile: expected a file that contains a PID: {exc}") from None
 
 
-def workers() -> Iterator[Running]:
-    """The workers on this machine, without those that belong to a supervisor."""
+def workers() -> Iterator[LocalWorker]:
+    """Return the workers on this machine, excluding the children of a supervisor."""
     numbers = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
-    found = {pid: worker for pid in sorted(numbers) if (worker := _look(pid)) is not None}
+    found = {pid: worker for pid in sorted(numbers) if (worker := _inspect_process(pid)) is not None}
     return (worker for worker in found.values() if worker.parent not in found)
 
 
-def _look(pid: int) -> Running | None:
-    """None if it is no worker, or has ended."""
-    folder = Path("/proc", str(pid))
+def _inspect_process(pid: int) -> LocalWorker | None:
+    """Describe the process, or return None if it is not a worker or has exited."""
+    proc = Path("/proc", str(pid))
     try:
-        interpreter, *words = (folder / "cmdline").read_text(errors="replace").split("\0")[:-1] or [""]
-        programs = [place for place, word in enumerate(words) if Path(word).name == "greenworker"]
+        interpreter, *words = (proc / "cmdline").read_text(errors="replace").split("\0")[:-1] or [""]
+        programs = [index for index, word in enumerate(words) if Path(word).name == "greenworker"]
         if not Path(interpreter).name.startswith("python") or not programs:
             return None
         arguments = command_first(words[programs[0] + 1 :])
         if arguments[:1] != ["worker"]:
             return None
-        stat = (folder / "stat").read_text().rpartition(")")[2].split()
-        status = dict(line.split(":\t", 1) for line in (folder / "status").read_text().splitlines())
+        stat = (proc / "stat").read_text().rpartition(")")[2].split()
+        status = dict(line.split(":\t", 1) for line in (proc / "status").read_text().splitlines())
     except OSError:
         return None
     try:
-        place = str((folder / "cwd").readlink())
-    except OSError:  # another user's
-        place = ""
+        cwd = str((proc / "cwd").readlink())
+    except OSError:  # it belongs to another user
+        cwd = ""
     ignored = int(status["SigIgn"], 16) >> (signal.SIGHUP - 1) & 1
-    return Running(pid, int(stat[1]), place, tuple(arguments), stat[4] != "0", bool(ignored))
+    return LocalWorker(pid, int(stat[1]), cwd, tuple(arguments), stat[4] != "0", bool(ignored))

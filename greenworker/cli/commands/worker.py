@@ -1,6 +1,6 @@
-"""``greenworker worker``: its arguments. One process works by itself (worker), several have a supervisor.
+"""``greenworker worker``: runs a single worker, or a supervisor with several.
 
-Imports neither of the two before it is known which one this process will be.
+Neither is imported until it is known which one this process will be.
 """
 
 from __future__ import annotations
@@ -10,52 +10,52 @@ import argparse
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.settings import add_arguments
 
-SUMMARY = "Run a worker: take tasks off the broker and run them in green threads."
+SUMMARY = "Run a worker that consumes tasks and runs them on green threads."
 _DESCRIPTION = """\
-Run one worker in the foreground: take tasks off the broker and run them in green threads. With no [broker] url it makes
-a broker of its own, a file in [worker] state_directory. It is ready for tasks when it prints "NAME ready"."""
+Run a worker in the foreground. It consumes tasks from the broker and runs them on green threads. If [broker] url is not
+set, it uses an embedded broker, a file in [worker] state_directory. It prints "NAME ready" once it accepts tasks."""
 
-EPILOG = """\
+_EPILOG = """\
 examples:
   greenworker worker -A shop.tasks:app -C shop.ini
   greenworker worker -A shop.tasks:app -b amqp://rabbit.example -Q orders,mail -c 2000
-  greenworker worker -A shop.tasks:app --processes auto    on all cores
+  greenworker worker -A shop.tasks:app --processes auto    use all cores
 
 signals:
-  TERM  warm shutdown: take no new work, wait [worker] shutdown_timeout for
-        running tasks, put back the rest
-  INT   once: warm; twice: cold
-  QUIT  cold shutdown: put running tasks back now
-  TSTP  quiet: take no new work, go on with running tasks
-  CONT  take work again
-  HUP   start again with new code and settings, after the running tasks; if
-        these are wrong, go on as before. On a terminal: warm shutdown
-  USR1  log where each running task is
+  TERM  warm shutdown: stop consuming, wait up to [worker] shutdown_timeout
+        for running tasks, then requeue the rest
+  INT   warm shutdown; a second INT makes it cold
+  QUIT  cold shutdown: requeue running tasks immediately
+  TSTP  quiet: stop consuming, but keep running the current tasks
+  CONT  resume consuming
+  HUP   finish the running tasks and restart with new code and settings, or
+        keep running if they fail to load. On a terminal: warm shutdown
+  USR1  log the stack trace of each running task
 
 exit codes:
-   0  stopped, every task done
-  64  wrong command line
-  69  broker or results store unusable
-  70  fault in the worker or app
-  75  stopped, running tasks were put back
-  78  wrong settings
+   0  stopped after all tasks finished
+  64  usage error
+  69  broker or results store unavailable
+  70  error in the worker or app
+  75  stopped, and running tasks were requeued
+  78  invalid settings
 """
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Add the worker's arguments: every setting."""
+    """Add the flags of all settings, and Celery's."""
     parser.description = _DESCRIPTION
-    parser.epilog = EPILOG
+    parser.epilog = _EPILOG
     add_arguments(parser)
     add_celery_flags(parser)
 
 
 def run(namespace: argparse.Namespace) -> int:
-    """Work until a signal ends it; returns the exit code. A process that was not patched is a supervisor."""
+    """Run until a signal stops the process. A process that was not monkey-patched is a supervisor."""
     if namespace.audit is None:
-        from greenworker.cli import run_supervisor as supervisor
+        from greenworker.cli import run_supervisor
 
-        return supervisor.run(namespace)
-    from greenworker.cli import run_worker as worker
+        return run_supervisor.run(namespace)
+    from greenworker.cli import run_worker
 
-    return worker.run(namespace)
+    return run_worker.run(namespace)

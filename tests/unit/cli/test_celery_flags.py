@@ -77,9 +77,9 @@ def test_flags_without_effect_are_noted_with_the_names_that_were_typed() -> None
 @pytest.mark.parametrize(
     ("pool", "instead"),
     [
-        ("prefork", "there is no pool of processes"),
-        ("celery.concurrency.prefork:TaskPool", "there is no pool of processes"),
-        ("celery.concurrency.thread:TaskPool", "threads stands for that class"),
+        ("prefork", "has no prefork pool"),
+        ("celery.concurrency.prefork:TaskPool", "has no prefork pool"),
+        ("celery.concurrency.thread:TaskPool", "use threads instead of that class"),
         ("custom", "CELERY_CUSTOM_WORKER_POOL"),
         ("celery_aio_pool.pool:AsyncIOPool", "async def tasks"),
         ("geventt", ""),
@@ -107,4 +107,4 @@ def test_detach_is_refused_with_advice(flag: str, capsys: pytest.CaptureFixture[
     with pytest.raises(SystemExit) as caught:
         parsed("-A", "proj", flag)
     assert caught.value.code == 64
-    assert f"{flag}: a worker runs in the foreground" in capsys.readouterr().err
+    assert f"{flag}: the worker always runs in the foreground" in capsys.readouterr().err

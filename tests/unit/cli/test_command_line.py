@@ -90,8 +90,8 @@ def test_settings_that_help_leaves_out_are_accepted(command: str, capsys: pytest
     ("arguments", "words"),
     [
         ([], "usage: greenworker COMMAND"),
-        (["wroker"], "there is no command 'wroker'; did you mean 'worker'?"),
-        (["qqqq"], "there is no command 'qqqq'; the commands are: worker, call, status"),
+        (["wroker"], "unknown command 'wroker'; did you mean 'worker'?"),
+        (["qqqq"], "unknown command 'qqqq'; the commands are: worker, call, status"),
         (["-c", "5", "worker"], "the command comes first: greenworker COMMAND"),
         (["check-config", "-c"], "expected one argument"),
         (["check-config", "--", "secret"], "unexpected argument (not shown"),

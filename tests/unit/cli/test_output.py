@@ -11,7 +11,7 @@ import pytest
 
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, EXIT_OUTPUT
 
-FULL = "greenworker: the output could not be written: No space left on device\n"
+FULL = "greenworker: cannot write the output: No space left on device\n"
 
 
 def run(command: str, folder: Path, **environ: str) -> tuple[int, str]:

@@ -38,7 +38,7 @@ def test_a_pid_file_of_a_running_process_is_respected_and_one_of_a_dead_is_not(t
     path = tmp_path / "w.pid"
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as other:
         path.write_text(str(other.pid))
-        with pytest.raises(UsageError, match=f"process {other.pid}, which"), pid_file(str(path)):
+        with pytest.raises(UsageError, match=f"process {other.pid} from .* is still running"), pid_file(str(path)):
             pass
         assert path.read_text() == str(other.pid)
         other.communicate(b"\n", timeout=10)

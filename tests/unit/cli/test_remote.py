@@ -31,13 +31,13 @@ SENT: dict[str, dict[str, Any]] = {
 }
 
 WRONG = {
-    "revoke": r"expected ID: ids of tasks\nusage: greenworker control revoke ID \.\.\. \[terminate=yes\|no\]",
-    "rate_limit shop.add": "expected RATE: starts in a time",
+    "revoke": r"expected ID: task ids\nusage: greenworker control revoke ID \.\.\. \[terminate=yes\|no\]",
+    "rate_limit shop.add": "expected RATE: maximum rate",
     "rate_limit shop.add fast": "rate_limit: expected a rate such as 100/s, 10/m or 1/h.*, got 'fast'",
     "time_limit shop.add soft=1x": "soft: expected a duration.*, got '1x'",
     "time_limit shop.add soft=1 soft=2": "soft is given twice",
-    "pool_grow 0": "n: expected a whole number from 1 .*, got '0'",
-    "pool_grow 1 2": "there is no argument for '2'\nusage: greenworker control pool_grow",
+    "pool_grow 0": "n: expected an integer from 1 .*, got '0'",
+    "pool_grow 1 2": "unexpected argument '2'\nusage: greenworker control pool_grow",
     "revoke_by_stamped_headers tenant": "headers: expected HEADER=VALUE.*, got 'tenant'",
 }
 
@@ -60,8 +60,8 @@ def test_wrong_arguments_are_told_with_what_was_expected(line: str) -> None:
     [
         ("inspect", "actve", "did you mean 'active'"),
         ("control", "purge", "greenworker purge --help"),
-        ("inspect", "zzz", "the commands are: active, .*called with --custom"),
-        ("inspect", "revoke", "'revoke' is a command of: greenworker control revoke ID"),
+        ("inspect", "zzz", "the commands are: active, .*add --custom"),
+        ("inspect", "revoke", "'revoke' belongs to another group; use: greenworker control revoke ID"),
         ("control", "stats", "greenworker inspect stats"),
     ],
 )

@@ -40,13 +40,13 @@ def test_short_answers_are_one_table() -> None:
         "g@host": {"error": "this node has no command 'slow'"},
     }
     assert shown("slow", answers).splitlines()[2:] == [
-        "a@host   has no command 'slow'",
+        "a@host   does not support 'slow'",
         "b@host   pong",
         "c@host   done",
         "d@host   clock: 7",
         "e@host   none",
         "f@host   unknown task",
-        "g@host   has no command 'slow'",
+        "g@host   does not support 'slow'",
     ]
 
 
@@ -64,7 +64,7 @@ def test_nodes_that_do_not_know_a_command_are_no_error_beside_one_that_does(
     answers: dict[str, Any], named: list[str] | None, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert exit_code("inspect", "slow", answers, named, 1.0) == code
-    assert ("no command 'slow' on celery@h" in capsys.readouterr().err) == ("celery@h" in answers)
+    assert ("'slow' is not supported by celery@h" in capsys.readouterr().err) == ("celery@h" in answers)
 
 
 def test_what_a_terminal_would_obey_is_text() -> None:
@@ -81,12 +81,12 @@ def test_tasks_keep_their_ids() -> None:
     long = a_task(kwargs={"text": "x" * 200}, time_start=time.time() - 90.2)
     answers = {"a@host": [a_task(), long, {"eta": eta, "priority": 6, "request": a_task()}]}
     assert shown("active", answers, 80).splitlines()[3:6] == [
-        f"  shop.tasks.mail   {ID}   waits",
+        f"  shop.tasks.mail   {ID}   waiting",
         f"  shop.tasks.mail   {ID}   for 1m 30s",
         f"  shop.tasks.mail   {ID}   in 2h 05m",
     ]
     lines = shown("active", answers, 120).splitlines()[3:6]
-    assert lines[0] == f"  shop.tasks.mail   {ID}   waits        1, '[b]x[/b]', z=None"
+    assert lines[0] == f"  shop.tasks.mail   {ID}   waiting      1, '[b]x[/b]', z=None"
     assert f"{ID}   for 1m 30s   1, '[b]x[/b]', text='xxx" in lines[1] and lines[1].endswith("…")
     assert f"{ID}   reserved" in shown("query_task", {"a@host": {ID: ["reserved", a_task()]}})
 

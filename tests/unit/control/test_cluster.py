@@ -65,7 +65,7 @@ def elected(act: Act) -> Mapping[str, Any]:
     """The headers of the task that a node sends for ``act``."""
     bench, publisher = ClusterBench(), Publisher()
     bench.app.use_publisher(publisher)
-    bench.cluster._do([act])
+    bench.cluster._apply([act])
     assert publisher.published.wait(10.0)
     task, report = publisher.sent
     assert report.envelope.body == DONE
@@ -87,7 +87,7 @@ def test_a_node_that_does_not_hear_the_others_does_not_stand(caplog: pytest.LogC
     caplog.set_level("INFO")
     bench.cluster.elect("monday", "task", {"task": "tests.add"})
     assert bench.events.told == []
-    assert "Election monday: this node does not stand" in caplog.text
+    assert "Election monday: not taking part" in caplog.text
 
 
 def test_the_timer_does_not_wait_for_receivers_that_hear_of_a_lost_node(request: pytest.FixtureRequest) -> None:

@@ -44,7 +44,7 @@ def test_there_is_a_bound_and_room_again(caplog: pytest.LogCaptureFixture) -> No
     assert turns.wait(10) == []
     assert turns.take("late", lambda: {}["a fault"])  # type: ignore[func-returns-value, index]
     assert turns.wait(10) == []
-    assert "The remote command late could not be run to its end" in caplog.text
+    assert "Unexpected error in remote command late" in caplog.text
 
 
 NODE = "web-17@host.example.org"
@@ -76,8 +76,8 @@ def test_who_is_meant(asked: Command, meant: bool) -> None:
 @pytest.mark.parametrize(
     ("pattern", "matcher", "told"),
     [
-        ("(a+)+$", "pcre", "no group that is repeated"),
-        ("(?x)(a|a) *b", "pcre", r"begins with \(\?"),
+        ("(a+)+$", "pcre", "repeated groups are not allowed"),
+        ("(?x)(a|a) *b", "pcre", r"start with \(\?"),
         ("(a|a)" * 40 + "b", "pcre", "too many ways"),
         ("a*" * 20 + "b", "pcre", "too many ways"),
         ("a?" * 60 + "a" * 60, "pcre", "too many ways"),

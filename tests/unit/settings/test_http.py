@@ -24,7 +24,7 @@ def test_this_machine_needs_no_token(address: str) -> None:
 
 @pytest.mark.parametrize("address", ["0.0.0.0:9270", ":9270", "[::]:9270", "10.0.0.1:1", "worker.example:9270"])
 def test_what_others_reach_needs_one(address: str) -> None:
-    with pytest.raises(SettingsError, match=r"other machines may reach.*set \[http\] token"):
+    with pytest.raises(SettingsError, match=r"reachable from other machines.*set \[http\] token"):
         load(listen=address)
     assert load(listen=address, token="0123456789abcdef") == address
 
@@ -37,7 +37,7 @@ def test_no_address(address: str) -> None:
 
 @pytest.mark.parametrize("token", ["short", "0123456789 abcdef", "credential:", "credential:../../etc/passwd"])
 def test_no_token_is_never_shown(token: str) -> None:
-    with pytest.raises(SettingsError, match="16 characters or more") as raised:
+    with pytest.raises(SettingsError, match="at least 16 characters") as raised:
         load(token=token)
     assert token not in str(raised.value).replace("credential:NAME", "")
 

@@ -43,8 +43,8 @@ def test_inner_spaces_of_a_section_count_once() -> None:
     ("text", "line", "problem"),
     [
         ("x = 1", 1, "key 'x' before any [section]"),
-        ("  x = 1", 1, "an indented line goes on with the value above it, and there is none"),
-        ("[worker]\n  x = 1", 2, "an indented line goes on with the value above it, and there is none"),
+        ("  x = 1", 1, "indented line, but there is no value above it to continue"),
+        ("[worker]\n  x = 1", 2, "indented line, but there is no value above it to continue"),
         ("[worker]\nconcurrency", 2, "expected 'key = value'"),
         ("[worker]\na b = 1", 2, "expected 'key = value', with one word"),
         ("[worker]\n= 1", 2, "expected 'key = value'"),

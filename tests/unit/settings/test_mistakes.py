@@ -50,7 +50,7 @@ def problems(
         ),
         (
             "[log]\nqqqq = 5",
-            "shop.ini:2: unknown key 'qqqq' in section [log]; its keys are level, format, tasks, color, file",
+            "shop.ini:2: unknown key 'qqqq' in section [log]; valid keys are level, format, tasks, color, file",
         ),
         (
             "[queue mail]\nwieght = 2",
@@ -59,8 +59,8 @@ def problems(
         ("[wroker]\nx = 1", "shop.ini:1: unknown section [wroker]; did you mean [worker]?"),
         ("[Worker]\n", "shop.ini:1: unknown section [Worker]; did you mean [worker]?"),
         ("[queues mail]\n", "shop.ini:1: unknown section [queues mail]; did you mean [queue mail]?"),
-        ("[queue]\nweight = 2", "shop.ini:1: section [queue] needs the NAME it is for: expected [queue NAME]"),
-        ("[route]\nqueue = a", "shop.ini:1: section [route] needs the PATTERN it is for: expected [route PATTERN]"),
+        ("[queue]\nweight = 2", "shop.ini:1: section [queue] needs a NAME: expected [queue NAME]"),
+        ("[route]\nqueue = a", "shop.ini:1: section [route] needs a PATTERN: expected [route PATTERN]"),
         ("[rout shop.*]\n", "shop.ini:1: unknown section [rout shop.*]; did you mean [route shop.*]?"),
         (
             "[route shop.*]\nqueu = mail",
@@ -72,11 +72,11 @@ def problems(
         ),
         (
             "[route shop.*]\npriority = high",
-            "shop.ini:2: bad value 'high' for [route shop.*] priority: expected a whole number from 0 to 255",
+            "shop.ini:2: bad value 'high' for [route shop.*] priority: expected an integer from 0 to 255",
         ),
         (
             "[route shop.*, mail.*]\nqueue = mail",
-            "shop.ini:2: [route shop.*, mail.*] expected one pattern of task names, such as shop.*; got blanks in it",
+            "shop.ini:2: [route shop.*, mail.*] expected a single task name pattern without spaces, such as shop.*",
         ),
         (
             "[zzz]\n",
@@ -85,15 +85,15 @@ def problems(
         ),
         (
             "[worker]\nconcurrency = many",
-            "shop.ini:2: bad value 'many' for [worker] concurrency: expected a whole number from 1 to 1000000",
+            "shop.ini:2: bad value 'many' for [worker] concurrency: expected an integer from 1 to 1000000",
         ),
         (
             "[worker]\nconcurrency = 0",
-            "shop.ini:2: bad value '0' for [worker] concurrency: expected a whole number from 1 to 1000000",
+            "shop.ini:2: bad value '0' for [worker] concurrency: expected an integer from 1 to 1000000",
         ),
         (
             "[worker]\nconcurrency =",
-            "shop.ini:2: bad value '' for [worker] concurrency: expected a whole number from 1 to 1000000",
+            "shop.ini:2: bad value '' for [worker] concurrency: expected an integer from 1 to 1000000",
         ),
         (
             "[worker]\npool = gevnt",
@@ -120,9 +120,9 @@ def problems(
         ),
         (
             "[worker]\nname = a\n  b",
-            "shop.ini:2: bad value 'a' and further lines for [worker] name: expected one word; %h "
-            "stands for the host's name, "
-            "%n for its first part, %d for the rest, on one line (an indented line goes on with the value above it)",
+            "shop.ini:2: bad value 'a' and more lines for [worker] name: expected one word, in which %h is "
+            "the hostname, %n its first part and %d its domain, on one line (an indented line "
+            "continues the previous value)",
         ),
         (
             "[worker]\nsteps = not-a-step",
@@ -131,84 +131,81 @@ def problems(
         ),
         (
             "[worker]\nstate_directory = here",
-            "shop.ini:2: bad value 'here' for [worker] state_directory: expected the absolute path of a folder",
+            "shop.ini:2: bad value 'here' for [worker] state_directory: expected an absolute directory path",
         ),
         (
             "[results]\nurl = rdis://x",
             "shop.ini:2: bad value <hidden> for [results] url: expected redis://:password@host:6379/0 "
-            "(in a password, @ : / ? % are written %40 %3A %2F %3F %25), rpc://, "
-            "sqlite:////absolute/path/results.db, or none to keep "
-            "no results; what stands before its :// is none of the schemes that are known",
+            "(in a password, write @ : / ? % as %40 %3A %2F %3F %25), rpc://, "
+            "sqlite:////absolute/path/results.db, or none to store no results; the URL scheme is unknown",
         ),
         (
             "[broker]\nurl = amqp://shop:hunter2@h:99999",
-            "shop.ini:2: bad value <hidden> for [broker] url: expected a URL whose port is a number from 1 to 65535, "
-            "or left out (in a password, @ : / ? % are written %40 %3A %2F %3F %25)",
+            "shop.ini:2: bad value <hidden> for [broker] url: expected a URL with a port from 1 to 65535, "
+            "or no port (in a password, write @ : / ? % as %40 %3A %2F %3F %25)",
         ),
         (
             "[broker]\nheartbeat = 30s\nurl = amqp://shop:***@h",
-            "shop.ini:3: bad value <hidden> for [broker] url: expected a URL with its secret, got a masked value, as "
-            "print-config and logs show it: fill in what *** stands for (a secret that is these three stars is written "
+            "shop.ini:3: bad value <hidden> for [broker] url: expected a URL with its real secret, got a masked value "
+            "copied from print-config or a log: replace *** with the secret (if it really is three asterisks, write "
             "%2A%2A%2A)",
         ),
         (
             "[task]\nsoft_time_limit = 5m\ntime_limit = 1m",
-            "shop.ini:2: [task] soft_time_limit is 5m, above time_limit, which is 1m; make it the lower one",
+            "shop.ini:2: [task] soft_time_limit (5m) must not be greater than time_limit (1m)",
         ),
         (
             "[broker]\nreconnect_delay = 31s",
-            "shop.ini:2: [broker] reconnect_delay is 31s, above reconnect_delay_max, which is 2s; "
-            "make it the lower one",
+            "shop.ini:2: [broker] reconnect_delay (31s) must not be greater than reconnect_delay_max (2s)",
         ),
         (
             "[worker]\nexclude_queues = celery",
-            "shop.ini:2: [worker] exclude_queues leaves none of [worker] queues; expected one queue or "
-            "more to take tasks from",
+            "shop.ini:2: [worker] exclude_queues excludes all of [worker] queues; expected at least one queue "
+            "to consume from",
         ),
         (
             "[task]\nserializer = yaml",
-            "shop.ini:2: [task] serializer is yaml, which [broker] accept (json) refuses; add it there",
+            "shop.ini:2: [task] serializer yaml is not in [broker] accept (json); add it there",
         ),
         (
             "[queue q]\ntype = quorum\nmax_priority = 5",
-            "shop.ini:3: [queue q] max_priority: a quorum queue has none; leave it out, or set type = classic",
+            "shop.ini:3: [queue q] max_priority: quorum queues do not support it; remove it, or set type = classic",
         ),
         (
             "[queue q]\ntype = quorum\ndurable = no",
-            "shop.ini:3: [queue q] durable = no: a quorum queue is always durable; leave it out, or set type = classic",
+            "shop.ini:3: [queue q] durable = no: quorum queues are always durable; remove it, or set type = classic",
         ),
         (
             "[queue q]\nrouting_key = other",
-            "shop.ini:2: [queue q] routing_key: the default exchange knows the queue's name alone; set "
-            "exchange too, or leave this out",
+            "shop.ini:2: [queue q] routing_key: the default exchange only routes by queue name; set "
+            "exchange too, or remove routing_key",
         ),
         (
             "[queue q]\narguments = x-max-priority=5",
-            "shop.ini:2: [queue q] arguments: x-max-priority has a key of its own; set max_priority = 5",
+            "shop.ini:2: [queue q] arguments: x-max-priority has its own setting; use max_priority = 5",
         ),
         (
             f"[queue {'q' * 251}]\nweight = 2",
-            f"shop.ini:2: [queue {'q' * 251}] the queue's name is longer than 250 bytes",
+            f"shop.ini:2: [queue {'q' * 251}] the queue name is longer than 250 bytes",
         ),
         (
             "[worker]\nqueues = celery, mail  # the slow ones",
             "shop.ini:2: bad value 'celery, mail  # the slow ones' for [worker] queues: expected names separated by "
-            "commas; a comment needs a line of its own",
+            "commas; comments must be on their own line",
         ),
         (
             "[task]\ntime_limit = 30 ; seconds",
             "shop.ini:2: bad value '30 ; seconds' for [task] time_limit: expected a duration of at least 1ms, such as "
-            "30s, 5m, 1h or 500ms (a plain number is seconds); a comment needs a line of its own",
+            "30s, 5m, 1h or 500ms (a plain number is seconds); comments must be on their own line",
         ),
         (
             "[worker]\nstate_directory = /srv/shop # on the fast disk",
-            "shop.ini:2: bad value '/srv/shop # on the fast disk' for [worker] state_directory: expected the absolute "
-            "path of a folder; a comment needs a line of its own",
+            "shop.ini:2: bad value '/srv/shop # on the fast disk' for [worker] state_directory: expected an absolute "
+            "directory path; comments must be on their own line",
         ),
         (
             '[task]\ndefault_queue = "mail"',
-            "shop.ini:2: bad value '\"mail\"' for [task] default_queue: expected the name of a queue, "
-            "without quotation marks",
+            "shop.ini:2: bad value '\"mail\"' for [task] default_queue: expected a queue name, without quotation marks",
         ),
         (
             "[worker]\nqueues = celery; mail",
@@ -218,10 +215,10 @@ def problems(
             "[worker]\nqueues = celery, 'mail'",
             "shop.ini:2: bad value \"celery, 'mail'\" for [worker] queues: expected names separated by commas",
         ),
-        (b"\xff\xfe[worker]", "shop.ini:1: expected UTF-8 text, got bytes that are none; save the file as UTF-8"),
+        (b"\xff\xfe[worker]", "shop.ini:1: expected UTF-8 text, got invalid bytes; save the file as UTF-8"),
         (
             b"[worker]\nname = caf\xe9\n",
-            "shop.ini:2: expected UTF-8 text, got bytes that are none; save the file as UTF-8",
+            "shop.ini:2: expected UTF-8 text, got invalid bytes; save the file as UTF-8",
         ),
     ],
 )
@@ -232,7 +229,7 @@ def test_a_mistake_is_named_with_its_place(tmp_path: Path, text: str | bytes, pr
 @pytest.mark.parametrize("key", ["tls_ca", "tls_cert", "tls_key"])
 def test_tls_files_must_exist_and_be_used(tmp_path: Path, key: str) -> None:
     found = problems(tmp_path, f"[broker]\nurl = amqp://h\n{key} = /no/such.pem\n")
-    assert f"shop.ini:3: [broker] {key}: there is no file '/no/such.pem'" in found
+    assert f"shop.ini:3: [broker] {key}: file '/no/such.pem' does not exist" in found
     assert (
         f"shop.ini:3: [broker] {key} is set, but no [broker] url is encrypted; expected a URL that "
         "starts with amqps://" in found
@@ -277,7 +274,7 @@ def test_an_unknown_variable_is_a_mistake_and_its_value_is_not_shown(tmp_path: P
     assert found == [
         "environment: unknown variable 'GREENWORKER_BROKER_ULR'; did you mean GREENWORKER_BROKER_URL?",
         "environment: unknown variable 'GREENWORKER_POOL'; did you mean GREENWORKER_WORKER_POOL?",
-        "environment: unknown variable 'GREENWORKER_X'; a setting's variable is GREENWORKER_SECTION_KEY",
+        "environment: unknown variable 'GREENWORKER_X'; variables are named GREENWORKER_SECTION_KEY",
     ]
 
 
@@ -298,9 +295,8 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(SettingsError) as caught:
         load_settings(config_files=named, environ={"HOME": "/"})
     assert caught.value.problems == (
-        f"{named[0]}: cannot read: No such file or directory; name a file that exists with "
-        "-C/--config or GREENWORKER_CONFIG",
-        f"{named[1]}: cannot read: Is a directory; name a file in it",
+        f"{named[0]}: cannot read: No such file or directory; check the path in -C/--config or GREENWORKER_CONFIG",
+        f"{named[1]}: cannot read: Is a directory; specify a file instead",
     )
     with pytest.raises(SettingsError, match=r"none\.ini: cannot read"):
         load_settings(environ={"HOME": "/", "GREENWORKER_CONFIG": str(named[0])})

@@ -154,7 +154,7 @@ def test_parameters_without_effect_are_told() -> None:
     url = "amqp://u:a%3Fb@host/v?heartbeat=5&connection_attempts=3 redis://host?ssl_cert_reqs=none&foo=1"
     settings = load_settings(overrides={("broker", "url"): url}, environ={})
     [text] = [text for text in warnings_of(settings) if "effect" in text]
-    assert text.startswith("[broker] url: connection_attempts, foo: no effect here; known are heartbeat,")
+    assert text.startswith("[broker] url: no effect: connection_attempts, foo; the supported URL parameters are")
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_parameters_without_effect_are_told() -> None:
     ],
 )
 def test_brokers_separated_by_commas_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="separated by white space or ';'") as raised:
+    with pytest.raises(ValueError, match="separated by whitespace or ';'") as raised:
         BROKER_URLS.parse(text)
     assert "hunter2" not in str(raised.value)
 

@@ -360,7 +360,7 @@ def test_a_worker_that_is_no_member_of_the_group_is_told_so(open_path: Path) -> 
         timeout=60,
         check=False,
     )
-    assert "no member of it" in done.stderr
+    assert "without being a member" in done.stderr
 
 
 def test_publisher_options_reach_the_file(path: Path) -> None:

@@ -32,13 +32,13 @@ def test_without_a_broker_the_schedule_is_shown_all_the_same(project: str, capsy
     out, err = capsys.readouterr()
     assert re.search(r"^often +shop\.add +every 90s +\? +\d{4}-.* UTC$", out, re.MULTILINE)
     assert re.search(r"^never +shop\.add +Never \(.*\) +\? +never$", out, re.MULTILINE)
-    assert "when they were last due is not known: embedded broker" in err
+    assert "cannot read the last run times: embedded broker" in err
     assert "Periodic task 'never'" in err
     assert not Path("state/broker.db").exists()
 
 
 def test_no_periodic_tasks_and_no_app(project: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["beat", "--list", "-A", f"{project}:idle"]) == 0
-    assert capsys.readouterr().out.startswith("idle has no periodic tasks: give it some with [beat NAME]")
+    assert capsys.readouterr().out.startswith("idle has no periodic tasks: define them in [beat NAME]")
     assert run(["beat", "--list"]) == 78
     assert "[worker] app: expected module:attribute" in capsys.readouterr().err

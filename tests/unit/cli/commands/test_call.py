@@ -97,7 +97,7 @@ def test_app_gives_the_task_its_queue(embedded: Any, call: Call, project: str) -
 def test_name_that_the_app_does_not_have(embedded: Any, call: Call, project: str) -> None:
     code, out, err = call("-A", project, "shop.ad", "2", "2")
     assert (code, out) == (64, "")
-    assert "no task is named 'shop.ad' (2 registered); did you mean 'shop.add'?\nLeave out -A" in err
+    assert "no task is named 'shop.ad' (2 registered); did you mean 'shop.add'?\nOmit -A" in err
 
 
 def test_arguments_that_the_task_does_not_take(embedded: Any, call: Call, project: str) -> None:
@@ -110,7 +110,7 @@ def test_app_of_the_environment_that_is_not_there_is_a_warning(
 ) -> None:
     monkeypatch.setenv("GREENWORKER_WORKER_APP", "called_nowhere:app")
     code, _, err = call("shop.add", "2")
-    assert code == 0 and "no module 'called_nowhere'" in err and "sent by its name alone" in err
+    assert code == 0 and "no module 'called_nowhere'" in err and "Sending the task by name" in err
     assert len(embedded.messages()) == 1
     assert call("-A", "called_nowhere:app", "shop.add", "2")[0] == 78
     assert embedded.messages() == []
@@ -126,7 +126,7 @@ def test_embedded_broker_that_no_worker_has_made_is_not_made(state: Path, call: 
 def test_broker_that_does_not_answer(state: Path, call: Call) -> None:
     code, _, err = call("shop.add", "-b", "amqp://me:secret@127.0.0.1:1//", "--broker-publish-timeout", "100ms")
     assert code == 69 and "connection refused: is the broker running, and is the port right?" in err
-    assert "every user sees it" in err and "secret" not in err
+    assert "to every user" in err and "secret" not in err
 
 
 class Terminal(io.StringIO):
@@ -148,7 +148,7 @@ def test_a_wait_for_the_broker_is_told_on_a_terminal(
     assert run(["call", "shop.add", "-b", "amqp://me:secret@127.0.0.1:1//", "--broker-publish-timeout", "400ms"]) == 69
     assert time.monotonic() - began < 1.5
     err = sys.stderr.getvalue()  # type: ignore[attr-defined]
-    notice = "greenworker call: waiting for the broker amqp://me:***@127.0.0.1:1//, for 400ms at most\n"
+    notice = "greenworker call: waiting up to 400ms for the broker amqp://me:***@127.0.0.1:1//\n"
     assert err.count(notice) == told
     assert "secret" not in err
     assert err.splitlines()[-1].startswith("greenworker call: not published: ")
@@ -166,14 +166,14 @@ def test_a_broker_that_answers_at_once_is_no_wait(embedded: Any, monkeypatch: py
 def test_wait_without_a_results_store_is_told_before_anything_is_sent(state: Path, call: Call) -> None:
     began = time.monotonic()
     code, _, err = call("shop.add", "--wait", "-b", "amqp://127.0.0.1:1//", "--broker-publish-timeout", "20s")
-    assert code == 64 and "--wait: there is no results store to read from; set [results] url" in err
+    assert code == 64 and "--wait: no results store is configured; set [results] url" in err
     assert time.monotonic() - began < 5
 
 
 def test_wait_for_a_task_that_leaves_no_result(embedded: Any, call: Call, project: str) -> None:
     embedded.declare("celery")
     code, out, err = call("-A", project, "shop.forget", "--wait")
-    assert (code, out) == (64, "") and "--wait: task shop.forget leaves no result, for ignore_result is on" in err
+    assert (code, out) == (64, "") and "--wait: task shop.forget stores no result because ignore_result is set" in err
     assert embedded.messages() == []
 
 
@@ -186,8 +186,8 @@ def test_wait_for_a_task_that_leaves_no_result(embedded: Any, call: Call, projec
         (["shop.add", "--eta", "tomorrow"], "expected an ISO 8601 date and time, got 'tomorrow'"),
         (["shop.add", "--priority", "-1"], "priority: expected a whole number from 0 to 255, got -1"),
         (["shop.add", "--priority", "256"], "priority: expected a whole number from 0 to 255, got 256"),
-        (["shop.add", "--wait", "--results-url", "none"], "--wait: there is no results store"),
-        ([], "expected TASK, the name of a task, such as shop.tasks.add"),
+        (["shop.add", "--wait", "--results-url", "none"], "--wait: no results store is configured"),
+        ([], "expected a task name, such as shop.tasks.add"),
     ],
 )
 def test_wrong_command_lines(embedded: Any, call: Call, arguments: list[str], words: str) -> None:

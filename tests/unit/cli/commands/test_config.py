@@ -35,7 +35,7 @@ def test_check_config_says_what_counts(tmp_path: Path) -> None:
     done = run(tmp_path, "check-config", "-C", shop_ini(tmp_path), "-P", "solo")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == [
-        "OK: 5 settings given, the others are defaults",
+        "OK: 5 settings given, the rest are defaults",
         "  app      shop.tasks:app",
         "  pool     solo, 7 slots",
         "  broker   amqp://user:***@host// amqp://spare/",
@@ -52,7 +52,7 @@ def test_check_config_names_every_mistake(tmp_path: Path) -> None:
     assert lines[0] == f"{file}:2: unknown key 'concurency' in section [worker]; did you mean 'concurrency'?"
     assert lines[1].startswith(f"{file}:4: bad value <hidden> for [broker] url: expected a URL such as")
     assert lines[2].startswith("command line: bad value 'loud' for [log] level: expected one of DEBUG,")
-    assert lines[3:] == ["3 mistakes"]
+    assert lines[3:] == ["3 errors"]
     assert "hunter2" not in done.stderr
 
 
@@ -60,8 +60,8 @@ def test_check_config_warns_of_a_password_in_the_process_list(tmp_path: Path) ->
     done = run(tmp_path, "check-config", "-b", "amqp://user:hunter2@host//")
     assert done.returncode == 0
     assert done.stderr == (
-        "greenworker check-config: warning: [broker] url was given on the command line, where every user sees it; "
-        "put it in an INI file: the process list shows its password\n"
+        "greenworker check-config: warning: [broker] url was given on the command line, where the process list "
+        "shows its password to every user; put it in an INI file\n"
     )
     assert run(tmp_path, "check-config", "-b", "amqp://host//").stderr == ""
 
@@ -85,8 +85,8 @@ def test_print_config_masks_secrets_in_comments(tmp_path: Path) -> None:
     assert f"# {tmp_path}/shop.ini:6, masked\n#url = amqp://user:***@host//\n#    amqp://spare/\n" in done.stdout
     assert "hunter2" not in done.stdout + done.stderr
     assert done.stderr == (
-        "greenworker print-config: warning: the output reads back as an INI file, "
-        "but masked values are to be filled in: [broker] url\n"
+        "greenworker print-config: warning: fill in the masked values "
+        "before using the output as an INI file: [broker] url\n"
     )
 
 
@@ -97,9 +97,9 @@ def test_a_masked_value_that_is_read_back_is_a_mistake(tmp_path: Path) -> None:
     done = run(tmp_path, "check-config", "-C", "again.ini")
     assert done.returncode == 78
     assert done.stderr.startswith(
-        f"again.ini:{line}: bad value <hidden> for [broker] url: expected a URL with its secret"
+        f"again.ini:{line}: bad value <hidden> for [broker] url: expected a URL with its real secret"
     )
-    assert done.stderr.endswith("\n1 mistake\n")
+    assert done.stderr.endswith("\n1 error\n")
 
 
 def test_print_config_fails_with_every_mistake(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def test_list_has_a_line_for_each(letters: Any, capsys: pytest.CaptureFixture[st
     monkeypatch.setenv("COLUMNS", "80")
     assert run(["dead", "list"]) == 0
     head, _, *lines = capsys.readouterr().out.splitlines()
-    assert head.split() == ["ID", "Task", "Age", "Tries", "Why"]
+    assert head.split() == ["ID", "Task", "Age", "Attempts", "Reason"]
     assert len(lines) == 4 and all(len(line) <= 80 for line in lines)
     assert lines[0].startswith("3f2a9c1e-0001") and "rejected: not mine" in lines[0]
     assert "\x1b" not in lines[2] and r"shop.\x1b[31madd" in lines[2]
@@ -60,7 +60,7 @@ def test_list_has_a_line_for_each(letters: Any, capsys: pytest.CaptureFixture[st
 def test_an_id_that_no_letter_has_is_told(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dead", "retry", "77aa0000", "typo"]) == 1
     out, err = capsys.readouterr()
-    assert (out, err) == ("1 letter sent again\n", "No such dead letter: typo\n")
+    assert (out, err) == ("1 message requeued\n", "No such dead letter: typo\n")
     assert run(["dead", "show", *list(LETTERS)[:2], "--limit", "1"]) == 0, "one is there, beyond the limit"
 
 
@@ -69,7 +69,7 @@ def test_json_has_all_of_it(letters: Any, capsys: pytest.CaptureFixture[str]) ->
     out, err = capsys.readouterr()
     first, second = map(json.loads, out.splitlines())
     assert (first["id"], first["task"], first["kind"], first["tries"]) == ("3f2a9c1e-0001", "shop.add", "rejected", 3)
-    assert second["reason"] == LETTERS["3f2a9c1e-0002"][2] and "more than these 2" in err
+    assert second["reason"] == LETTERS["3f2a9c1e-0002"][2] and "Stopped after 2" in err
     assert run(["dead", "show", "3f2a9c1e-0002", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["args"] == ["one", 2]
 
@@ -97,7 +97,7 @@ def test_choosing(letters: Any, capsys: pytest.CaptureFixture[str], chosen: list
 
 def test_retry_sends_back_what_it_was(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dead", "retry", "--task", "shop.*"]) == 0
-    assert capsys.readouterr().out == "3 letters sent again\n"
+    assert capsys.readouterr().out == "3 messages requeued\n"
     assert (letters.count("celery.dead"), letters.count("celery")) == (1, 3)
     message = letters.messages("celery")[0]
     assert (message.id, message.task, message.args) == ("3f2a9c1e-0001", "shop.add", ["one", 2])
@@ -113,7 +113,7 @@ def test_a_whole_id_means_that_letter_alone(letters: Any, capsys: pytest.Capture
     assert run(["dead", "drop", "3f2a9c1e-0001", "--force"]) == 0
     assert run(["dead", "drop", "3f2a9c1e-0001", "--force"]) == 64, "now it is the beginning of two"
     out, err = capsys.readouterr()
-    assert out == "1 letter deleted\n" and "beginning of 2 IDs" in err
+    assert out == "1 message deleted\n" and "matches 2 IDs" in err
 
 
 def test_reading_ends_at_the_last_letter_that_is_named_whole() -> None:
@@ -153,9 +153,9 @@ def test_drop_without_a_terminal_needs_force(letters: Any, monkeypatch: pytest.M
     [
         ([], "expected one of list, show, retry, drop, got nothing"),
         (["lsit"], "got lsit"),
-        (["drop"], "which letters?"),
-        (["show", "3f2"], "4 letters or more of an ID"),
-        (["show", "3f2a9c1e"], "is the beginning of 2 IDs, such as 3f2a9c1e-0001 and 3f2a9c1e-0002"),
+        (["drop"], "no messages selected"),
+        (["show", "3f2"], "at least 4 characters of an ID"),
+        (["show", "3f2a9c1e"], "is ambiguous: it matches 2 IDs, such as 3f2a9c1e-0001 and 3f2a9c1e-0002"),
     ],
 )
 def test_wrong_command_lines(letters: Any, capsys: pytest.CaptureFixture[str], arguments: list[str], says: str) -> None:

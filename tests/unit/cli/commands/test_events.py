@@ -60,14 +60,14 @@ def test_nodes_come_fall_silent_and_go() -> None:
     clock.advance(2.5)
     view.add(heartbeat("b@host", loadavg=[0.5, 0, 0]))
     text = drawn(view)
-    assert "a@host         3      7      ?   2.5s ago" in text
-    assert "b@host         3      7    0.5   0.0s ago" in text
+    assert "a@host         3           7      ?    2.5s ago" in text
+    assert "b@host         3           7    0.5    0.0s ago" in text
     assert "greenworker control enable_events" in text, "no tasks yet: say what to do"
     view.add({"type": "worker-offline", "hostname": "a@host"})
     trouble.append("connection refused")
     text = drawn(view)
     assert "\na@host" not in text and "worker-offline   a@host" in text
-    assert "No connection, trying again: connection refused" in text
+    assert "Disconnected, retrying: connection refused" in text
 
 
 def test_an_event_with_wrong_fields_is_shown_as_well_as_it_can_be() -> None:

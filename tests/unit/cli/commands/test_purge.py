@@ -73,14 +73,14 @@ def test_without_a_terminal_it_deletes_nothing(
 
 def test_no_queue_left(embedded: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["purge", "-Q", "mail", "-X", "mail", "--force"]) == 78
-    assert "exclude_queues leaves none" in capsys.readouterr().err
+    assert "exclude_queues excludes all" in capsys.readouterr().err
 
 
 def test_a_password_on_the_command_line_is_warned_of(state: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["purge", "--force", "-b", "amqp://me:secret@127.0.0.1:1//"]) == 69
     err = capsys.readouterr().err
     assert err.startswith(
-        "greenworker purge: warning: [broker] url was given on the command line, where every user sees"
+        "greenworker purge: warning: [broker] url was given on the command line, where the process list"
     )
     assert "secret" not in err
 
