@@ -1,1 +1,1 @@
-"""Beat sends periodic tasks when they are due. Of all nodes that run it, one sends at a time."""
+"""Beat sends periodic tasks when they are due. It can run on many nodes, but only one sends at a time."""

@@ -1,17 +1,18 @@
-"""Which periodic tasks this node sends: an app may have several leases, each with a list of the tasks sent under it.
+"""Decides which periodic tasks this node sends. An app can have several leases, each with its own task list.
 
-Nodes whose Apps have one name need not have the same periodic tasks. Two projects may both say ``App("config")``, a
-project may have two INI files, and a new release may add a task while the old one still runs.
+Nodes with the same app name do not always have the same periodic tasks: two projects may both use ``App("config")``,
+one project may have two INI files, and a new release may add a task while the old release is still running.
 
-Rules this file keeps:
+Invariants:
 
-* A task is sent under the first lease that has it in its list. A node takes the first lease that is free, for those of
-  its tasks that no earlier list has. Before it sends anything, it looks at the earlier lists again.
-* A lease whose list has none of a node's tasks is left to others: earlier versions of greenworker know the first lease
-  alone, and send nothing while another node has it.
-* What a new holder does not know stays in the list as left, with its progress, and whoever knows it goes on from there.
+* A task is sent under the first lease that lists it. A node acquires the first free lease for those of its tasks that
+  no earlier lease lists, and rechecks the earlier lists before it sends anything.
+* A node does not acquire a lease that lists none of its tasks. Older greenworker versions only know the first lease,
+  and send nothing while another node holds it.
+* Tasks that a new holder does not know stay in the list as orphans, with their progress, so that a node that knows them
+  can continue from there.
 
-A list is the progress that is stored with the lease (broker/beat.py), so earlier versions write and read it, too.
+A task list is simply the progress stored with the lease (broker/beat.py), so older versions read and write it too.
 """
 
 from __future__ import annotations
@@ -27,36 +28,36 @@ from greenworker.base.records import record
 from greenworker.broker.beat import BeatStore, Progress, Tick
 from greenworker.protocol.display import bounded_repr
 
-MOST_LEASES = 16  # for one name of an app
-# In a list, beside the periodic tasks: what the holder says of them, and what it has left. No name begins like these.
-ABOUT = "\x1fabout"
-LEFT = "\x1fleft "
-LEFT_TIMEOUT = 60  # seconds; a task that nobody has taken up by then was removed, and begins anew if it comes back
-# So often the list of a taken lease is found empty before its holder counts as one that has nothing to send.
-EMPTY_LOOKS = 4
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # in the repr of an object; it differs from process to process
-Marks = Mapping[str, Progress]
+MOST_LEASES = 16  # per app name
+# Keys stored next to the periodic tasks: the holder's metadata, and orphaned tasks. No task name starts like these.
+METADATA_KEY = "\x1fabout"
+ORPHAN_PREFIX = "\x1fleft "
+ORPHAN_TIMEOUT = 60  # seconds; an orphan not adopted by then was removed, and starts afresh if it returns
+# How many times a held lease's list must be found empty before its holder is assumed to have nothing to send.
+MAX_EMPTY_READS = 4
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # a memory address in a repr, which differs between processes
+Metadata = Mapping[str, Progress]
 
 
 @record
 class Kind:
-    """What a node's periodic tasks have in common: the default queue, and the project where that is known.
+    """What all periodic tasks of a node share: the default queue and, if known, the project.
 
-    It is known where projects share the embedded broker (app/project.py).
+    The project is known when several projects share the embedded broker (app/project.py).
     """
 
     queue: str
     project: str = ""
 
     def digest(self, task: PeriodicTask) -> str:
-        """Tells ``task`` from others of its name: two projects may both have a ``cleanup``."""
+        """Return a digest that distinguishes tasks with the same name: two projects may both have a ``cleanup``."""
         return f"{zlib.crc32(f'{task.name} {task.call.task} {self.project}'.encode()):08x}"
 
 
 def _variant(task: PeriodicTask) -> str:
-    """A digest of when and how ``task`` is called.
+    """Return a digest of the task's schedule, arguments and options.
 
-    It does not make it another task: a new release may have changed this, and then only one of the two is to be sent.
+    This is not part of the task's identity: a new release may change them, and then only one version must be sent.
     """
     args, kwargs, options = task.call.merged()
     named = sorted(f"{name}={bounded_repr(value)}" for name, value in (*kwargs.items(), *options.items()))
@@ -65,71 +66,86 @@ def _variant(task: PeriodicTask) -> str:
 
 
 @record
-class Listed:
-    """What is stored with one lease.
+class TaskList:
+    """The task list stored with one lease.
 
-    ``progress``: that of the tasks that its holder sends. ``calls``: digests of what they call; None if an earlier
-    version has written the list. ``queue``: the holder's default queue. ``left``: see the rules above; ``left_at`` is
-    since when, in Unix seconds. ``variants``: that of each task; None as for ``calls``.
+    ``progress``: the progress of the tasks that the holder sends. ``calls``: their digests, or None if an older version
+    wrote the list. ``queue``: the holder's default queue. ``orphans``: see the module docstring. ``orphaned_at``: when
+    they were orphaned, in Unix seconds. ``variants``: each task's variant digest, or None as for ``calls``.
     """
 
     progress: Mapping[str, Progress]
     calls: frozenset[str] | None = None
     queue: str | None = None
-    left: Mapping[str, Progress] = field(default_factory=dict)
-    left_at: int = 0
+    orphans: Mapping[str, Progress] = field(default_factory=dict)
+    orphaned_at: int = 0
     variants: frozenset[str] | None = None
 
     @classmethod
-    def of(cls, store: BeatStore) -> Listed:
-        """The list in ``store``."""
+    def of(cls, store: BeatStore) -> TaskList:
+        """Read the list from ``store``."""
         stored = store.progress()
-        progress = {name: each for name, each in stored.items() if not name.startswith((ABOUT, LEFT))}
-        if ABOUT not in stored:
+        progress = {name: each for name, each in stored.items() if not name.startswith((METADATA_KEY, ORPHAN_PREFIX))}
+        if METADATA_KEY not in stored:
             return cls(progress)
-        about = json.loads(stored[ABOUT].schedule)
-        left = {name.removeprefix(LEFT): each for name, each in stored.items() if name.startswith(LEFT)}
-        variants = frozenset(about["variants"].split()) if "variants" in about else None
-        return cls(progress, frozenset(about["calls"].split()), about["queue"], left, stored[ABOUT].done, variants)
+        holder_info = json.loads(stored[METADATA_KEY].schedule)
+        orphans = {
+            name.removeprefix(ORPHAN_PREFIX): each for name, each in stored.items() if name.startswith(ORPHAN_PREFIX)
+        }
+        variants = frozenset(holder_info["variants"].split()) if "variants" in holder_info else None
+        return cls(
+            progress,
+            frozenset(holder_info["calls"].split()),
+            holder_info["queue"],
+            orphans,
+            stored[METADATA_KEY].done,
+            variants,
+        )
 
     @property
     def is_unused(self) -> bool:
-        """Whether nobody has ever written it."""
+        """Whether the list has never been written."""
         return not self.progress and self.calls is None
 
-    def has(self, task: PeriodicTask, kind: Kind) -> bool:
-        """Whether the task is in it. Earlier versions do not say what a task calls; there its name decides."""
-        return task.name in self.progress and (self.calls is None or kind.digest(task) in self.calls)
+    def has(self, task: PeriodicTask, profile: Kind) -> bool:
+        """Return whether the task is listed. Older versions store no digests, so their lists match by name alone."""
+        return task.name in self.progress and (self.calls is None or profile.digest(task) in self.calls)
 
-    def marks(self, taken: Sequence[PeriodicTask], sent: Sequence[PeriodicTask], kind: Kind, now: int) -> Marks:
-        """What is written beside the progress of the tasks that are ``sent`` under the lease from now on.
+    def metadata(
+        self, taken: Sequence[PeriodicTask], sent: Sequence[PeriodicTask], profile: Kind, now: int
+    ) -> Metadata:
+        """Return the metadata to store next to the progress of the ``sent`` tasks, which this lease now covers.
 
-        All others are left, but for those that the new holder has ``taken``, to send them under whatever lease.
+        All other listed tasks become orphans, except those that the new holder has ``taken`` to send under any lease.
         """
         names = {task.name for task in taken}
-        left = {name: each for name, each in self.progress.items() if name not in names}
-        left_at = now if left else self.left_at
-        if now - self.left_at <= LEFT_TIMEOUT:
-            left = {**{name: each for name, each in self.left.items() if name not in names}, **left}
-        calls, variants = " ".join(map(kind.digest, sent)), " ".join(map(_variant, sent))
-        about = json.dumps({"calls": calls, "queue": kind.queue, "variants": variants})
-        return {ABOUT: Progress(left_at, 0, about), **{f"{LEFT}{name}": each for name, each in left.items()}}
+        orphans = {name: each for name, each in self.progress.items() if name not in names}
+        orphaned_at = now if orphans else self.orphaned_at
+        if now - self.orphaned_at <= ORPHAN_TIMEOUT:
+            orphans = {**{name: each for name, each in self.orphans.items() if name not in names}, **orphans}
+        calls, variants = " ".join(map(profile.digest, sent)), " ".join(map(_variant, sent))
+        holder_info = json.dumps({"calls": calls, "queue": profile.queue, "variants": variants})
+        return {
+            METADATA_KEY: Progress(orphaned_at, 0, holder_info),
+            **{f"{ORPHAN_PREFIX}{name}": each for name, each in orphans.items()},
+        }
 
 
 class Leases:
-    """Used by one thread. All methods except ``close`` raise what those of a BeatStore do.
+    """This node's view of the app's leases. Not thread-safe. All methods but ``close`` can raise BeatStore's errors.
 
-    ``held``: the number of the lease that this node has, or None. ``tasks``: the periodic tasks that it sends.
-    ``unsent``: those that nobody sends, for all leases are taken.
-    ``lost``: whether the last ``lead`` has found that another node has taken this one's lease.
-    ``elsewhere``: those that another node sends to its default queue, ``other_queue``, which is not that of this node.
-    ``otherwise``: those that another node sends with other arguments or options, or at other times.
+    * ``held``: the number of the lease that this node holds, or None.
+    * ``tasks``: the periodic tasks that this node sends.
+    * ``unsent``: tasks that no node sends, because all leases are held.
+    * ``lost``: whether the last ``lead`` found that another node had taken over this node's lease.
+    * ``sent_to_other_queue``: tasks that another node sends to a different default queue, ``other_queue``.
+    * ``sent_differently``: tasks that another node sends with different arguments, options or schedules.
     """
 
     def __init__(
-        self, first: BeatStore, another: Callable[[int], BeatStore], tasks: Sequence[PeriodicTask], kind: Kind
+        self, first: BeatStore, make_store: Callable[[int], BeatStore], tasks: Sequence[PeriodicTask], profile: Kind
     ) -> None:
-        """``first`` is the store of lease 0, ``another`` makes those of later ones. ``tasks``: all of this node."""
+        """``first`` is the store of lease 0 and ``make_store`` creates the others. ``tasks``: all of this node's."""
         self.tasks: Sequence[PeriodicTask] = ()
         self.unsent: Sequence[PeriodicTask] = ()
         self.elsewhere: Sequence[PeriodicTask] = ()
@@ -137,60 +153,60 @@ class Leases:
         self.other_queue = ""
         self.lost = False
         self._stores = [first]
-        self._another = another
+        self._make_store = make_store
         self._all = tasks
-        self._kind = kind
+        self._profile = profile
         self._variants = {task.name: _variant(task) for task in tasks}
         self.held: int | None = None
-        self._marks: Marks = {}  # what is in our list beside the tasks
-        self._given_up: dict[int, Marks] = {}  # lists of ours or of nobody, which ``begin`` empties
-        self._asked: set[int] = set()  # the leases that we have, or wait for
-        self._empty_looks = 0
+        self._metadata: Metadata = {}  # stored in our list next to the tasks
+        self._to_clear: dict[int, Metadata] = {}  # our previous or abandoned lists, which ``begin`` clears
+        self._requested: set[int] = set()  # leases that we hold or are waiting for
+        self._empty_reads = 0
 
     def lead(self) -> bool:
-        """Take or renew a lease if there is something to send for this node; returns whether it has one."""
+        """Acquire or renew a lease if this node has anything to send. Return whether it holds one."""
         self.unsent = self.elsewhere = self.otherwise = ()
         missing, number = self._all, 0
         while missing and number < MOST_LEASES:
-            if self._lead(number, missing):
+            if self._acquire(number, missing):
                 return True
-            missing = self._not_in(number, missing)
+            missing = self._not_covered_by(number, missing)
             number += 1
-        if any(self._lead(each, missing, asks=True) for each in range(MOST_LEASES) if missing):
-            return True  # under a lease with a list of tasks that are long gone
+        if any(self._acquire(each, missing, force=True) for each in range(MOST_LEASES) if missing):
+            return True  # reusing a lease whose listed tasks are long gone
         self.unsent = missing
-        self.lost = self.held is not None and self.held < number  # else its tasks are in an earlier list by now
+        self.lost = self.held is not None and self.held < number  # otherwise an earlier lease now lists its tasks
         self.held, self.tasks = None, ()
-        self._leave(range(number, len(self._stores)))
+        self._release(range(number, len(self._stores)))
         return False
 
-    def _lead(self, number: int, missing: Sequence[PeriodicTask], *, asks: bool = False) -> bool:
+    def _acquire(self, number: int, missing: Sequence[PeriodicTask], *, force: bool = False) -> bool:
         store = self._store(number)
-        if not asks and number not in self._asked and not self._concerns_us(Listed.of(store)):
+        if not force and number not in self._requested and not self._is_relevant(TaskList.of(store)):
             return False
-        self._asked.add(number)
+        self._requested.add(number)
         if not store.lead():
             return False
         self.held, self.tasks = number, missing
         return True
 
-    def _concerns_us(self, listed: Listed) -> bool:
+    def _is_relevant(self, listed: TaskList) -> bool:
         return not listed.progress or self._has_any(listed, self._all)
 
-    def _has_any(self, listed: Listed, tasks: Sequence[PeriodicTask]) -> bool:
-        return any(listed.has(task, self._kind) for task in tasks)
+    def _has_any(self, listed: TaskList, tasks: Sequence[PeriodicTask]) -> bool:
+        return any(listed.has(task, self._profile) for task in tasks)
 
-    def _not_in(self, number: int, missing: Sequence[PeriodicTask]) -> Sequence[PeriodicTask]:
-        """Those of ``missing`` that are not sent under this lease, which another node has."""
-        listed = Listed.of(self._store(number))
-        if not listed.progress and self._empty_looks < EMPTY_LOOKS:
-            self._empty_looks += 1  # its holder has only just taken it, and is about to write the list
+    def _not_covered_by(self, number: int, missing: Sequence[PeriodicTask]) -> Sequence[PeriodicTask]:
+        """Return the tasks in ``missing`` that are not sent under this lease, which another node holds."""
+        listed = TaskList.of(self._store(number))
+        if not listed.progress and self._empty_reads < MAX_EMPTY_READS:
+            self._empty_reads += 1  # the holder has just acquired it and is about to write the list
             return ()
-        self._empty_looks = 0
-        if not self._concerns_us(listed):
-            self._leave([number])
-        found = {task.name for task in missing if listed.has(task, self._kind)}
-        if found and listed.queue not in {None, self._kind.queue}:
+        self._empty_reads = 0
+        if not self._is_relevant(listed):
+            self._release([number])
+        found = {task.name for task in missing if listed.has(task, self._profile)}
+        if found and listed.queue not in {None, self._profile.queue}:
             self.elsewhere = [task for task in missing if task.name in found]
             self.other_queue = str(listed.queue)
         if listed.variants is not None:
@@ -199,42 +215,44 @@ class Leases:
         return [task for task in missing if task.name not in found]
 
     def take_up(self, now: int) -> tuple[dict[str, Progress], bool]:
-        """The progress of ``tasks``, by name, and whether it is final.
+        """Return the progress of ``tasks`` by name, and whether it is final.
 
-        It is not if another node has sent some of them until now: that one sees our list before it sends anything more.
-        So ``begin``, wait for a while, and take up again.
+        It is not final if another node has been sending some of them. That node will see our list before it sends
+        again, so call ``begin``, wait a while, and load the progress again.
         """
         assert self.held is not None
         found: dict[str, Progress] = {}
         final = True
-        self._given_up = {}
+        self._to_clear = {}
         for number in range(MOST_LEASES):
             store = self._store(number)
-            listed = Listed.of(store)
+            listed = TaskList.of(store)
             if number > self.held and listed.is_unused:
                 break
             for task in self.tasks:
-                known = listed.progress.get(task.name) if number == self.held or listed.has(task, self._kind) else None
-                known = known or (listed.left.get(task.name) if now - listed.left_at <= LEFT_TIMEOUT else None)
+                known = (
+                    listed.progress.get(task.name) if number == self.held or listed.has(task, self._profile) else None
+                )
+                known = known or (listed.orphans.get(task.name) if now - listed.orphaned_at <= ORPHAN_TIMEOUT else None)
                 if known is not None and (task.name not in found or found[task.name].done < known.done):
                     found[task.name] = known
             if number == self.held:
-                self._marks = listed.marks(self.tasks, self.tasks, self._kind, now)
+                self._metadata = listed.metadata(self.tasks, self.tasks, self._profile, now)
             elif number > self.held and self._has_any(listed, self.tasks):
                 if store.lead():
-                    self._given_up[number] = listed.marks(self.tasks, (), self._kind, now)
+                    self._to_clear[number] = listed.metadata(self.tasks, (), self._profile, now)
                 else:
                     final = False
         return found, final
 
     def begin(self, progress: Mapping[str, Progress]) -> bool:
-        """Write our list. Returns False, without doing so, if the lease is lost."""
-        if not self._store(self.held or 0).begin({**progress, **self._marks}):
+        """Write our task list. Return False without writing if the lease was lost."""
+        if not self._store(self.held or 0).begin({**progress, **self._metadata}):
             return False
-        for number, marks in self._given_up.items():
-            self._store(number).begin(marks)
-        self._given_up = {}
-        self._leave(range((self.held or 0) + 1, len(self._stores)))
+        for number, metadata in self._to_clear.items():
+            self._store(number).begin(metadata)
+        self._to_clear = {}
+        self._release(range((self.held or 0) + 1, len(self._stores)))
         return True
 
     def send(self, ticks: Sequence[Tick]) -> bool:
@@ -242,28 +260,28 @@ class Leases:
         return self._store(self.held or 0).send(ticks)
 
     def progress(self) -> dict[str, Progress]:
-        """The progress of each periodic task of this node, whoever sends it."""
+        """Return the progress of each of this node's periodic tasks, whichever node sends it."""
         found: dict[str, Progress] = {}
         for number in range(MOST_LEASES):
-            listed = Listed.of(self._store(number))
+            listed = TaskList.of(self._store(number))
             if listed.is_unused:
                 break
             for task in self._all:
-                if listed.has(task, self._kind):
+                if listed.has(task, self._profile):
                     found.setdefault(task.name, listed.progress[task.name])
         return found
 
     def close(self) -> None:
-        """Give up the lease, so that another node can take it at once. Harmless twice, never raises."""
+        """Release the lease so that another node can acquire it immediately. Idempotent; never raises."""
         self.held, self.tasks = None, ()
-        self._leave(range(len(self._stores)))
+        self._release(range(len(self._stores)))
 
-    def _leave(self, numbers: Iterable[int]) -> None:
+    def _release(self, numbers: Iterable[int]) -> None:
         for number in numbers:
-            self._asked.discard(number)
+            self._requested.discard(number)
             self._stores[number].close()
 
     def _store(self, number: int) -> BeatStore:
         while len(self._stores) <= number:
-            self._stores.append(self._another(len(self._stores)))
+            self._stores.append(self._make_store(len(self._stores)))
         return self._stores[number]

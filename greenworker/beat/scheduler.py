@@ -1,4 +1,4 @@
-"""The scheduler: a thread that sends periodic tasks while it holds the lease, and otherwise waits for the lease."""
+"""The beat scheduler: a thread that sends periodic tasks while it holds a lease, and otherwise stands by."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from greenworker.limits.store import LimitStore
 logger = logging.getLogger(__name__)
 
 THREAD_NAME = "greenworker-beat"
-TAKEOVER_LEASES = 3  # after so many lease timeouts another node has taken over, even on a busy machine
-BATCH = 100  # periodic tasks that are sent together; if many are due, a tenth of them
-MOST_BATCHES = 10  # since with each, RabbitMQ gets the progress of all periodic tasks
-MOST_NAMED = 20  # periodic tasks in one line of the log
+TAKEOVER_LEASES = 3  # lease timeouts within which another node takes over, even on a busy machine
+BATCH_SIZE = 100  # periodic tasks per batch; batches grow if there would be more than MAX_BATCHES
+MOST_BATCHES = 10  # because on RabbitMQ each batch also carries the progress of all periodic tasks
+MAX_LOGGED_NAMES = 20  # periodic tasks named in one log line
 STOP_TIMEOUT = 5.0
 
 
 def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
-    """Where one of beat's leases and its progress are kept for ``app``: see beat/leases.
+    """Return the store for one of the app's beat leases and its progress (see beat/leases).
 
-    Raises BrokerError for a broker that beat cannot use.
+    Raises BrokerError if the broker does not support beat.
     """
     settings = app.settings
     publishing = PublisherOptions(
@@ -46,22 +46,22 @@ def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
         synchronous=settings.broker.synchronous,
         file_group=settings.broker.file_group,
     )
-    name = f"{app.name}#{lease + 1}" if lease else app.name  # the first one as earlier versions name it
+    name = f"{app.name}#{lease + 1}" if lease else app.name  # lease 0 keeps the name that older versions use
     options = BeatOptions(name, settings.beat.lease_timeout, create)
     return driver_for(settings).beat_store(publishing, options)
 
 
 def leases(app: App, first: BeatStore, tasks: Sequence[PeriodicTask], *, create: bool = False) -> Leases:
-    """The leases under which ``tasks`` are sent. ``first`` is the first one's store."""
-    node = Kind(app.settings.task.default_queue, "" if app.project is None else app.project.name)
-    return Leases(first, lambda lease: beat_store(app, create=create, lease=lease), tasks, node)
+    """Return the leases under which ``tasks`` are sent. ``first`` is the store of lease 0."""
+    profile = Kind(app.settings.task.default_queue, "" if app.project is None else app.project.name)
+    return Leases(first, lambda lease: beat_store(app, create=create, lease=lease), tasks, profile)
 
 
 class Scheduler:
-    """Sends the periodic tasks of an app, unless other nodes do.
+    """Sends an app's periodic tasks unless other nodes do.
 
-    ``leads``: whether this node sends any (None: not known). It is written by the scheduler's thread, and anybody may
-    read it. Everything else belongs to the thread.
+    ``leads`` is whether this node sends any, or None if unknown. The scheduler's thread writes it and any thread may
+    read it. All other state belongs to the scheduler's thread.
     """
 
     def __init__(self, app: App, store: BeatStore, clock: Clock) -> None:
@@ -69,38 +69,40 @@ class Scheduler:
         self._app = app
         self._clock = clock
         beat = app.settings.beat
-        self._interval = beat.lease_timeout / 3  # between two times that the lease is renewed, or asked for
+        self._interval = beat.lease_timeout / 3  # between attempts to renew or acquire the lease
         self.tasks, self._problems = periodic_tasks(app, clock.utcnow())
         self._leases = leases(app, store, self.tasks, create=True)
         self._timetable = Timetable(self.tasks, beat.timezone, timedelta(seconds=beat.lease_timeout * TAKEOVER_LEASES))
-        self._progress: dict[str, Progress] = {}  # the same as in the store; empty while other nodes lead
-        self._final = True  # see Leases.take_up
-        self._sends: tuple[int | None, list[str]] = (None, [])  # under which lease, and which tasks
-        self._taken_up = False  # and the list is not written yet
-        self._role = self._missing = ""  # as logged last
-        self._trouble: dict[str, str] = {}  # logged problems by periodic task; those of the broker under ""
+        self._progress: dict[str, Progress] = {}  # mirrors the store; empty while other nodes lead
+        self._final = True  # see Leases.load_progress
+        self._assignment: tuple[int | None, list[str]] = (None, [])  # the lease number and the tasks sent under it
+        self._list_pending = False  # progress was loaded, but our task list is not written yet
+        self._role = self._missing = ""  # as last logged
+        self._errors: dict[str, str] = {}  # last error logged per periodic task; broker errors are under ""
         self._thread = LoopThread(THREAD_NAME, self._run)
 
     def start(self) -> None:
-        """Begin. Does not wait for the lease."""
+        """Start the thread without waiting for the lease."""
         for problem in self._problems:
             logger.error("%s", problem)
         if not self.tasks:
             logger.warning(
-                "Beat has nothing to send: %s has no periodic tasks. Give it some with [beat NAME] in the INI file, or "
-                "in its code",
+                "Beat has nothing to send: %s has no periodic tasks. Define them with [beat NAME] in the INI file or "
+                "in code",
                 self._app.name,
             )
         self._thread.start()
 
     def close(self) -> None:
-        """Send nothing more, and let another node take over. Does not wait."""
+        """Stop sending and let another node take over. Does not block."""
         self._thread.stop(0.0)
 
     def stop(self) -> None:
-        """As ``close``, and wait for the end. Harmless twice."""
+        """Like ``close``, but wait for the thread to exit. Idempotent."""
         if not self._thread.stop(STOP_TIMEOUT):
-            logger.warning("Beat waits for the broker, and has not ended after %g s; going on", STOP_TIMEOUT)
+            logger.warning(
+                "Beat is waiting for the broker and did not stop within %g s; continuing without it", STOP_TIMEOUT
+            )
 
     def _run(self) -> None:
         while not self._thread.stopping:
@@ -108,11 +110,11 @@ class Scheduler:
                 delay = self._turn()
                 self._recovered("")
             except (BrokerError, StateFolderError) as exc:
-                self._tell("", f"Beat cannot send periodic tasks now, and keeps trying: {exc}")
+                self._log_error("", f"Beat cannot send periodic tasks and will keep retrying: {exc}")
                 self._step_down()
                 delay = self._interval
-            except Exception:  # a fault in one turn, ours or the project's, must not end the schedule for good
-                logger.exception("Beat failed, and goes on")
+            except Exception:  # an error in one iteration, ours or the user's, must not stop the schedule
+                logger.exception("Unexpected error in beat; continuing")
                 self._step_down()
                 delay = self._interval
             self._thread.pause(delay)
@@ -123,17 +125,17 @@ class Scheduler:
         self._leases.close()
 
     def _turn(self) -> float:
-        """Do what is due; returns the seconds until there is something to do again."""
-        pacer = Pacer()  # this may be a green thread, and there may be thousands of periodic tasks
+        """Send everything that is due and return the seconds until the next iteration."""
+        pacer = Pacer()  # this may be a green thread with thousands of periodic tasks
         if not self._lead():
             return self._interval
         pacer.step()
         now = self._clock.utcnow()
-        begun = self._timetable.begin(self._progress, now)
-        if begun != self._progress or self._taken_up:
-            if not self._leases.begin(begun):
+        progress = self._timetable.begin(self._progress, now)
+        if progress != self._progress or self._list_pending:
+            if not self._leases.begin(progress):
                 return 0.0
-            self._progress, self._taken_up = begun, False
+            self._progress, self._list_pending = progress, False
         if not self._final:
             return self._interval
         due: list[Tick] = []
@@ -141,91 +143,91 @@ class Scheduler:
             due.append(self._tick(each))
             pacer.step()
         for ticks in self._batches(due):
-            if self._thread.stopping or not self._send(self._without_doubles(ticks)):
+            if self._thread.stopping or not self._send(self._without_duplicates(ticks)):
                 return 0.0
         return self._until_next()
 
     def _batches(self, ticks: Sequence[Tick]) -> Iterator[Sequence[Tick]]:
-        """Split ``ticks`` into batches. Those that failed last time go alone, so as not to fail the others.
+        """Split ``ticks`` into batches. Tasks that failed last time are sent alone, so they cannot fail the others.
 
-        Unique tasks come after the others, for it may take a second to find out whether an equal one runs.
+        Unique tasks come last, because checking for a running duplicate can take a second.
         """
-        well = sorted(
-            (tick for tick in ticks if tick.name not in self._trouble), key=lambda tick: bool(_unique([tick]))
+        healthy = sorted(
+            (tick for tick in ticks if tick.name not in self._errors), key=lambda tick: bool(_unique([tick]))
         )
-        size = max(BATCH, math.ceil(len(well) / MOST_BATCHES))
-        yield from (well[start : start + size] for start in range(0, len(well), size))
-        yield from ([tick] for tick in ticks if tick.name in self._trouble)
+        size = max(BATCH_SIZE, math.ceil(len(healthy) / MOST_BATCHES))
+        yield from (healthy[start : start + size] for start in range(0, len(healthy), size))
+        yield from ([tick] for tick in ticks if tick.name in self._errors)
 
     def _lead(self) -> bool:
-        if not self.tasks:  # to hold a lease would only keep others from it
-            self._tell_role(True)
+        if not self.tasks:  # holding a lease would only block other nodes
+            self._log_role(True)
             return False
         leads = self._leases.lead()
-        sends = self._leases.held, _names(self._leases.tasks)
-        if leads and not (self.leads and self._final and sends == self._sends):
-            self._sends = sends
-            self._take_up()
-        self._tell_role(leads)
+        assignment = self._leases.held, _names(self._leases.tasks)
+        if leads and not (self.leads and self._final and assignment == self._assignment):
+            self._assignment = assignment
+            self._load_progress()
+        self._log_role(leads)
         if not leads:
             self._progress = {}
         return leads
 
-    def _tell_role(self, leads: bool) -> None:
-        """Log who sends the periodic tasks, where that has changed."""
+    def _log_role(self, leads: bool) -> None:
+        """Log which node sends the periodic tasks, if that has changed."""
         name, tasks = self._app.name, self._timetable.tasks
         if leads and len(tasks) == len(self.tasks):
-            role = f"this node sends the periodic tasks of {name}, {len(tasks)}"
+            role = f"this node sends the periodic tasks of {name} ({len(tasks)} in total)"
         elif leads:
-            role = f"this node sends the periodic tasks of {name} that no other node has: {_listed(tasks)}"
+            role = f"this node sends the periodic tasks of {name} that no other node has: {_format_names(tasks)}"
         else:
             role = f"another node sends the periodic tasks of {name}; this one stands by"
         if self.leads and not leads and self._leases.lost:
-            logger.warning("Beat: another node has taken over, for this one stood still for longer than its lease")
+            logger.warning("Beat: another node has taken over, because this one stalled for longer than its lease")
         elif role != self._role or self.leads is None:
             logger.info("Beat: %s", role)
         self.leads, self._role = leads, role
-        self._tell_missing()
+        self._log_missing()
 
-    def _tell_missing(self) -> None:
-        """Log which periodic tasks nobody sends, where that has changed."""
+    def _log_missing(self) -> None:
+        """Warn about periodic tasks that no node sends as configured here, if that has changed."""
         name, unsent, elsewhere = self._app.name, self._leases.unsent, self._leases.elsewhere
         missing = ""
         if unsent:
             missing = (
-                f"nobody sends these periodic tasks of {name}: {_listed(unsent)}. Nodes of {MOST_LEASES} kinds, with "
-                "other periodic tasks each, use this name for their App; give each project a name of its own"
+                f"no node sends these periodic tasks of {name}: {_format_names(unsent)}. This app name is already used "
+                f"with {MOST_LEASES} different sets of periodic tasks; give each project its own app name"
             )
         elif elsewhere:
             missing = (
-                f"another node sends these periodic tasks of {name} to queue {self._leases.other_queue}, and nobody to "
-                f"{self._app.settings.task.default_queue}, which is the default here: {_listed(elsewhere)}. If that "
-                "node is of another project, give each project's App a name of its own"
+                f"another node sends these periodic tasks of {name} to queue {self._leases.other_queue} instead of "
+                f"{self._app.settings.task.default_queue}, this node's default queue: {_format_names(elsewhere)}. If "
+                "that node belongs to another project, give each project its own app name"
             )
         elif self._leases.otherwise:
             missing = (
-                f"another node sends these periodic tasks of {name} with other arguments or options, or at other "
-                f"times, and nobody as they are here: {_listed(self._leases.otherwise)}. Unless one of the two nodes "
-                "is about to be replaced, give the tasks, or each project's App, names of their own"
+                f"another node sends these periodic tasks of {name} with different arguments, options or schedules, "
+                f"so this node's versions are not sent: {_format_names(self._leases.otherwise)}. Unless one of the "
+                "two nodes is about to be replaced, rename the tasks or give each project its own app name"
             )
         if missing and missing != self._missing:
             logger.warning("Beat: %s", missing)
         self._missing = missing
 
-    def _take_up(self) -> None:
-        """Take the progress from the store, or from memory if the broker has lost some of it in a restart."""
+    def _load_progress(self) -> None:
+        """Load the progress from the store. Prefer newer progress in memory, which a broker restart may have lost."""
         self._timetable.tasks = self._leases.tasks
         found, self._final = self._leases.take_up(int(self._clock.utcnow().timestamp()))
         later = {
             name: ours for name, ours in self._progress.items() if name not in found or found[name].done < ours.done
         }
         self._progress = {**found, **later}
-        self._taken_up = True
+        self._list_pending = True
 
     def _until_next(self) -> float:
-        """Seconds until the next task is due, but at most until the lease has to be renewed."""
-        well = [task for task in self._timetable.tasks if task.name not in self._trouble]
-        times = [self._timetable.next_time(task, self._progress[task.name]) for task in well]
+        """Return the seconds until the next task is due or the lease must be renewed, whichever is sooner."""
+        healthy = [task for task in self._timetable.tasks if task.name not in self._errors]
+        times = [self._timetable.next_time(task, self._progress[task.name]) for task in healthy]
         next_at = min((each for each in times if each is not None), default=None)
         if next_at is None:
             return self._interval
@@ -238,39 +240,41 @@ class Scheduler:
             messages = [message for at in due.times for message in due.task.messages(self._app, at)]
             sent = [message if claim_in(message.envelope) else signal_before(message, keys) for message in messages]
             return Tick(name, due.progress, sent)
-        except Exception:  # a router or a serializer of the project may have failed; the other tasks go on
-            logger.exception("Periodic task %s cannot be sent; it is tried again when it is due again", name)
+        except Exception:  # a user's router or serializer may fail; the other tasks must continue
+            logger.exception("Periodic task %s cannot be sent; skipping it until its next due time", name)
             return Tick(name, replace(due.progress, sent=self._progress[name].sent))
 
-    def _without_doubles(self, ticks: Sequence[Tick]) -> Sequence[Tick]:
-        """``ticks`` without the calls of unique tasks of which an equal one waits or runs.
+    def _without_duplicates(self, ticks: Sequence[Tick]) -> Sequence[Tick]:
+        """Return ``ticks`` without the calls to unique tasks that have a queued or running duplicate.
 
-        The others take their locks now. If they cannot be sent, whoever sends them later has the same ids, and so the
-        same locks.
+        The remaining unique calls acquire their locks here. If sending then fails, the node that sends them later uses
+        the same task ids and therefore owns the same locks.
         """
         unique = _unique(ticks)
         if not unique:
             return ticks
-        doubles: dict[str, str] = {}
+        duplicates: dict[str, str] = {}
         try:
-            publish_locked(cast(HasStores, _LocksAlone(self._app)), unique, doubles)
-        except AppError as exc:  # there is no place for locks
-            self._tell("locks", f"Beat: unique periodic tasks may overlap themselves: {exc}")
+            publish_locked(cast(HasStores, _LockOnlyApp(self._app)), unique, duplicates)
+        except AppError as exc:  # no lock store is available
+            self._log_error("locks", f"Beat: unique periodic tasks may run concurrently with themselves: {exc}")
         except GreenworkerError as exc:
             names = {tick.name for tick in ticks if _unique([tick])}
             for name in names:
-                self._tell(name, f"Periodic task {name} is unique, and is sent when its lock can be had: {exc}")
+                self._log_error(
+                    name, f"Periodic task {name} is unique and will be sent once its lock can be acquired: {exc}"
+                )
             return [tick for tick in ticks if tick.name not in names]
-        return [self._signalled(tick, doubles) if _unique([tick]) else tick for tick in ticks]
+        return [self._signal_before_publish(tick, duplicates) if _unique([tick]) else tick for tick in ticks]
 
-    def _signalled(self, tick: Tick, doubles: Collection[str]) -> Tick:
+    def _signal_before_publish(self, tick: Tick, duplicates: Collection[str]) -> Tick:
         keys = self._app.settings.security.keys
-        messages = [signal_before(message, keys) for message in tick.messages if id_of(message) not in doubles]
+        messages = [signal_before(message, keys) for message in tick.messages if id_of(message) not in duplicates]
         sent = tick.progress.sent if messages else self._progress[tick.name].sent
         return Tick(tick.name, replace(tick.progress, sent=sent), messages)
 
     def _send(self, ticks: Sequence[Tick]) -> bool:
-        """Send what is due of several periodic tasks. Returns False if the lease is lost."""
+        """Send a batch of due periodic tasks. Return False if the lease was lost."""
         try:
             if not self._leases.send(ticks):
                 return False
@@ -280,20 +284,20 @@ class Scheduler:
             names = {tick.name for tick in refused}
             for tick in ticks:
                 if tick.name not in names:
-                    self._sent(tick)
-            if len(refused) > 1:  # perhaps only one of them is faulty
+                    self._mark_sent(tick)
+            if len(refused) > 1:  # bisect, since only one of them may be bad
                 half = len(refused) // 2
                 return self._send(refused[:half]) and self._send(refused[half:])
             for tick in refused:
                 for message in tick.messages:
                     free_lock(self._app, message.envelope)
-                self._tell(tick.name, f"Periodic task {tick.name} cannot be published, and is tried again: {exc}")
-            return self._leases.lead()  # raises if the broker is at fault, and not the message
+                self._log_error(tick.name, f"Periodic task {tick.name} cannot be published and will be retried: {exc}")
+            return self._leases.lead()  # raises if the broker is at fault rather than the message
         for tick in ticks:
-            self._sent(tick)
+            self._mark_sent(tick)
         return True
 
-    def _sent(self, tick: Tick) -> None:
+    def _mark_sent(self, tick: Tick) -> None:
         self._recovered(tick.name)
         self._progress[tick.name] = tick.progress
         for message in tick.messages:
@@ -301,18 +305,18 @@ class Scheduler:
             task_id = message.envelope.properties["correlation_id"]
             logger.info("Beat: sent %s", task_id if task_id.startswith(tick.name) else f"{tick.name}, task {task_id}")
 
-    def _tell(self, about: str, text: str) -> None:
-        if self._trouble.get(about) != text:
+    def _log_error(self, key: str, text: str) -> None:
+        if self._errors.get(key) != text:
             logger.error("%s", text)
-        self._trouble[about] = text
+        self._errors[key] = text
 
-    def _recovered(self, about: str) -> None:
-        if self._trouble.pop(about, None) is not None:
-            logger.warning("Beat: %s again", f"periodic task {about} is sent" if about else "the broker answers")
+    def _recovered(self, key: str) -> None:
+        if self._errors.pop(key, None) is not None:
+            logger.warning("Beat: %s again", f"periodic task {key} is being sent" if key else "the broker is reachable")
 
 
-class _LocksAlone:
-    """Stands for an App where the locks of its messages are taken, and they are sent by others."""
+class _LockOnlyApp:
+    """A stand-in for an App that acquires the messages' unique locks but does not publish them."""
 
     def __init__(self, app: App) -> None:
         self.publisher = self
@@ -321,15 +325,15 @@ class _LocksAlone:
 
     @property
     def limits(self) -> LimitStore:
-        """Keeps the locks."""
+        """The store that holds the locks."""
         return self._app.limits
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
-        """Does nothing."""
+        """Do nothing: the lease's store sends the messages."""
 
 
 def _unique(ticks: Sequence[Tick]) -> list[Outgoing]:
-    """The calls of unique tasks in ``ticks``."""
+    """Return the messages in ``ticks`` that call unique tasks."""
     return [message for tick in ticks for message in tick.messages if claim_in(message.envelope) is not None]
 
 
@@ -337,6 +341,6 @@ def _names(tasks: Sequence[PeriodicTask]) -> list[str]:
     return [task.name for task in tasks]
 
 
-def _listed(tasks: Sequence[PeriodicTask]) -> str:
-    more = f" and {len(tasks) - MOST_NAMED} more" if len(tasks) > MOST_NAMED else ""
-    return f"{', '.join(_names(tasks[:MOST_NAMED]))}{more}"
+def _format_names(tasks: Sequence[PeriodicTask]) -> str:
+    more = f" and {len(tasks) - MAX_LOGGED_NAMES} more" if len(tasks) > MAX_LOGGED_NAMES else ""
+    return f"{', '.join(_names(tasks[:MAX_LOGGED_NAMES]))}{more}"

@@ -1,11 +1,12 @@
-"""Collects the periodic tasks of an App, from INI files and its code, and works out which are due from their progress
-and the time. It has no clock and uses no broker.
+"""Collects an app's periodic tasks from INI files and code, and computes which are due.
 
-Rules this file keeps:
+This is pure logic: it uses neither a clock nor a broker.
 
-* Each due time is handled once, in order, whichever node works it out.
-* After a short pause, such as when another node takes over, everything that was due in it is sent. After a longer pause
-  only the last due time is sent: nobody wants sixty tasks at once that should have run every minute.
+Invariants:
+
+* Each due time is handled once and in order, whichever node computes it.
+* After a short gap, such as a failover to another node, every missed run is sent. After a longer gap only the last one
+  is, so that an hour of downtime does not send sixty runs of a once-a-minute task.
 """
 
 from __future__ import annotations
@@ -25,24 +26,24 @@ from greenworker.schedules import Unusable, latest, time_zone
 
 logger = logging.getLogger(__name__)
 
-MISSPELT = 0.8  # so similar (difflib's ratio) is a name to that of a task that was meant; else another app may have it
-CLOCK_TOLERANCE = timedelta(minutes=1)  # by which the clocks of two nodes may differ
+TYPO_SIMILARITY = 0.8  # difflib ratio above which a task name is a likely typo; otherwise another app may define it
+CLOCK_TOLERANCE = timedelta(minutes=1)  # allowed clock skew between nodes
 
 
 def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[str]]:
-    """The periodic tasks of ``app``, and a sentence for each problem with them.
+    """Return the periodic tasks of ``app`` and a message for each problem found.
 
-    If two tasks have the same name, the one in the INI file is sent, or the first one if both are in code.
+    If two tasks have the same name, the INI file wins over code, and otherwise the first definition wins.
     """
     zone = time_zone(app.settings.beat.timezone)
     found: dict[str, PeriodicTask] = {}
     problems = []
-    for task in (*_of_settings(app), *app.periodic_tasks):
+    for task in (*_from_settings(app), *app.periodic_tasks):
         first = found.setdefault(task.name, task)
         if first != task:  # they are equal if a module was imported twice
             problems.append(
-                f"Two periodic tasks are named {task.name!r}: that of {first.place} is sent, that of {task.place} is "
-                "not; give one of them another name"
+                f"Two periodic tasks are named {task.name!r}: the one at {first.place} is sent, the one at "
+                f"{task.place} is not; rename one of them"
             )
     for task in list(found.values()):
         if isinstance(task.schedule, Unusable):
@@ -51,41 +52,43 @@ def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[st
             continue
         if task.schedule.after(now, zone) is None:
             problems.append(
-                f"Periodic task {task.name!r} ({task.place}) will never be due: there is no day that {task.schedule} "
-                "matches; mend its schedule"
+                f"Periodic task {task.name!r} ({task.place}) will never be due: no day matches {task.schedule}; fix "
+                "its schedule"
             )
         called = task.call.task
-        meant = [] if called in app.tasks else difflib.get_close_matches(called, app.tasks, n=1, cutoff=MISSPELT)
-        if meant:
+        suggestions = (
+            [] if called in app.tasks else difflib.get_close_matches(called, app.tasks, n=1, cutoff=TYPO_SIMILARITY)
+        )
+        if suggestions:
             problems.append(
                 f"Periodic task {task.name!r} ({task.place}) calls {called!r}, which {app.name} does not have; did you "
-                f"mean {meant[0]!r}?"
+                f"mean {suggestions[0]!r}?"
             )
     return list(found.values()), problems
 
 
-def _of_settings(app: App) -> Iterator[PeriodicTask]:
-    for name, given in app.periodic_settings.items():
-        if given.task is None or given.schedule is None:  # both are empty, which switches the task off
+def _from_settings(app: App) -> Iterator[PeriodicTask]:
+    for name, section in app.periodic_settings.items():
+        if section.task is None or section.schedule is None:  # setting both to empty disables the task
             continue
-        options = {"queue": given.queue, "priority": given.priority, "expires": given.expires}
+        options = {"queue": section.queue, "priority": section.priority, "expires": section.expires}
         call = Signature(
-            given.task,
-            given.args,
-            given.kwargs,
+            section.task,
+            section.args,
+            section.kwargs,
             {option: value for option, value in options.items() if value is not None},
             app=app,
         )
-        place = str(app.settings.origin(f"beat {name}", "schedule"))
-        yield PeriodicTask(name, call, given.schedule, place, given.catch_up_limit)
+        location = str(app.settings.origin(f"beat {name}", "schedule"))
+        yield PeriodicTask(name, call, section.schedule, location, section.catch_up_limit)
 
 
 @record
 class Due:
-    """What is to be sent of a periodic task now.
+    """The runs of a periodic task that are due now.
 
-    ``times``: the due times to send it for, the oldest first; empty if it is too late for all of them. ``progress`` is
-    that of the task after this.
+    ``times``: the due times to send, oldest first; empty if all are too late. ``progress``: the task's progress
+    afterwards.
     """
 
     task: PeriodicTask
@@ -94,43 +97,43 @@ class Due:
 
 
 class Timetable:
-    """Used by one thread. ``tasks`` are the periodic tasks that it is about, and may be replaced."""
+    """Computes the due times of ``tasks``, which may be reassigned. Not thread-safe."""
 
     def __init__(self, tasks: Sequence[PeriodicTask], zone: str, takeover: timedelta) -> None:
-        """``takeover`` is the longest pause after which everything that was due in it is sent."""
+        """``takeover`` is the longest gap after which all missed runs are still sent."""
         self.tasks = tasks
         self._zone_name = zone
         self._zone = time_zone(zone)
         self._takeover = takeover
-        self._next: dict[str, tuple[Progress, datetime | None]] = {}  # cache: the next due time after a progress
-        self._failed: set[str] = set()  # the tasks whose schedule could not tell the next due time
+        self._next: dict[str, tuple[Progress, datetime | None]] = {}  # cache: progress and its next due time
+        self._failed: set[str] = set()  # tasks whose schedule raised when asked for the next due time
 
     def begin(self, progress: Mapping[str, Progress], now: datetime) -> dict[str, Progress]:
-        """``progress``, for the tasks that exist. A task that is new or has a new schedule begins now.
+        """Return ``progress`` for the current tasks. A task that is new or has a new schedule starts from now.
 
-        So does a task whose last due time lies in the future, because the clock was set back: to wait for that time
-        could take years.
+        So does a task whose last due time is in the future because the clock was set back: waiting for it could take
+        years.
         """
         return {task.name: self._begin(task, progress.get(task.name), now) for task in self.tasks}
 
     def _begin(self, task: PeriodicTask, known: Progress | None, now: datetime) -> Progress:
         schedule = f"{task.schedule} {self._zone_name}"
-        begun = Progress(int(now.timestamp()), known.sent if known is not None else 0, schedule)
+        fresh = Progress(int(now.timestamp()), known.sent if known is not None else 0, schedule)
         if known is None or known.schedule != schedule:
-            return begun
-        ahead = _moment(known.done) - now
+            return fresh
+        ahead = _from_timestamp(known.done) - now
         if ahead <= CLOCK_TOLERANCE:
             return known
         logger.warning(
-            "Periodic task %s: its last time, %s, is %s ahead of the clock. Was that set back? It goes on from now.",
+            "Periodic task %s: its last run, %s, is %s in the future. Was the clock set back? Continuing from now.",
             task.name,
-            _moment(known.done).isoformat(),
+            _from_timestamp(known.done).isoformat(),
             timedelta(seconds=int(ahead.total_seconds())),
         )
-        return begun
+        return fresh
 
     def due(self, progress: Mapping[str, Progress], now: datetime) -> Iterator[Due]:
-        """Everything that is due. ``progress`` is what ``begin`` has returned, updated since."""
+        """Yield everything that is due. ``progress`` is the result of ``begin``, kept up to date by the caller."""
         for task in self.tasks:
             known = progress[task.name]
             first = self.next_time(task, known)
@@ -138,14 +141,14 @@ class Timetable:
                 yield self._due(task, known, first, now)
 
     def next_time(self, task: PeriodicTask, known: Progress) -> datetime | None:
-        """When the task is due next; None: never, or its schedule fails, which is asked again at the next call."""
+        """Return the task's next due time, or None if there is none or its schedule raised (retried on each call)."""
         cached = self._next.get(task.name)
         if cached is None or cached[0] != known:
             try:
-                cached = known, task.schedule.after(_moment(known.done), self._zone)
-            except Exception:  # it may be a class of the project's; the other tasks go on
+                cached = known, task.schedule.after(_from_timestamp(known.done), self._zone)
+            except Exception:  # the schedule may be user code; the other tasks must continue
                 if task.name not in self._failed:
-                    logger.exception("Periodic task %s: its schedule cannot tell when it is due; trying on", task.name)
+                    logger.exception("Periodic task %s: cannot compute the next due time; will retry", task.name)
                 self._failed.add(task.name)
                 return None
             self._next[task.name] = cached
@@ -158,10 +161,10 @@ class Timetable:
             while (later := task.schedule.after(times[-1], self._zone)) is not None and later <= now:
                 times.append(later)
         else:
-            last = latest(task.schedule, _moment(known.done), now, self._zone) or first
+            last = latest(task.schedule, _from_timestamp(known.done), now, self._zone) or first
             times = [last]
             logger.warning(
-                "Periodic task %s was due at %s; no beat ran then, or the clock was set. It is sent once, for %s",
+                "Periodic task %s was due at %s, but beat was not running or the clock jumped. Sending it once, for %s",
                 task.name,
                 first.isoformat(),
                 last.isoformat(),
@@ -171,7 +174,7 @@ class Timetable:
         in_time = [due for due in times if limit is None or (now - due).total_seconds() <= limit]
         if len(in_time) < len(times):
             logger.warning(
-                "Periodic task %s: %d due until %s not sent, later than its catch_up_limit of %g s",
+                "Periodic task %s: skipped %d run(s) due up to %s, later than its catch_up_limit of %g s",
                 task.name,
                 len(times) - len(in_time),
                 times[len(times) - len(in_time) - 1].isoformat(),
@@ -182,5 +185,5 @@ class Timetable:
         return Due(task, in_time, progress)
 
 
-def _moment(seconds: int) -> datetime:
+def _from_timestamp(seconds: int) -> datetime:
     return datetime.fromtimestamp(seconds, UTC)

@@ -1,6 +1,7 @@
-"""Serves the tasks of an unchanged Celery project. This is the only folder that imports Celery, and it is imported only
-when ``-A`` names a ``celery.Celery``.
+"""Runs the tasks of an unmodified Celery project.
 
-Messages take the same way as those of an App. What is different: Celery's tracer runs the tasks and stores their
-results (``execution``), and the project's own settings count below greenworker's (``settings``).
+This is the only package that imports Celery, and it is only imported when ``-A`` names a ``celery.Celery``.
+
+Messages take the same path as those of a native App, with two differences: Celery's tracer runs the tasks and stores
+their results (``execution``), and the project's settings apply wherever greenworker's are not set (``config``).
 """

@@ -1,4 +1,4 @@
-"""CeleryApp: the App that stands for a project's ``celery.Celery``, for a worker. ``client`` has how it sends."""
+"""CeleryApp: the App that wraps a project's ``celery.Celery`` in a worker. The sending side is in ``client``."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ from greenworker.worker.controller import node_name
 
 logger = logging.getLogger(__name__)
 
-NOTE_TIMEOUT = 5.0  # seconds to store that a task is revoked; it is stored when its message comes, too
+STORE_REVOKED_TIMEOUT = 5.0  # seconds to store a REVOKED state; it is stored again when the message arrives
 UNSTARTED = frozenset({states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED})
 
 
 class CeleryApp(CeleryClient):
-    """Its tasks, queues, schedules and settings are those of ``celery``."""
+    """An App whose tasks, queues, schedules and settings come from ``celery``."""
 
-    engine = replace(ENGINE, acked_timeout=units.HOUR)  # Celery's shutdown waits for them without end
+    engine = replace(ENGINE, acked_timeout=units.HOUR)  # Celery's shutdown waits for acked tasks indefinitely
 
     def __init__(self, celery: Any, name: str) -> None:
         super().__init__(celery, name)
-        self._notes = ThreadPoolExecutor(1, "revoked")  # its thread starts with the first note
+        self._revoke_writer = ThreadPoolExecutor(1, "revoked")  # the thread starts on first use
 
     def import_tasks(self) -> None:
-        """Import all modules with tasks, as Celery's worker does. Raises whatever a module raises."""
+        """Import all task modules, as Celery's worker does. Import errors propagate."""
         self.celery.loader.init_worker()
 
     def use_settings(self, settings: Settings) -> Settings:
-        """See App.use_settings. The tasks are made now, since their options depend on the settings."""
+        """See App.use_settings. Tasks are registered here because their options depend on the settings."""
         tell_project(settings, self.celery)
         settings = super().use_settings(with_project(settings, self.celery))
         share_backend(self.celery, settings.results.connections)
@@ -60,90 +60,94 @@ class CeleryApp(CeleryClient):
         return settings
 
     def register_tasks(self) -> None:
-        """Register the tasks that the project has by now, and that are not here yet. Raises AppError."""
+        """Register any tasks of the project that are not registered yet. Raises AppError."""
         for name, task in self.celery.tasks.items():
             if self.tasks.find(name) is None:
                 self.tasks.register(task_of(self, name, task))
 
     def begin_worker(self, settings: Settings) -> Settings:
-        """See App.begin_worker. Celery's signals are sent from now on, in the order of its own worker."""
+        """See App.begin_worker. Also start sending Celery's signals, in the same order as Celery's worker."""
         self.hostname = node_name(settings.worker.name, socket.gethostname())
-        sent = WorkerSignals(self, self.hostname, self.register_tasks)
-        sent.begin(settings)  # its receivers may change the project's settings
+        worker_signals = WorkerSignals(self, self.hostname, self.register_tasks)
+        worker_signals.begin(settings)  # receivers may change the project's settings
         settings = self.use_settings(settings)
         setup_worker_optimizations(self.celery, self.hostname)
         share_connections(max(1, settings.worker.database_connections // (settings.worker.processes or 1)))
         TaskContexts().connect()
-        sent.connect(settings)
+        worker_signals.connect(settings)
         send_through(self)
         take_shortcuts(self.celery)
         return settings
 
     def note_revoked(self, ids: Iterable[str]) -> None:
-        """See App.note_revoked. As Celery's workers, store it soon for those that nobody has started.
+        """See App.note_revoked. Like Celery's worker, store the REVOKED state for tasks that have not started.
 
-        A thread does it, since remote control must not wait for the result backend.
+        This happens in a background thread, because remote control must not block on the result backend.
         """
-        if self.celery.backend.persistent:  # else it is rpc, which does not know to whom to send it
-            self._notes.submit(copy_context().run, self._store_revoked, tuple(ids))
+        if self.celery.backend.persistent:  # otherwise it is rpc://, which has no reply address for the task
+            self._revoke_writer.submit(copy_context().run, self._store_revoked, tuple(ids))
 
     def _store_revoked(self, ids: Sequence[str]) -> None:
-        PATIENCE.set(NOTE_TIMEOUT)
+        PATIENCE.set(STORE_REVOKED_TIMEOUT)
         for task_id in ids:
             try:
                 if self.celery.backend.get_state(task_id) in UNSTARTED:
                     self.celery.backend.mark_as_revoked(task_id, reason="revoked")
-            except Exception as exc:  # whatever the backend's driver raises
-                logger.warning("Task %s is revoked, which cannot be stored yet: %s", task_id, exc)
+            except Exception as exc:  # the backend's driver can raise anything
+                logger.warning("Cannot store the REVOKED state of task %s yet: %s", task_id, exc)
 
     @property
     def periodic_tasks(self) -> list[PeriodicTask]:
-        """Those of the project, as it has them now."""
+        """The project's current periodic tasks."""
         return periodic_tasks(self)
 
     @periodic_tasks.setter
     def periodic_tasks(self, tasks: list[PeriodicTask]) -> None:
-        """Does nothing: App sets an empty list when it is made."""
+        """Ignore the empty list that App's constructor assigns."""
 
     @property
     def periodic_settings(self) -> Mapping[str, PeriodicSettings]:
-        """See App.periodic_settings. What they say as the project does is left to it, whose own code makes messages."""
-        given = self.settings.periodic
-        own = {task.name: as_section(task, self.settings.beat.timezone) for task in self.periodic_tasks if given}
-        return {name: section for name, section in given.items() if section != own.get(name)}
+        """See App.periodic_settings.
+
+        Sections that just repeat a project entry are omitted, so that the project's own code builds those messages.
+        """
+        sections = self.settings.periodic
+        from_project = {
+            task.name: as_section(task, self.settings.beat.timezone) for task in self.periodic_tasks if sections
+        }
+        return {name: section for name, section in sections.items() if section != from_project.get(name)}
 
 
 class TaskContexts:
-    """Gives each task a Flask application context of its own, where the project has pushed one for the whole process.
+    """Gives each task its own Flask application context if the project has pushed a process-wide one.
 
-    Many projects do that in the module that the worker is given (``app.app_context().push()``). It serves all tasks of
-    Celery's prefork pool, which runs them one after another in the thread that has imported the project. Tasks that run
-    at the same time must not share it: Flask-SQLAlchemy has a session for each context, and gives its connection back
-    when the context ends.
+    Many projects call ``app.app_context().push()`` in the worker's entry module. That works with Celery's prefork pool,
+    which runs tasks sequentially in the thread that imported the project. Concurrent tasks must not share a context:
+    Flask-SQLAlchemy keeps one session per context and releases its connection when the context is popped.
     """
 
     def __init__(self) -> None:
-        self._app: Any = None  # the flask.Flask whose context the project has pushed
-        self._pushed: dict[str, Any] = {}  # by the task's id
+        self._app: Any = None  # the flask.Flask whose context the project pushed
+        self._pushed: dict[str, Any] = {}  # by task id
 
     def connect(self) -> None:
-        """Begin with the worker: when it is about to start, after all that the project does then."""
+        """Look for a pushed context at worker startup, after the project's own receivers have run."""
         signals.worker_process_init.connect(self._find_app, weak=False)
 
-    def _find_app(self, **others: Any) -> None:
+    def _find_app(self, **kwargs: Any) -> None:
         flask = sys.modules.get("flask")
         if flask is not None and flask.has_app_context():
             self._app = flask.current_app._get_current_object()
             signals.task_prerun.connect(self._push, weak=False)
             signals.task_postrun.connect(self._pop, weak=False)
 
-    def _push(self, task_id: str, **others: Any) -> None:
-        if not sys.modules["flask"].has_app_context():  # else another task has called this one
+    def _push(self, task_id: str, **kwargs: Any) -> None:
+        if not sys.modules["flask"].has_app_context():  # otherwise this task was called by another task
             context = self._app.app_context()
             context.push()
             self._pushed[task_id] = context
 
-    def _pop(self, task_id: str, **others: Any) -> None:
+    def _pop(self, task_id: str, **kwargs: Any) -> None:
         context = self._pushed.pop(task_id, None)
         if context is not None:
             context.pop()

@@ -1,7 +1,7 @@
-"""CeleryClient: the App that stands for a project's ``celery.Celery``, as far as sending goes.
+"""CeleryClient: the sending side of the App that wraps a project's ``celery.Celery``.
 
-Celery's own client makes the messages, and greenworker sends them. So they are what they would be if the project sent
-them: its routes, its signals, a task's own ``apply_async`` and whatever else wraps the client have their say.
+Celery's client builds the messages and greenworker publishes them. They are therefore the same as if the project had
+sent them: its routes, signals, custom ``apply_async`` methods and any other wrappers all apply.
 """
 
 from __future__ import annotations
@@ -26,77 +26,78 @@ from greenworker.protocol.message import Envelope
 from greenworker.protocol.signing import sign
 
 FANOUT = "fanout"
-KOMBUS_PACKERS = frozenset({"zlib", "bz2", "lzma", "kombu.compression"})  # the modules of their functions
-KNOWN_QUEUES = 1_000  # a project may send each task to a queue of its own
+# The modules that define kombu's built-in compressors
+KOMBU_COMPRESSOR_MODULES = frozenset({"zlib", "bz2", "lzma", "kombu.compression"})
+MAX_CACHED_QUEUES = 1_000  # bounded because a project may use a separate queue for each task
 
 
 class CeleryClient(App):
-    """Base of CeleryApp: all that tasks, schedules and signals of the project know of it."""
+    """The base class of CeleryApp, with everything that the project's tasks, schedules and signals need from it."""
 
-    consumer_for_steps: Callable[[Any], Any]  # see SentWorker; set in a worker
-    results_writer: Any = None  # the DocumentWriter of a worker, if the project's results have one
+    consumer_for_steps: Callable[[Any], Any]  # see WorkerFacade; only set in a worker
+    results_writer: Any = None  # the worker's DocumentWriter, if the result backend supports one
 
     def __init__(self, celery: Any, name: str) -> None:
-        """``name``: what ``-A`` was given, for an app without a name."""
+        """``name`` is the ``-A`` argument, used if the Celery app has no name."""
         self.celery = celery
-        self.hostname = ""  # of the worker in this process
-        self._declared: dict[str, tuple[Queue, QueueSpec]] = {}  # by their names, for messages to come
+        self.hostname = ""  # the node name of the worker in this process
+        self._declared: dict[str, tuple[Queue, QueueSpec]] = {}  # cache, by queue name
         super().__init__(celery.main or name, set_as_current=False)
 
     def queue_spec(self, name: str) -> QueueSpec:
         return queue_spec(self.celery, self.settings, name)
 
     def declared(self, queue: Queue) -> QueueSpec:
-        """The QueueSpec of a queue that Celery's client wants to be there before it sends."""
+        """Return the QueueSpec for a queue that Celery's client declares before publishing."""
         known, spec = self._declared.get(queue.name, (None, None))
         if spec is None or known is not queue:
-            self.celery.amqp.queues.setdefault(queue.name, queue)  # a route may have one that task_queues has not
-            if len(self._declared) >= KNOWN_QUEUES:
+            self.celery.amqp.queues.setdefault(queue.name, queue)  # a route may name a queue that is not in task_queues
+            if len(self._declared) >= MAX_CACHED_QUEUES:
                 self._declared.clear()
             spec = self.queue_spec(queue.name)
             self._declared[queue.name] = queue, spec
         return spec
 
     def prepare(self, name: str, args: Any, kwargs: Any, options: Any) -> Outgoing:
-        """See Client.prepare. The project's own routes count."""
+        """See Client.prepare. The project's routes apply."""
         options = route(self.celery, name, args, kwargs, options, self.settings.routes)
         return super().prepare(name, args, kwargs, options)
 
     def prepare_all(self, name: str, args: Any, kwargs: Any, options: Any) -> list[Outgoing]:
-        """See Client.prepare_all: for periodic tasks in an INI file, and tasks of elected nodes."""
+        """See Client.prepare_all. Used for periodic tasks from INI files and for tasks sent after an election."""
         task = self.celery.tasks.get(name)
         send: Any = functools.partial(self.celery.send_task, name) if task is None else task.apply_async
-        if send_is_celerys(self.celery, task):
+        if _uses_default_send(self.celery, task):
             return super().prepare_all(name, args, kwargs, options)
         options = route(self.celery, name, args, kwargs, options, self.settings.routes)
         ignored = options.get("ignore_result", getattr(task, "ignore_result", False))
         return self.made_by(
-            # Else Celery's client would subscribe to the result, for which nobody waits.
+            # Otherwise Celery's client would subscribe to a result that nothing waits for.
             lambda producer: send(args, kwargs, **{**options, "ignore_result": True, "producer": producer}),
             {"ignore_result": ignored},
         )
 
-    def made_by(self, send: Callable[[Collector], object], headers: Mapping[str, Any]) -> list[Outgoing]:
-        """The tasks that ``send`` publishes with the producer it is given: they are not sent, but returned.
+    def made_by(self, send: Callable[[CapturingProducer], object], headers: Mapping[str, Any]) -> list[Outgoing]:
+        """Call ``send`` with a capturing producer and return the task messages instead of publishing them.
 
-        It is usually one. A task's own ``apply_async`` may decide to send none. ``headers`` replace those of the same
-        name.
+        There is usually one message, but a custom ``apply_async`` may send none. ``headers`` override the messages'
+        own.
         """
-        with self.celery.connection_for_write() as connection:  # connects only if something else is published
-            producer = Collector(self, connection, headers)
+        with self.celery.connection_for_write() as connection:  # only connects if a non-task message is published
+            producer = CapturingProducer(self, connection, headers)
             send(producer)
         return producer.messages
 
 
-def send_is_celerys(celery: Any, task: Any) -> bool:
-    """Whether the project has overridden neither ``send_task`` nor the ``apply_async`` of ``task`` (None: unknown)."""
+def _uses_default_send(celery: Any, task: Any) -> bool:
+    """Return whether neither ``send_task`` nor ``task.apply_async`` is overridden. ``task`` is None if unknown."""
     if getattr(celery.send_task, "__func__", None) is not Celery.send_task:
         return False
     return task is None or getattr(task.apply_async, "__func__", None) is Task.apply_async
 
 
-class Collector(AMQP.Producer):  # type: ignore[misc]
-    """Keeps the tasks that Celery's client publishes. Other messages, such as events, it does publish."""
+class CapturingProducer(AMQP.Producer):  # type: ignore[misc]
+    """A producer that captures task messages and publishes all others, such as events."""
 
     def __init__(self, app: CeleryClient, connection: Any, headers: Mapping[str, Any]) -> None:
         super().__init__(connection, auto_declare=False)
@@ -108,14 +109,14 @@ class Collector(AMQP.Producer):  # type: ignore[misc]
         """See kombu.Producer.publish."""
         if not is_task(body, options):
             return super().publish(body, **options)
-        if options.get("headers"):  # in protocol 1 the body has them
+        if options.get("headers"):  # protocol 1 keeps these fields in the body
             options["headers"] = {**options["headers"], **self._headers}
         self.messages.append(outgoing_task(self._app, body, **options))
         return None
 
 
 def is_task(body: Any, options: Mapping[str, Any]) -> bool:
-    """Whether that is what Celery's client publishes, be it in protocol 1 or 2."""
+    """Return whether this is a Celery task message, in protocol 1 or 2."""
     return "task" in (options.get("headers") or {}) or (isinstance(body, dict) and "task" in body)
 
 
@@ -138,14 +139,14 @@ def outgoing_task(
     confirm_timeout: Any = None,
     **properties: Any,
 ) -> Outgoing:
-    """The message of a task that Celery's client publishes with these arguments.
+    """Build the task message that Celery's client would publish with these arguments.
 
-    What they say about publishing it (``retry``, ``timeout``, ...) is greenworker's business.
+    Options that control publishing (``retry``, ``timeout``, ...) are ignored: greenworker's publisher handles that.
     """
     headers = dict(headers or {})
     content_type, content_encoding, data = dumps(body, serializer=serializer)  # type: ignore[no-untyped-call]
     if compression:
-        data, headers["compression"] = _compressed(data, compression)
+        data, headers["compression"] = _compress(data, compression)
     properties["delivery_mode"] = maybe_delivery_mode(delivery_mode)  # type: ignore[no-untyped-call]
     properties["priority"] = priority or 0
     if expiration is not None:
@@ -157,22 +158,22 @@ def outgoing_task(
         routing_key or "",
         name,
         app.declared(declare[0]) if declare else None,
-        mandatory=kind != FANOUT,  # a broadcast is for those who listen
+        mandatory=kind != FANOUT,  # a broadcast may have no listeners
         exchange_type=kind,
     )
 
 
-def _compressed(data: bytes | str, compression: str) -> tuple[bytes, str]:
-    """As kombu's ``compress``, but other tasks run meanwhile, unless the project has a packer of its own."""
+def _compress(data: bytes | str, compression: str) -> tuple[bytes, str]:
+    """Compress like kombu's ``compress``, but let other tasks run meanwhile unless the compressor is a custom one."""
     body = data.encode() if isinstance(data, str) else data
     pack, content_type = get_encoder(compression)  # type: ignore[no-untyped-call]
-    if getattr(pack, "__module__", None) in KOMBUS_PACKERS and compressions.can_pack(content_type):
+    if getattr(pack, "__module__", None) in KOMBU_COMPRESSOR_MODULES and compressions.can_pack(content_type):
         return compressions.compress(body, content_type)
     return compress(body, compression)  # type: ignore[no-untyped-call, no-any-return]
 
 
 def _exchange(app: CeleryClient, exchange: str | Exchange) -> tuple[str, str]:
-    """Its name, and its type if the project has a queue that is bound to it."""
+    """Return the exchange's name and type. The type is "" if none of the project's queues is bound to it."""
     if not exchange:
         return "", ""
     if isinstance(exchange, Exchange):

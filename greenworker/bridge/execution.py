@@ -1,8 +1,9 @@
-"""Runs the tasks of a Celery project: Celery's tracer around the body, greenworker's limits and settlement around both.
+"""Runs a Celery project's tasks: Celery's tracer wraps the body, and greenworker's limits and settlement wrap both.
 
-Plain tasks do without the tracer (``plain``). For the others it sends the signals of a task, calls its hooks, stores
-its result and sends what follows it. Celery's Request (``requests``) does the same for what the tracer does not see:
-time limits, revokes, tasks that end the process. So the classes here only carry word between these and greenworker.
+Plain tasks bypass the tracer (``plain``). For all others, the tracer sends the task signals, calls the hooks, stores
+the result and sends linked tasks. Celery's Request (``requests``) does the same for outcomes that the tracer does not
+see: time limits, revokes, and tasks that exit the process. The classes here are only adapters between those two and
+greenworker.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, cast
 from billiard.common import human_status
 from billiard.einfo import ExceptionInfo
 from celery import VERSION, signals
-from celery import exceptions as celerys
+from celery import exceptions as celery_errors
 from celery.app import trace
 from celery.app.task import Context
 
@@ -59,16 +60,15 @@ from greenworker.protocol.message import TaskMessage
 from greenworker.results.record import Record
 from greenworker.worker.engine import Engine
 
-ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first version of Celery whose Request.on_timeout sends task_failure
+ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first Celery version whose Request.on_timeout sends task_failure
 
 
 class CeleryExecutor(TaskExecutor):
-    """Has Celery's tracer run the body."""
+    """An executor that runs the task body through Celery's tracer or the fast path."""
 
-    soft_limit_error = celerys.SoftTimeLimitExceeded
+    soft_limit_error = celery_errors.SoftTimeLimitExceeded
 
     def __init__(self, **services: Any) -> None:
-        """See TaskExecutor."""
         super().__init__(**services)
         find_active(self._ledger)
 
@@ -84,39 +84,39 @@ class CeleryExecutor(TaskExecutor):
 
     def _trace(self, request: CeleryRequest, run: Run) -> Outcome:
         tracer = self._tracer(request.task.celery)
-        if type(tracer) is PlainTracer and is_plain(request.message):  # else it is Celery's, or somebody has wrapped it
-            return self._run_plainly(tracer, request, run)
+        if type(tracer) is PlainTracer and is_plain(request.message):  # otherwise it is Celery's, or is wrapped
+            return self._run_plain(tracer, request, run)
         celery = request.celery
         celery.on_accepted(os.getpid(), time.monotonic())
         request.start_limits = self._start_limits
         try:
             value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.arguments())
         except BaseException as exc:
-            return stopped(request, run) or _fallen_through(request, exc)
-        request.told = True
+            return stopped(request, run) or _escaped_outcome(request, exc)
+        request.reported = True
         if info is None:
             celery.on_success((False, text, runtime))
             return Succeeded(value)
-        if not isinstance(info.retval, MemoryError):  # for which it would end the worker
+        if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
             celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
 
-    def _run_plainly(self, tracer: PlainTracer, request: CeleryRequest, run: Run) -> Outcome:
+    def _run_plain(self, tracer: PlainTracer, request: CeleryRequest, run: Run) -> Outcome:
         request.start_limits = self._start_limits
         count(request)
         try:
             value, info, runtime, _ = tracer.run(request)
         except BaseException as exc:
-            return stopped(request, run) or _fallen_through(request, exc)
-        request.told = True
+            return stopped(request, run) or _escaped_outcome(request, exc)
+        request.reported = True
         if info is None:
             return NOTHING if value is None else Succeeded(value)
-        if not isinstance(info.retval, MemoryError):  # for which it would end the worker
+        if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
             request.celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
 
     def _tracer(self, task: Any) -> Any:
-        """The tracer of ``task``, made at its first run: by then, whoever wraps Celery's tracers has done so."""
+        """Return the tracer of ``task``. It is built on the first run, when any instrumentation is already in place."""
         if task.__trace__ is None:
             calls = TimedCalls(self._timer, HOOK_TIMEOUT, limits=self._limits)
             let_interrupt(task, calls, self._coroutines)
@@ -124,28 +124,28 @@ class CeleryExecutor(TaskExecutor):
         return task.__trace__
 
 
-def _fallen_through(request: CeleryRequest, exc: BaseException) -> Outcome:
-    """The outcome of a task whose exception Celery's tracer has let through.
+def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
+    """Return the outcome for an exception that escaped Celery's tracer.
 
-    It does so for SystemExit and the like, which end a process of Celery's pool, and where the result cannot be stored.
-    If that is still so, this raises, and the message goes back to its queue.
+    That happens for SystemExit and the like, which would kill a prefork child, and when the result cannot be stored. If
+    it still cannot be stored, this raises and the message is requeued.
     """
     if isinstance(exc, MemoryError) or not isinstance(exc, Exception):
         status = human_status(_exit_code(exc)) if isinstance(exc, SystemExit) else type(exc).__name__
-        exc = celerys.WorkerLostError(f"Worker exited prematurely: {status}.")
-    einfo = _info(exc)
-    request.told = True
+        exc = celery_errors.WorkerLostError(f"Worker exited prematurely: {status}.")
+    einfo = _exception_info(exc)
+    request.reported = True
     request.celery.on_failure(einfo)
     return _outcome(request, exc, einfo.traceback)
 
 
 def _exit_code(exc: SystemExit) -> int:
-    """What the process would have exited with."""
+    """Return the exit code that the process would have had."""
     return exc.code if isinstance(exc.code, int) else int(exc.code is not None)
 
 
-def _info(exc: BaseException) -> ExceptionInfo:
-    """``exc`` as Celery's Request takes it. It is raised for that, as it needs a traceback."""
+def _exception_info(exc: BaseException) -> ExceptionInfo:
+    """Wrap ``exc`` for Celery's Request. It is raised first, because ExceptionInfo needs a traceback."""
     try:
         raise exc
     except type(exc):
@@ -153,27 +153,27 @@ def _info(exc: BaseException) -> ExceptionInfo:
 
 
 def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
-    """What the worker makes of an exception, and of what Celery's Request has said to it."""
-    if isinstance(exc, celerys.Reject) and (exc.requeue or request.acks_late):  # else it has failed, and that is all
+    """Return the outcome for an exception, taking into account whether Celery's Request rejected the message."""
+    if isinstance(exc, celery_errors.Reject) and (exc.requeue or request.acks_late):  # otherwise it is a plain failure
         return Rejected(str(exc.reason), exc.requeue)
     if request.requeue is not None:
         return Rejected(str(exc), request.requeue)
-    if isinstance(exc, celerys.Retry):
+    if isinstance(exc, celery_errors.Retry):
         retry = Retry(str(exc), exc.exc, exc.when)
-        retry.sent = True  # by Task.retry
+        retry.sent = True  # Task.retry has sent it
         return Retried(retry, traceback)
-    if isinstance(exc, celerys.Ignore):
+    if isinstance(exc, celery_errors.Ignore):
         return Ignored()
     return Failed(exc, traceback, expected=isinstance(exc, tuple(request.celery.task.throws or ())))
 
 
 class CelerySettler(Settler):
-    """Tells Celery's Request of outcomes that it does not know of yet, before the message is settled."""
+    """A settler that first reports an outcome to Celery's Request, unless that already knows it."""
 
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
-        if not request.told:
-            outcome = _tell(request, outcome)
+        if not request.reported:
+            outcome = _report_to_celery(request, outcome)
         super().settle(request, outcome)
 
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
@@ -200,46 +200,46 @@ class CelerySettler(Settler):
             id=message.id, root_id=message.root_id, reply_to=message.reply_to, correlation_id=message.correlation_id
         )
         backend = cast(Any, self.app).celery.backend
-        failure = celerys.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
+        failure = celery_errors.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
         backend.mark_as_failure(message.id, failure, request=context)
         super().refuse(message, delivery, exc, kind, reason)
 
 
-def _tell(request: CeleryRequest, outcome: Outcome) -> Outcome:
-    """Have Celery's Request store ``outcome``, fail the task's chord and call what is linked to it.
+def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
+    """Let Celery's Request store ``outcome``, fail the task's chord and call its links.
 
-    Returns the outcome that counts for the message: the task's options may want it back on its queue.
+    Return the outcome that applies to the message, because the task's options may require a requeue.
     """
-    request.told = True
+    request.reported = True
     celery = request.celery
     match outcome:
         case TimedOut(limit):
-            _time_out(celery, limit)
+            _report_timeout(celery, limit)
             if request.requeue is not None:
-                return Rejected(f"its time limit of {limit:g} s was over", request.requeue)
+                return Rejected(f"its time limit of {limit:g} s was exceeded", request.requeue)
         case Revoked(reason):
             terminated = reason == "terminated"
             celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
         case PutBack() if request.delivery.settled is not None:
-            PATIENCE.set(0.0)  # the shutdown has no time to wait for a result backend that is away
-            lost = "The worker stopped while the task ran, whose message was acked when it started"
-            with suppress(celerys.Reject):  # raised if that is so, and logged there
-                celery.on_failure(_info(celerys.WorkerLostError(lost)))
+            PATIENCE.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
+            lost = "The worker stopped while the task was running, and its message had been acked early"
+            with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
+                celery.on_failure(_exception_info(celery_errors.WorkerLostError(lost)))
         case Failed(WorkerLostError() as lost):
-            celery.on_failure(_info(celerys.WorkerLostError(*lost.args)))
+            celery.on_failure(_exception_info(celery_errors.WorkerLostError(*lost.args)))
         case Rejected(crashes=crashes) if crashes:
-            # Not Celery's WorkerLostError, for which the task's options may want it run again, and again.
-            celery.on_failure(_info(outcome.error))
+            # Avoid Celery's WorkerLostError, for which the task's options could requeue it forever.
+            celery.on_failure(_exception_info(outcome.error))
     return outcome
 
 
-def _time_out(celery: Any, limit: float) -> None:
-    """Tell Celery's Request of a hard limit, in both ways in which its pool does.
+def _report_timeout(celery: Any, limit: float) -> None:
+    """Report a hard time limit to Celery's Request with the same two calls that its pool makes.
 
-    ``return_ok`` keeps the second one from storing the failure and calling errbacks, which the first one has done.
+    ``return_ok`` stops the second call from storing the failure and calling the errbacks again.
     """
-    exc = celerys.TimeLimitExceeded(limit)
-    einfo = _info(exc)
+    exc = celery_errors.TimeLimitExceeded(limit)
+    einfo = _exception_info(exc)
     celery.on_timeout(False, limit)
     celery.on_failure(einfo, return_ok=True)
     if VERSION < ON_TIMEOUT_SENDS_SIGNAL:
@@ -255,21 +255,21 @@ def _time_out(celery: Any, limit: float) -> None:
 
 
 class CeleryLinks(Links):
-    """Makes no links, since Celery's own code sends them. Only a task's retry or replacement is sent from here."""
+    """Builds no links, because Celery's code sends them. Only a task's retry or replacement is sent through here."""
 
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
         return []
 
     def fail_unsendable(self, request: Request, link: Link) -> None:
-        """Fail the task, its chord included. A thread does it, since the replacer must not wait for the backend."""
+        """Fail the task and its chord. This uses a thread, because the replacer must not block on the backend."""
         celery = cast(CeleryRequest, request).celery
         threading.Thread(
-            target=celery.on_failure, args=(_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
+            target=celery.on_failure, args=(_exception_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
         ).start()
 
 
 class CeleryTaskLog(TaskLog):
-    """Leaves out what Celery's code has logged: all ends but those of tasks that were put back or revoked."""
+    """Omits what Celery's code has already logged, which is every outcome except requeued and revoked."""
 
     @property
     def observes_success(self) -> bool:
@@ -295,5 +295,5 @@ ENGINE = Engine(
     links=CeleryLinks,
     task_log=CeleryTaskLog,
     results=_results,
-    releases_django=False,  # bridge/databases sees to them
+    releases_django=False,  # bridge/databases handles Django's connections
 )

@@ -1,8 +1,8 @@
-"""What a Celery project adds to Celery's worker: boot steps (``app.steps``) and remote-control commands.
+"""A Celery project's worker extensions: boot steps (``app.steps``) and remote-control commands.
 
-Most steps open something when the worker starts, touch a file as a sign of life, or consume messages that are no tasks.
-They stand in the blueprints as other users' steps do. As their parent they see what receivers of signals do
-(``senders``). If one needs more of Celery's worker, this worker does not start, and the error names the step.
+Most steps open a resource at startup, touch a liveness file, or consume non-task messages. They join the blueprints
+like any other user step, and their parent is the same facade that signal receivers see (``senders``). If a step needs
+more of Celery's worker than that, the worker fails to start with an error that names the step.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
-from celery.bootsteps import ConsumerStep as TheirConsumerStep
+from celery.bootsteps import ConsumerStep as CeleryConsumerStep
 from celery.utils.collections import AttributeDict
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
@@ -26,24 +26,24 @@ logger = logging.getLogger(__name__)
 
 
 class ProjectStep(Step[Any]):
-    """Runs a step of the project, ``theirs``. ``stand_in`` returns what it gets to see of a parent."""
+    """Adapts the project's ``step_class``. ``facade_for`` returns the facade that the step sees as its parent."""
 
     name: ClassVar[str] = "project"
-    near: ClassVar[str | None] = "celery_signals"  # most have started when worker_ready is sent
-    theirs: ClassVar[Any]
-    stand_in: ClassVar[Callable[[Any], Any]]
+    near: ClassVar[str | None] = "celery_signals"  # so that most have started when worker_ready is sent
+    step_class: ClassVar[Any]
+    facade_for: ClassVar[Callable[[Any], Any]]
     consumers: Sequence[Any] = ()  # see ConsumerStep
 
     def __init__(self, parent: Any) -> None:
-        self._parent = type(self).stand_in(parent)
-        self._step = self.theirs(self._parent)
+        self._parent = type(self).facade_for(parent)
+        self._step = self.step_class(self._parent)
 
     def include(self, parent: Any) -> bool:
         return bool(self._step.include(self._parent))
 
     def start(self, parent: Any) -> None:
         step = self._step
-        if getattr(type(step), "start", None) is TheirConsumerStep.start:
+        if getattr(type(step), "start", None) is CeleryConsumerStep.start:
             step.consumers = self.consumers = tuple(step.get_consumers(self._parent.connection.channel()) or ())
         else:
             self._call("start")
@@ -63,35 +63,35 @@ class ProjectStep(Step[Any]):
         return info
 
     def _call(self, method: str) -> None:
-        if hasattr(self._step, method):  # a plain Step of Celery has none of them
+        if hasattr(self._step, method):  # Celery's base Step has none of these methods
             getattr(self._step, method)(self._parent)
 
 
-def project_steps(classes: Iterable[Any], stand_in: Callable[[Any], Any]) -> list[type[Step[Any]]]:
-    """A ProjectStep for each of the classes or names in one of the project's ``app.steps``."""
+def project_steps(classes: Iterable[Any], facade_for: Callable[[Any], Any]) -> list[type[Step[Any]]]:
+    """Return a ProjectStep subclass for each class or class name in one of the project's ``app.steps`` sets."""
     found = sorted(map(symbol_by_name, classes), key=lambda step: str(step.name))
     return [
         type(
-            theirs.__name__,
+            step_class.__name__,
             (ProjectStep,),
             {
-                "__module__": theirs.__module__,  # so that errors name the project's file
-                "__qualname__": theirs.__name__,
-                "name": theirs.name,
-                "requires": tuple(theirs.requires),
-                "theirs": theirs,
-                "stand_in": staticmethod(stand_in),
+                "__module__": step_class.__module__,  # so that errors point to the project's file
+                "__qualname__": step_class.__name__,
+                "name": step_class.name,
+                "requires": tuple(step_class.requires),
+                "step_class": step_class,
+                "facade_for": staticmethod(facade_for),
             },
         )
-        for theirs in found
+        for step_class in found
     ]
 
 
-# --- remote-control commands, which the project has registered with ``celery.worker.control``
+# --- remote-control commands that the project has registered with ``celery.worker.control``
 
 
 def serve_commands(commands: NodeCommands, worker: SentWorker) -> None:
-    """Add those of the project to ``commands``. Logs which of them are answered by greenworker's own instead."""
+    """Add the project's commands to ``commands``. Warn about any that a built-in command shadows."""
     for command, meta in Panel.meta.items():
         function = Panel.data[command]
         if str(getattr(function, "__module__", "")).partition(".")[0] == "celery":
@@ -99,16 +99,16 @@ def serve_commands(commands: NodeCommands, worker: SentWorker) -> None:
         for name in filter(None, (command, meta.alias)):
             if name in COMMANDS:
                 logger.warning(
-                    "Remote-control command %r: greenworker answers it itself, and not by %r", name, function
+                    "Remote-control command %r is built into greenworker; ignoring the project's %r", name, function
                 )
             elif meta.type == "inspect":
-                commands.inspect(_Served(name, function, worker))
+                commands.inspect(_ProjectCommand(name, function, worker))
             else:
-                commands.control(_Served(name, function, worker))
+                commands.control(_ProjectCommand(name, function, worker))
 
 
-class _Served:
-    """A command of the project's as NodeCommands takes it."""
+class _ProjectCommand:
+    """Adapts a project's command to the signature that NodeCommands expects."""
 
     def __init__(self, name: str, function: Any, worker: SentWorker) -> None:
         self.__name__ = name

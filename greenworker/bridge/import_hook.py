@@ -1,8 +1,8 @@
-"""Puts greenworker's tracer of plain tasks (``plain``) into Celery, before anybody can wrap Celery's.
+"""Installs greenworker's tracer for plain tasks (``plain``) into Celery before anything can wrap Celery's tracer.
 
-Sentry and others replace ``celery.app.trace.build_tracer`` with a function that wraps the tracers it makes, often while
-the project is imported. So ours has to be there as soon as that module is. This file must not import Celery, as the app
-that is about to be imported may have nothing to do with it.
+Sentry and others replace ``celery.app.trace.build_tracer`` with a wrapper, often while the project is being imported,
+so ours must be installed as soon as that module is loaded. This file must not import Celery, because the app about to
+be imported may not use it.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from typing import Any
 
 from greenworker.green.patching import call_when_imported
 
-TRACE = "celery.app.trace"
+TRACE_MODULE = "celery.app.trace"
 
 
 def replace_build_tracer() -> None:
-    """Have Celery make tracers that run plain tasks: from its import on, or from now on if somebody has imported it.
+    """Patch ``build_tracer`` to support plain tasks when Celery is imported, or immediately if it already is.
 
-    Where its function is wrapped already, Celery's tracers stay.
+    Does nothing if ``build_tracer`` has already been wrapped.
     """
-    call_when_imported(TRACE, _replace)
+    call_when_imported(TRACE_MODULE, _replace)
 
 
 def _replace() -> None:
-    trace: Any = sys.modules[TRACE]
-    celerys = trace.build_tracer
-    if type(celerys) is not FunctionType or celerys.__globals__ is not vars(trace):
+    trace: Any = sys.modules[TRACE_MODULE]
+    original = trace.build_tracer
+    if type(original) is not FunctionType or original.__globals__ is not vars(trace):
         return
 
-    @functools.wraps(celerys)
+    @functools.wraps(original)
     def build_tracer(name: str, task: Any, *args: Any, eager: bool = False, **options: Any) -> Any:
-        tracer = celerys(name, task, *args, eager=eager, **options)
+        tracer = original(name, task, *args, eager=eager, **options)
         if eager:
             return tracer
-        from greenworker.bridge.plain import tracer_of  # here, since it imports Celery
+        from greenworker.bridge.plain import tracer_of  # imported late because it imports Celery
 
         return tracer_of(task, tracer)
 

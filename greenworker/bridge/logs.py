@@ -1,8 +1,9 @@
-"""Logging as a Celery project has set it up, or may change it: the signals setup_logging, after_setup_logger and
-after_setup_task_logger.
+"""Applies a Celery project's logging setup, and sends setup_logging, after_setup_logger and after_setup_task_logger.
 
-Two rules, of which the second is Celery's: no line comes twice or is lost, whatever the project does with the handlers.
-And the loggers of ``get_task_logger`` have handlers of their own, and do not pass their lines on to the root logger.
+Invariants:
+
+* No log record is duplicated or lost, whatever the project does with the handlers.
+* As in Celery, loggers from ``get_task_logger`` have their own handlers and do not propagate to the root logger.
 """
 
 from __future__ import annotations
@@ -28,38 +29,38 @@ FORMATS = (
 
 
 def begin_logging(celery: Any, settings: Settings) -> None:
-    """Send the signals. Raises what a receiver of setup_logging raises, as Celery does."""
+    """Set up logging and send the signals. As in Celery, exceptions from setup_logging receivers propagate."""
     own = logging.lastResort
-    if not isinstance(own, Handler):  # the worker is part of a program that has set up its logging by itself
+    if not isinstance(own, Handler):  # the worker is embedded in a program that configures logging itself
         return
     root = logging.getLogger()
-    root.removeHandler(own)  # it would print the lines of the project's handlers once more; all others it prints anyway
+    root.removeHandler(own)  # it would duplicate the project's handlers, and as lastResort it still prints the rest
     level = logging.getLevelNamesMapping()[settings.log.level]
-    told = {"loglevel": level, "logfile": settings.log.file, "colorize": colored(settings.log, own.stream)}
+    signal_args = {"loglevel": level, "logfile": settings.log.file, "colorize": colored(settings.log, own.stream)}
     formats = celery.conf.worker_log_format, celery.conf.worker_task_log_format
     if signals.setup_logging.has_listeners(None):
-        for _, answer in signals.setup_logging.send(sender=None, format=formats[0], **told):
-            if isinstance(answer, Exception):
-                raise answer
+        for _, response in signals.setup_logging.send(sender=None, format=formats[0], **signal_args):
+            if isinstance(response, Exception):
+                raise response
         if not _has_handlers(root):
-            own.addFilter(LostLines())
+            own.addFilter(UnhandledRecords())
             root.addHandler(own)
     else:
         _set_up_root(celery, settings, own)
-        signals.after_setup_logger.send(sender=None, logger=root, format=formats[0], **told)
+        signals.after_setup_logger.send(sender=None, logger=root, format=formats[0], **signal_args)
         tasks = _set_up_tasks(celery, settings, own.twin())
-        signals.after_setup_task_logger.send(sender=None, logger=tasks, format=formats[1], **told)
-    celery.log.already_setup = True  # or a task that calls app.log.setup would add handlers
+        signals.after_setup_task_logger.send(sender=None, logger=tasks, format=formats[1], **signal_args)
+    celery.log.already_setup = True  # otherwise a task that calls app.log.setup would add handlers
     logging.captureWarnings(True)
     if not logging.getLogger("greenworker.task").isEnabledFor(logging.getLevelNamesMapping()[settings.log.tasks]):
-        logging.getLogger("celery.app.trace").setLevel(logging.WARNING)  # it logs the ends of tasks
+        logging.getLogger("celery.app.trace").setLevel(logging.WARNING)  # this logger reports task outcomes
     lock_handlers_of_the_app(library(settings.worker.pool))
 
 
-class LostLines(logging.Filter):
-    """For a handler of the root logger: lets only those lines pass that no other handler gets.
+class UnhandledRecords(logging.Filter):
+    """A filter for a root handler that only passes records that no other handler receives.
 
-    Receivers of setup_logging often do nothing, to keep Celery from changing what was set up before, if anything was.
+    Receivers of setup_logging are often no-ops that just stop Celery from changing the existing setup, if there is any.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -78,7 +79,7 @@ def _set_up_root(celery: Any, settings: Settings, own: Handler) -> None:
         for name in HIJACKED:
             logging.getLogger(name).handlers.clear()
     if not _has_handlers(root):
-        _format(celery, settings, own, ColorFormatter, "worker_log")
+        _apply_format(celery, settings, own, ColorFormatter, "worker_log")
         root.addHandler(own)
     root.setLevel(settings.log.level)
 
@@ -86,7 +87,7 @@ def _set_up_root(celery: Any, settings: Settings, own: Handler) -> None:
 def _set_up_tasks(celery: Any, settings: Settings, own: Handler) -> logging.Logger:
     tasks = logging.getLogger(TASK_LOGGER)
     if not _has_handlers(tasks):
-        _format(celery, settings, own, TaskFormatter, "worker_task_log")
+        _apply_format(celery, settings, own, TaskFormatter, "worker_task_log")
         tasks.addHandler(own)
     tasks.setLevel(settings.log.level)
     tasks.propagate = False
@@ -97,9 +98,9 @@ def _has_handlers(logger: logging.Logger) -> bool:
     return any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
 
 
-def _format(celery: Any, settings: Settings, handler: Handler, formatter: Any, prefix: str) -> None:
-    """Use the project's formats if it has set one, unless ``[log] format`` is set, too."""
+def _apply_format(celery: Any, settings: Settings, handler: Handler, formatter: Any, prefix: str) -> None:
+    """Use the project's log formats if it has customized either one, unless ``[log] format`` is set."""
     if settings.origin("log", "format").is_default and any(celery.conf[name] != default for name, default in FORMATS):
         chosen = formatter(celery.conf[f"{prefix}_format"], use_color=colored(settings.log, handler.stream))
-        chosen.datefmt = celery.conf.get(f"{prefix}_datefmt")  # Celery 5.7 has this setting
+        chosen.datefmt = celery.conf.get(f"{prefix}_datefmt")  # new in Celery 5.7
         handler.setFormatter(chosen)

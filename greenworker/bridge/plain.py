@@ -1,11 +1,13 @@
-"""Plain tasks of a Celery project: they run without Celery's tracer, which takes more time than most of them.
+"""The fast path for plain tasks of a Celery project. It bypasses Celery's tracer, which costs more than most tasks do.
 
-``why_celerys`` decides which tasks are plain, and ``is_plain`` which of their messages. All others go Celery's way.
+``reason_for_celery_tracer`` decides which tasks are plain, and ``is_plain`` which of their messages. Everything else
+goes through Celery's tracer.
 
-Rules this file keeps:
+Invariants:
 
-* Whatever a task, its project and its clients can see is as with Celery's tracer, and in the same order.
-* What Celery does when a task has not succeeded is done by Celery's own code.
+* Everything that a task, its project and its clients can observe is the same as with Celery's tracer, in the same
+  order.
+* Any outcome other than success is handled by Celery's own code.
 """
 
 from __future__ import annotations
@@ -18,13 +20,13 @@ from weakref import ReferenceType
 from billiard.einfo import ExceptionInfo
 from celery import signals
 from celery.app import trace
-from celery.app.task import Task as TheirTask
+from celery.app.task import Task as BaseTask
 from celery.backends.base import Backend
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
 from celery.states import FAILURE, IGNORED, REJECTED, RETRY, SUCCESS
 from celery.worker import state
-from celery.worker.request import Request as TheirRequest
+from celery.worker.request import Request as BaseRequest
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
@@ -40,8 +42,8 @@ logger = logging.getLogger(__name__)
 
 HOOKS = ("before_start", "on_success", "on_retry", "on_failure", "after_return")
 
-# Modules whose receivers of signals do not look for the result of a task that has ended.
-NOT_LOOKING = frozenset(
+# Modules whose signal receivers never read a finished task's result. A test checks the names of our own.
+RESULT_AGNOSTIC_RECEIVERS = frozenset(
     {
         "celery.fixups.django",
         "greenworker.bridge.app",
@@ -53,112 +55,116 @@ NOT_LOOKING = frozenset(
 prerun, postrun, success = signals.task_prerun, signals.task_postrun, signals.task_success
 
 
-def tracer_of(task: Any, celerys: Any) -> Any:
-    """The tracer to use for ``task``, for which Celery has made ``celerys``."""
+def tracer_of(task: Any, celery_tracer: Any) -> Any:
+    """Return the tracer to use for ``task``: a PlainTracer if possible, or else ``celery_tracer``."""
     reason = why_celerys(task)
-    logger.debug("Task %s is run by %s", task.name, f"Celery's tracer: {reason}" if reason else "greenworker alone")
-    return celerys if reason else PlainTracer(task, celerys)
+    logger.debug("Task %s uses %s", task.name, f"Celery's tracer: {reason}" if reason else "the fast path")
+    return celery_tracer if reason else PlainTracer(task, celery_tracer)
 
 
 def why_celerys(task: Any) -> str:
-    """Why Celery's tracer has to run ``task``, a task of Celery's; empty if it is plain."""
+    """Return why a Celery task needs Celery's tracer, or "" if it is plain."""
     conf, loader, backend = task.app.conf, type(task.app.loader), task.backend
     request_class = symbol_by_name(task.Request)  # type: ignore[no-untyped-call]
     hooks = ", ".join(name for name in HOOKS if trace.task_has_custom(task, name))
     reasons = {
-        f"it has hooks of its own: {hooks}": hooks,
-        "it has a Request or a Strategy of its own": (
-            request_class is not TheirRequest or task.Strategy != TheirTask.Strategy
-        ),
-        "its start is stored": task.track_started,
-        "its earlier results are looked for": (
+        f"it has custom hooks: {hooks}": hooks,
+        "it has a custom Request or Strategy": (request_class is not BaseRequest or task.Strategy != BaseTask.Strategy),
+        "it tracks the STARTED state": task.track_started,
+        "it is deduplicated against earlier results": (
             conf.worker_deduplicate_successful_tasks and (conf.task_acks_late or task.acks_late)
         ),
-        "it has a result backend of its own, or one that is told of each run": (
+        "it has its own result backend, or one with a process_cleanup hook": (
             backend is not task.app.backend or type(backend).process_cleanup is not Backend.process_cleanup
         ),
-        "the project's loader is told of each run": (
+        "the project's loader has per-task hooks": (
             loader.on_task_init is not BaseLoader.on_task_init
             or loader.on_process_cleanup is not BaseLoader.on_process_cleanup
         ),
         "Celery runs with USE_FAST_LOCALS": not find_runs(task),
     }
-    return next((reason for reason, holds in reasons.items() if holds), "")
+    return next((reason for reason, applies in reasons.items() if applies), "")
 
 
 def is_plain(message: TaskMessage) -> bool:
-    """Whether nothing follows a plain task that Celery's tracer would have to see to."""
+    """Return whether the message has no linked tasks, which only Celery's tracer handles."""
     return not message.linked
 
 
 class PlainTracer:
-    """Stands for ``celerys``, the tracer that Celery has made for a plain task."""
+    """Replaces ``celery_tracer``, the tracer that Celery built for a plain task."""
 
-    def __init__(self, task: Any, celerys: Any) -> None:
+    def __init__(self, task: Any, celery_tracer: Any) -> None:
         self._task = task
-        self._celerys = celerys
+        self._celery_tracer = celery_tracer
         self._stores = not isinstance(task.backend, NoBackend)
-        # As in Celery's: whoever watches tasks has wrapped one of the two by now.
-        self._body = task.run if type(task).__call__ is TheirTask.__call__ else task
+        # As in Celery's tracer. Any instrumentation has wrapped one of the two by now.
+        self._body = task.run if type(task).__call__ is BaseTask.__call__ else task
 
     def __call__(self, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        """Called as Celery's, by who has wrapped it, or for a message that is not plain."""
+        """Trace with Celery's signature. Called by wrappers of the tracer, and for messages that are not plain."""
         run = CURRENT.get()
         if isinstance(run, CeleryRequest) and run.awaits(self._task) and is_plain(run.message):
             return self.run(run)
-        return self._celerys(task_id, args, kwargs, request)
+        return self._celery_tracer(task_id, args, kwargs, request)
 
     def run(self, request: CeleryRequest) -> Any:
-        """Run the task; returns and raises what Celery's tracer does.
+        """Run the task, returning and raising the same as Celery's tracer.
 
-        That is the value, or an ExceptionInfo; a TraceInfo if the task has not succeeded; and two things for events.
+        Returns the value or an ExceptionInfo, a TraceInfo unless the task succeeded, and two fields for events.
         """
         task, message = self._task, request.message
         try:
             return self._run(request)
         except (MemoryError, Reject):
             raise
-        except Exception as exc:  # not from the body: its result cannot be stored, for one
+        except Exception as exc:  # not raised by the task body; for example, storing the result failed
             trace._signal_internal_error(task, request.id, message.args, message.kwargs, request.arguments(), exc)
-            found = trace.report_internal_error(task, exc)
-            info, _ = _not_succeeded(request, exc)
-            return found, info, None, None
+            exc_info = trace.report_internal_error(task, exc)
+            info, _ = _handle_exception(request, exc)
+            return exc_info, info, None, None
 
     def _run(self, request: CeleryRequest) -> Any:
         task, message = self._task, request.message
         args, kwargs = message.args, message.kwargs
-        value = ended = None
-        began = time.monotonic()
+        value = final_state = None
+        started_at = time.monotonic()
         request.runs_plainly = True
         try:
             if prerun.receivers:
                 prerun.send(sender=task, task_id=message.id, task=task, args=args, kwargs=kwargs)
             try:
                 value = self._body(*args, **kwargs)
-                ended = SUCCESS
+                final_state = SUCCESS
                 if self._stores and not request.ignore_result:
                     self._store(request, value)
             except Exception as exc:
-                if ended and not isinstance(exc, EncodeError):
+                if final_state and not isinstance(exc, EncodeError):
                     raise
-                info, found = _not_succeeded(request, exc)
-                value, ended = info.retval, info.state
-                return found, info, None, None
-            seconds = time.monotonic() - began
+                info, exc_info = _handle_exception(request, exc)
+                value, final_state = info.retval, info.state
+                return exc_info, info, None, None
+            seconds = time.monotonic() - started_at
             if success.receivers:
                 success.send(sender=task, result=value, runtime=seconds)
             if trace.logger.isEnabledFor(logging.INFO):
-                _log(task, message, value, seconds)
+                _log_success(task, message, value, seconds)
             return value, None, seconds, None
         finally:
             if postrun.receivers:
                 postrun.send(
-                    sender=task, task_id=message.id, task=task, args=args, kwargs=kwargs, retval=value, state=ended
+                    sender=task,
+                    task_id=message.id,
+                    task=task,
+                    args=args,
+                    kwargs=kwargs,
+                    retval=value,
+                    state=final_state,
                 )
             request.runs_plainly = False
 
     def _store(self, request: CeleryRequest, value: Any) -> None:
-        """Store it now if receivers of signals may look for it, else have the settler do it, together with others."""
+        """Store the result now if signal receivers may read it. Otherwise leave it to the settler, which batches."""
         writer = request.task.app.results_writer
         if writer is not None and not may_look(success) and not may_look(postrun):
             request.record = writer.record(request, value)
@@ -167,19 +173,19 @@ class PlainTracer:
 
 
 def may_look(signal: Any) -> bool:
-    """Whether a receiver of ``signal`` may look for the task's result, which has to be stored before it is called."""
+    """Return whether a receiver of ``signal`` may read the task's result, which must then be stored first."""
     for _, receiver in signal.receivers:
         function = receiver() if isinstance(receiver, ReferenceType) else receiver
-        if getattr(function, "__module__", None) not in NOT_LOOKING:
+        if getattr(function, "__module__", None) not in RESULT_AGNOSTIC_RECEIVERS:
             return True
     return False
 
 
-def _not_succeeded(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:
-    """Have Celery's code store, log and tell ``exc``, which is being handled, in the order of its tracer."""
+def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:
+    """Let Celery's code store, log and signal ``exc``, the exception being handled, in its tracer's order."""
     task, context = request.task.celery, request.seen
     if isinstance(exc, Reject | Ignore):
-        info, found = (
+        info, exc_info = (
             trace.TraceInfo(REJECTED if isinstance(exc, Reject) else IGNORED, exc),
             ExceptionInfo(internal=True),
         )
@@ -187,13 +193,13 @@ def _not_succeeded(request: CeleryRequest, exc: Exception) -> tuple[Any, Excepti
     else:
         is_retry = isinstance(exc, Retry)
         info = trace.TraceInfo(RETRY if is_retry else FAILURE, exc)
-        found = info.handle_error_state(task, context, call_errbacks=not is_retry)
+        exc_info = info.handle_error_state(task, context, call_errbacks=not is_retry)
     trace.traceback_clear(exc)
-    return info, found
+    return info, exc_info
 
 
-def _log(task: Any, message: TaskMessage, value: Any, seconds: float) -> None:
-    """Log a success as Celery's tracer does: projects read these lines, and filter them."""
+def _log_success(task: Any, message: TaskMessage, value: Any, seconds: float) -> None:
+    """Log a success exactly as Celery's tracer does, because projects parse and filter these lines."""
     trace.info(
         trace.LOG_SUCCESS,
         {
@@ -208,6 +214,6 @@ def _log(task: Any, message: TaskMessage, value: Any, seconds: float) -> None:
 
 
 def count(request: CeleryRequest) -> None:
-    """Count it in ``celery.worker.state``, as Celery's Request does when it is accepted."""
+    """Count the request in ``celery.worker.state``, as Celery's Request does when it is accepted."""
     state.total_count[request.message.task] += 1
     state.all_total_count[0] += 1

@@ -1,8 +1,8 @@
-"""CeleryRequest: a request for a task of a Celery project, with the Request that Celery's worker would have for it.
+"""CeleryRequest: a request for a Celery project's task, paired with the Request that Celery's worker would create.
 
-Celery's Request knows what its worker does when a task has ended, was too slow or is not wanted: what is stored, which
-chord fails, which links and hooks are called, whether the message is acked. So the bridge asks it, and does not do the
-same again. Only the ack is ours: Celery's Request tells what it wants, and the settler does it.
+Celery's Request implements what happens when a task finishes, times out or is revoked: what is stored, which chord
+fails, which links and hooks are called, and whether the message is acked. The bridge delegates to it instead of
+duplicating that logic. Only the ack stays with greenworker: Celery's Request asks for it and the settler performs it.
 """
 
 from __future__ import annotations
@@ -34,76 +34,77 @@ if TYPE_CHECKING:
 
 
 class CeleryTask(Task):
-    """A task of the worker's registry that stands for ``celery``, the project's own (``tasks`` makes it)."""
+    """A registry task that wraps the project's task, ``celery``. Created by the ``tasks`` module."""
 
     app: CeleryClient
     celery: Any
-    request_class: Any  # celery.worker.request.Request, or the project's own
+    request_class: Any  # celery.worker.request.Request or the project's subclass
 
 
 class CeleryRequest(Request):
-    """``told``: Celery's code knows how the task has ended, and has stored what there is to store.
+    """A request with the extra state that the bridge needs.
 
-    ``requeue`` is set if Celery's Request has rejected the message: whether it is to go back to its queue. ``results``
-    sets it, too, for a result that cannot be stored.
-    ``announced``: Celery's strategy has logged that it came, and sent the signal.
-    ``start_limits`` is set by the executor for a run that has not reached the body yet, and starts its time limits.
-    ``runs_plainly``: it runs without Celery's tracer (``plain``), from before the body until all have heard of its end.
-    ``record``: its result, which the settler has to store (``written_results``).
-    ``successors``: the retry or replacement that the task has sent, which the settler has to publish (``sending``).
+    * ``reported``: Celery's code knows the outcome and has stored whatever it needs to.
+    * ``requeue``: None unless Celery's Request rejected the message, and then whether to requeue it. It also does so
+      for a result that cannot be stored (``results``).
+    * ``announced``: Celery's strategy has logged the message and sent task_received.
+    * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
+    * ``runs_plainly``: it is running without Celery's tracer (``plain``), from task_prerun until after task_postrun.
+    * ``record``: the result for the settler to store (``results/batched``).
+    * ``successors``: the retry or replacement that the task sent, for the settler to publish (``sending``).
     """
 
     __slots__ = (
         "__weakref__",
         "_celery",
-        "_seen",
+        "_celery_context",
         "announced",
         "record",
+        "reported",
         "requeue",
         "runs_plainly",
         "start_limits",
         "successors",
-        "told",
     )
 
     task: CeleryTask
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.told = self.announced = self.runs_plainly = False
+        self.reported = self.announced = self.runs_plainly = False
         self.requeue: bool | None = None
         self.start_limits: Callable[[Request, Run], TimeLimits | None] | None = None
         self._celery: Any = None
-        self._seen: Any = None
+        self._celery_context: Any = None
         self.record: Record | None = None
         self.successors: tuple[Link, ...] = ()
 
     def __getattr__(self, name: str) -> Any:
-        """What else Celery's Request has, for those who find this one in ``celery.worker.state``."""
+        """Delegate to Celery's Request, for code that finds this object in ``celery.worker.state``."""
         if name.startswith("__"):
             raise AttributeError(name)
         return getattr(self.celery, name)
 
     @property
     def soft_time_limit(self) -> float | None:
-        """See Request. For Celery, 0 is no limit: neither in the message, whose task's limit then holds, nor there."""
+        """See Request. In Celery, 0 means unset: in the message it defers to the task, and there it means no limit."""
         return self.message.soft_time_limit or (self.task.for_runs or look_up(self.task)).soft_time_limit or None
 
     @property
     def time_limit(self) -> float | None:
-        """The same."""
+        """See ``soft_time_limit``."""
         return self.message.time_limit or (self.task.for_runs or look_up(self.task)).time_limit or None
 
     @property
     def celery(self) -> Any:
-        """The Request of Celery, or the task's own subclass of it; made when it is first needed."""
+        """Celery's Request, or the task's subclass of it. Created on first use."""
         if self._celery is None:
             self._celery = self._make()
         return self._celery
 
     def use(self, celery: Any) -> None:
-        """Take the Request that Celery's strategy has made."""
-        celery._on_ack, celery.on_reject = _acked, partial(_rejected, ref(self))
+        """Adopt the Request that Celery's strategy has created."""
+        celery._on_ack, celery.on_reject = _on_ack, partial(_on_reject, ref(self))
         self._celery = celery
         self.announced = True
 
@@ -113,8 +114,8 @@ class CeleryRequest(Request):
         body = (list(message.args), message.kwargs, embed(message))
         return self.task.request_class(
             ReceivedMessage(message, self.delivery, envelope),
-            on_ack=_acked,
-            on_reject=partial(_rejected, ref(self)),
+            on_ack=_on_ack,
+            on_reject=partial(_on_reject, ref(self)),
             hostname=self.task.app.hostname,
             app=task.app,
             task=task,
@@ -124,43 +125,45 @@ class CeleryRequest(Request):
         )
 
     def arguments(self) -> dict[str, Any]:
-        """What Celery's tracer makes ``self.request`` of."""
+        """Return the dict from which Celery's tracer builds ``self.request``."""
         request: dict[str, Any] = self.celery.request_dict
         request.update(embed(self.message), is_eager=False)
         return request
 
     @property
     def seen(self) -> Any:
-        """What a plain task sees as ``self.request``, made when it first looks."""
-        if self._seen is None:
+        """A plain task's ``self.request``. Created on first use."""
+        if self._celery_context is None:
             message = self.message
-            self._seen = Context(self.arguments(), args=message.args, kwargs=message.kwargs, called_directly=False)
-        return self._seen
+            self._celery_context = Context(
+                self.arguments(), args=message.args, kwargs=message.kwargs, called_directly=False
+            )
+        return self._celery_context
 
     @property
     def has_children(self) -> bool:
-        """Whether a plain task may have called others."""
-        return self._seen is not None and bool(self._seen.children)
+        """Whether a plain task has sent other tasks."""
+        return self._celery_context is not None and bool(self._celery_context.children)
 
     # --- in the slot, around the body ---------------------------------------------------------------------------
 
     def awaits(self, task: Any) -> bool:
-        """Whether the body of ``task`` (Celery's), which is about to be called, is what this request is there for."""
+        """Return whether the imminent call to the body of the Celery task ``task`` is this request's run."""
         return self.start_limits is not None and task is self.task.celery
 
     def begin_body(self) -> None:
-        """From now on a time limit, a revoke and the end of the worker may raise exceptions here."""
+        """Allow a time limit, a revoke or a shutdown to raise exceptions here from now on."""
         run, start_limits = self.run, self.start_limits
         assert run is not None
         assert start_limits is not None
         self.start_limits = None
         run.interruptible = True
-        if self.stopping is not None:  # while hooks and receivers ran before the body
+        if self.stopping is not None:  # a stop was requested while hooks and receivers were running
             run.raise_here(StopTask(self.stopping))
         self.limits = start_limits(self, run)
 
     def end_body(self) -> None:
-        """They may not any more. Raises StopTask again if the body has swallowed it: it has not succeeded."""
+        """Disallow interruptions. Re-raise StopTask if the body swallowed it, because the task has not succeeded."""
         run, limits = self.run, self.limits
         assert run is not None
         run.interruptible = False
@@ -174,28 +177,29 @@ class CeleryRequest(Request):
 
 
 def own_request(task_id: str | None) -> CeleryRequest | None:
-    """The request that runs here, if it has this id and is not settled yet."""
+    """Return the current request if it has this id and is not settled yet."""
     request = CURRENT.get()
     return (
         request if isinstance(request, CeleryRequest) and request.id == task_id and request.stage is RUNNING else None
     )
 
 
-def _acked(logger: Any, errors: Any) -> None:
-    """Celery's Request wants the message acked, as nearly always: the settler does it."""
+def _on_ack(logger: Any, errors: Any) -> None:
+    """Ignore the ack from Celery's Request: the settler acks by default."""
 
 
-def _rejected(request: ref[CeleryRequest], logger: Any, errors: Any, requeue: bool) -> None:
-    """It wants it rejected. The reference is weak: two that know each other are left to the garbage collector."""
+def _on_reject(request: ref[CeleryRequest], logger: Any, errors: Any, requeue: bool) -> None:
+    """Record a reject from Celery's Request. The weak reference avoids a cycle between the two requests."""
     if (found := request()) is not None:
         found.requeue = requeue
 
 
 def headers_of(message: TaskMessage, envelope: Envelope) -> Mapping[str, Any]:
-    """The headers of protocol 2. For a message of protocol 1, they are what Celery's worker makes of its body."""
+    """Return the protocol 2 headers. For protocol 1, derive them from the body as Celery's worker does."""
     if message.protocol == 2:
         return envelope.headers
-    bare = replace(message, args=(), kwargs={}, callbacks=None, errbacks=None, chord=None)  # those need not be JSON
+    # These may not be JSON-serializable
+    bare = replace(message, args=(), kwargs={}, callbacks=None, errbacks=None, chord=None)
     body = json.loads(encode_task(bare, protocol=1).body)
     headers: dict[str, Any] = hybrid_to_proto2(envelope, body)[1]
     return headers

@@ -1,6 +1,6 @@
-"""The periodic tasks of a Celery project, for greenworker's beat: ``beat_schedule``, and what the project's code adds.
+"""A Celery project's periodic tasks for greenworker's beat: ``beat_schedule`` and entries added in code.
 
-Celery's own classes read the entries and make their messages.
+Celery's own classes parse the entries and build their messages.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ REPLACED_SCHEDULERS = frozenset({"celery.beat.PersistentScheduler", "celery.beat
 
 
 def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
-    """Those of ``beat_schedule``, to which Celery also adds the ones that are made in code.
+    """Return the periodic tasks in ``beat_schedule``, which includes those added in code.
 
-    An entry that cannot be used has an Unusable schedule, which says why. Raises OtherSchedulerError if they are not in
-    ``beat_schedule``, but wherever a scheduler of the project's choice keeps them.
+    An invalid entry gets an Unusable schedule with the reason. Raises OtherSchedulerError if the project uses a custom
+    scheduler that stores its entries elsewhere.
     """
     conf = app.celery.conf
     _check_scheduler(app, conf.beat_scheduler)
@@ -45,10 +45,9 @@ def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
     scheduler.install_default_entries(conf.beat_schedule)
     entries = {**conf.beat_schedule, **scheduler.schedule}
     tasks = [_periodic_task(app, str(name), entry) for name, entry in entries.items()]
-    if (
-        "django_celery_beat.models" in sys.modules
-    ):  # one of INSTALLED_APPS; many give its scheduler to celery beat alone
-        tasks.append(_in_database(app))
+    # It is in INSTALLED_APPS. Many projects only name its scheduler on the command line of celery beat.
+    if "django_celery_beat.models" in sys.modules:
+        tasks.append(_django_placeholder(app))
     return tasks
 
 
@@ -56,79 +55,80 @@ def _check_scheduler(app: CeleryClient, given: Any) -> None:
     name = given.replace(":", ".") if isinstance(given, str) else f"{given.__module__}.{given.__qualname__}"
     if name not in REPLACED_SCHEDULERS:
         raise OtherSchedulerError(
-            f"the periodic tasks of {app.name} are kept by {name} (its setting beat_scheduler), which greenworker's "
-            f"beat cannot read, so it sends none. Run Celery's beside the workers: "
-            f"celery -A {app.settings.worker.app} beat"
+            f"the periodic tasks of {app.name} are managed by {name} (beat_scheduler), which greenworker's beat cannot "
+            f"read, so it sends none. Run Celery's beat alongside the workers: celery -A {app.settings.worker.app} beat"
         )
 
 
-def _in_database(app: CeleryClient) -> PeriodicTask:
-    """Stands for the periodic tasks that people enter in Django's admin pages, so that they are missed aloud."""
+def _django_placeholder(app: CeleryClient) -> PeriodicTask:
+    """Return a placeholder for the periodic tasks defined in Django's admin, so that their absence is reported."""
     reason = (
-        "those in Django's database are known to its own scheduler alone. If you have any, take -B from the workers, "
-        f"and run this beside them: celery -A {app.settings.worker.app} beat -S django"
+        "only django_celery_beat's own scheduler can read periodic tasks from Django's database. If you have any, "
+        f"remove -B from the workers and run this alongside them: celery -A {app.settings.worker.app} beat -S django"
     )
     return PeriodicTask("all of django_celery_beat", Signature("?", app=app), Unusable(reason), "INSTALLED_APPS")
 
 
 def _periodic_task(app: CeleryClient, name: str, given: Any) -> PeriodicTask:
-    place = f"beat_schedule of {app.name}"
+    location = f"beat_schedule of {app.name}"
     try:
         entry = beat.ScheduleEntry(**{**dict(given), "name": name, "app": app.celery})
         schedule = schedule_of(entry.schedule, _zone(app))
         schedule.after(datetime.now(UTC), UTC)
         call = Signature(entry.task, entry.args, entry.kwargs, app=app)
-    except Exception as exc:  # from the project's data and classes; the other entries go on
-        reason = f"{type(exc).__name__}: {exc}. Mend it, or put [beat {name}] into an INI file"
+    except Exception as exc:  # raised by the project's data or classes; the other entries must still work
+        reason = f"{type(exc).__name__}: {exc}. Fix it, or override it with [beat {name}] in an INI file"
         called = given.get("task") if isinstance(given, Mapping) else None
-        return PeriodicTask(name, Signature(str(called), app=app), Unusable(reason), place)
-    late = app.celery.conf.beat_cron_starting_deadline if isinstance(entry.schedule, crontab) else None
-    return CeleryPeriodicTask(name, call, schedule, place, late, entry)
+        return PeriodicTask(name, Signature(str(called), app=app), Unusable(reason), location)
+    catch_up_deadline = app.celery.conf.beat_cron_starting_deadline if isinstance(entry.schedule, crontab) else None
+    return CeleryPeriodicTask(name, call, schedule, location, catch_up_deadline, entry)
 
 
 def _zone(app: CeleryClient) -> tzinfo:
-    """The project's time zone, unless ``[beat] timezone`` is set."""
+    """Return ``[beat] timezone`` if it is set, or else the project's time zone."""
     settings = app.settings
     if not settings.origin("beat", "timezone").is_default:
         return time_zone(settings.beat.timezone)
     try:
         return time_zone(str(app.celery.timezone))
-    except ValueError:  # enable_utc is off, and there is no timezone: Celery takes the machine's, which has no name
+    except ValueError:  # enable_utc is off and no timezone is set, so Celery uses the unnamed local zone
         return cast(tzinfo, tzlocal())
 
 
 def as_section(task: PeriodicTask, timezone: str) -> PeriodicSettings | None:
-    """What [beat NAME] has to say for the same, where ``timezone`` is that of [beat]; None if it cannot."""
+    """Return the equivalent [beat NAME] section, or None if there is none. ``timezone`` is that of [beat]."""
     schedule = task.schedule
     if isinstance(schedule, InZone) and str(schedule.zone) == timezone:
         schedule = schedule.crontab
     options = dict(task.entry.options) if isinstance(task, CeleryPeriodicTask) else {}
-    said = {name: options.pop(name) for name in ("queue", "priority", "expires") if name in options}
+    supported = {name: options.pop(name) for name in ("queue", "priority", "expires") if name in options}
     call = task.call
-    section = PeriodicSettings(call.task, schedule, call.args, call.kwargs, catch_up_limit=task.catch_up_limit, **said)
+    section = PeriodicSettings(
+        call.task, schedule, call.args, call.kwargs, catch_up_limit=task.catch_up_limit, **supported
+    )
     can_be_written = all(row.can_be_written(row.value_in(section)) for row in PERIODIC.rows)
     return section if can_be_written and not options else None
 
 
 @record
 class CeleryPeriodicTask(PeriodicTask):
-    """An entry of Celery's beat. Its messages have UUIDs, as any of Celery's: projects may store them as such."""
+    """A Celery beat entry. Its task ids are UUIDs, as in Celery, because projects may store them in UUID columns."""
 
     entry: Any = None
 
     def messages(self, app: Client, at: datetime) -> Sequence[Outgoing]:
         """See PeriodicTask.messages."""
         moments = self.schedule.within(at) if isinstance(self.schedule, Fractions) else [at]
-        messages = [message for moment in moments for message in self._made(cast(CeleryClient, app), moment)]
+        messages = [message for moment in moments for message in self._build_messages(cast(CeleryClient, app), moment)]
         if not messages:
-            logger.info("Beat: %s is due, but its apply_async leaves nothing to send", self.name)
+            logger.info("Beat: %s is due, but its apply_async sent no message", self.name)
         return messages
 
-    def _made(self, app: CeleryClient, at: datetime) -> Sequence[Outgoing]:
-        """What Celery's beat would send.
+    def _build_messages(self, app: CeleryClient, at: datetime) -> Sequence[Outgoing]:
+        """Build the messages that Celery's beat would send.
 
-        Nobody here waits for the result. Celery's client would subscribe to it, and so stand still while the result
-        backend is away. It does not for a task whose result is ignored, so it is told that until the message is made.
+        Nothing here waits for the result, but Celery's client would subscribe to it and block while the result backend
+        is down. It skips that for ignored results, so ``ignore_result`` is set while the message is built.
         """
         options = self._options(app, at)
         task = app.celery.tasks.get(self.entry.task)
@@ -141,14 +141,14 @@ class CeleryPeriodicTask(PeriodicTask):
         )
 
     def _options(self, app: CeleryClient, at: datetime) -> dict[str, Any]:
-        """Those of the entry over those of ``[route PATTERN]``.
+        """Return the entry's options, merged over those of ``[route PATTERN]``.
 
-        The id is the same on all nodes, so that doubles are recognised.
+        The task id is the same on all nodes, so that duplicates are detected.
         """
         text = f"{app.name} {task_id(self.name, at)} {at.microsecond}"
         routed = said_by_operator(app.settings.routes, self.entry.task)
         options = {"task_id": str(uuid.uuid5(uuid.NAMESPACE_OID, text)), **over(routed, self.entry.options)}
-        options["headers"] = dict(options.get("headers") or {})  # to which Celery adds its own
+        options["headers"] = dict(options.get("headers") or {})  # copied because Celery adds its own
         if at.microsecond and "countdown" not in options:
             options.setdefault("eta", at)
         return options

@@ -1,7 +1,7 @@
-"""The senders of Celery's signals, which are also what remote-control commands and boot steps of a project get to see.
+"""Facades for Celery's Worker and Consumer: the senders of its signals, also passed to a project's commands and steps.
 
-They stand for Celery's Worker and Consumer. They have what receivers in public projects look at, as far as it is true
-here. Everything else raises an AttributeError that says so, so ``hasattr`` and ``getattr`` with a default work.
+They provide the attributes that receivers in public projects use, where those are meaningful here. Any other attribute
+raises an explanatory AttributeError, so ``hasattr`` and ``getattr`` with a default work.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ logger = logging.getLogger(__name__)
 
 
 class StandIn:
-    """Stands for an object of Celery's worker."""
+    """Base class for partial imitations of the objects in Celery's worker."""
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(
-            f"{type(self).__name__}: greenworker has no {name!r} here. This object stands for one of Celery's worker, "
-            "and has only a part of it; getattr with a default works with both"
+            f"{type(self).__name__}: greenworker has no {name!r} here. This object implements only part of its Celery "
+            "counterpart; use getattr with a default to support both workers"
         )
 
 
-class SentPool(StandIn):
-    """Stands for Celery's TaskPool."""
+class PoolFacade(StandIn):
+    """A facade for Celery's TaskPool."""
 
     is_green = True
 
@@ -49,7 +49,7 @@ class SentPool(StandIn):
 
     @property
     def limit(self) -> int:
-        """How many tasks may run at once."""
+        """The maximum number of concurrent tasks."""
         return self._controller.pool.size
 
     num_processes = limit
@@ -59,12 +59,12 @@ class SentPool(StandIn):
         self._controller.pool_size.grow(n)
 
     def shrink(self, n: int = 1) -> None:
-        """Take slots away."""
+        """Remove slots."""
         self._controller.pool_size.shrink(n)
 
 
-class SentHub(StandIn):
-    """Stands for the part of kombu's Hub that calls later what it is given."""
+class HubFacade(StandIn):
+    """A facade for the timer methods of kombu's Hub."""
 
     def __init__(self, timer: UserTimer) -> None:
         self.timer = timer
@@ -79,12 +79,12 @@ class SentHub(StandIn):
 
 
 class SentWorker(StandIn):
-    """Stands for Celery's Worker. As there, ``pool`` is None until the worker has started."""
+    """A facade for Celery's Worker. As in Celery, ``pool`` is None until the worker has started."""
 
-    pool: SentPool | None = None
+    pool: PoolFacade | None = None
     state = state  # the module
     pidfile = logfile = exitcode = None
-    pool_cls = "celery.concurrency.gevent:TaskPool"  # Django's fixup asks whether it is prefork
+    pool_cls = "celery.concurrency.gevent:TaskPool"  # Django's fixup checks whether this is prefork
 
     def __init__(self, app: CeleryClient, hostname: str, settings: Settings) -> None:
         self.app = app.celery
@@ -92,52 +92,52 @@ class SentWorker(StandIn):
         self.pid = os.getpid()
         self.startup_time = datetime.now(UTC)
         self.timer = UserTimer()
-        self.hub = SentHub(self.timer)
+        self.hub = HubFacade(self.timer)
         self.options: dict[str, Any] = {}
         self.steps: list[Any] = []  # the project's boot steps add themselves
         self._app = app
-        self._stepped: SteppedConsumer | None = None
-        self._controller: Any = None  # a WorkController, from worker_process_init on
+        self._step_consumer: StepConsumerFacade | None = None
+        self._controller: Any = None  # the WorkController; set just before worker_process_init
         self.use(settings)
 
     def use(self, settings: Settings) -> None:
-        """These settings are in force now."""
+        """Update the attributes that mirror ``settings``."""
         self.concurrency = settings.worker.slots.maximum
         self.loglevel = logging.getLevelNamesMapping()[settings.log.level]
         self.prefetch_multiplier = settings.worker.prefetch_multiplier
         self.task_events = settings.events.tasks
 
     def start(self, controller: WorkController) -> None:
-        """The worker has its parts now."""
+        """Attach the controller once the worker's components exist."""
         self._controller = controller
-        self.pool = SentPool(controller)
+        self.pool = PoolFacade(controller)
 
     @functools.cached_property
     def consumer(self) -> SentConsumer:
-        """The consumer. Before the worker has one, this raises an AttributeError, as with Celery."""
+        """The consumer. As in Celery, this raises AttributeError until the worker has one."""
         return SentConsumer(self, self._controller.consumer, self._app)
 
     def consumer_for_steps(self, consumer: Consumer) -> SentConsumer:
-        """What boot steps of the project see of ``consumer``."""
-        if self._stepped is None:
-            self._stepped = SteppedConsumer(self, consumer, self._app)
-        return self._stepped
+        """Return the facade for ``consumer`` that the project's boot steps see."""
+        if self._step_consumer is None:
+            self._step_consumer = StepConsumerFacade(self, consumer, self._app)
+        return self._step_consumer
 
     def stats(self) -> Mapping[str, Any]:
-        """What ``inspect stats`` answers."""
-        answer: Mapping[str, Any] = COMMANDS["stats"].run(self._controller.consumer.node, {})
-        return answer
+        """Return the reply to ``inspect stats``."""
+        reply: Mapping[str, Any] = COMMANDS["stats"].run(self._controller.consumer.node, {})
+        return reply
 
     def info(self) -> Mapping[str, Any]:
-        """The part of ``stats`` that Celery's Worker has under this name."""
+        """Return the subset of ``stats`` that Celery's ``Worker.info`` returns."""
         return {name: value for name, value in self.stats().items() if name in {"total", "pid", "clock", "uptime"}}
 
     def stop(self, in_sighandler: bool = False, exitcode: int | None = None) -> None:
-        """Begin a warm shutdown; does not wait."""
+        """Start a warm shutdown without waiting for it."""
         signal.raise_signal(signal.SIGTERM)
 
     def terminate(self, in_sighandler: bool = False) -> None:
-        """Begin a cold shutdown; does not wait."""
+        """Start a cold shutdown without waiting for it."""
         signal.raise_signal(signal.SIGQUIT)
 
     def __str__(self) -> str:
@@ -147,8 +147,8 @@ class SentWorker(StandIn):
         return f"<Worker: {self.hostname} (greenworker)>"
 
 
-class SentEvents(StandIn):
-    """Stands for Celery's EventDispatcher."""
+class EventDispatcherFacade(StandIn):
+    """A facade for Celery's EventDispatcher."""
 
     enabled = True
 
@@ -157,12 +157,12 @@ class SentEvents(StandIn):
         self.hostname = consumer.parts.hostname
 
     def send(self, type: str, blind: bool = False, retry: bool = False, **fields: Any) -> None:
-        """Send an event, soon. ``blind`` and ``retry`` are Celery's, and ignored."""
+        """Queue an event for sending. ``blind`` and ``retry`` are accepted for compatibility and ignored."""
         self._events.send(type, fields)
 
 
-class TaskConsumer(StandIn):
-    """Stands for the kombu.Consumer of tasks."""
+class TaskConsumerFacade(StandIn):
+    """A facade for the kombu.Consumer that receives tasks."""
 
     def __init__(self, consumer: Consumer, celery: Any) -> None:
         self._consumer = consumer
@@ -170,19 +170,19 @@ class TaskConsumer(StandIn):
 
     @property
     def queues(self) -> list[Any]:
-        """The kombu.Queue of each queue that is consumed."""
+        """The consumed queues, as kombu.Queue objects."""
         return [self._celery.amqp.queues[name] for name in self._consumer.queues.names]
 
     def qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
-        """Does nothing: greenworker adapts its prefetch by itself, to each kind of queue."""
+        """Do nothing: greenworker manages the prefetch itself, according to the queue type."""
 
     def consuming_from(self, queue: Any) -> bool:
-        """Whether the queue, or the one of this name, is consumed."""
+        """Return whether a queue, given as an object or by name, is consumed."""
         return getattr(queue, "name", queue) in self._consumer.queues.names
 
 
 class SentConsumer(StandIn):
-    """Stands for Celery's Consumer."""
+    """A facade for Celery's Consumer."""
 
     hub = None
 
@@ -193,18 +193,18 @@ class SentConsumer(StandIn):
         self.pool, self.timer = worker.pool, worker.timer
         self.prefetch_multiplier = worker.prefetch_multiplier
         self.initial_prefetch_count = int(worker.concurrency * worker.prefetch_multiplier)
-        self.event_dispatcher = SentEvents(consumer)
-        self.task_consumer = TaskConsumer(consumer, worker.app)
+        self.event_dispatcher = EventDispatcherFacade(consumer)
+        self.task_consumer = TaskConsumerFacade(consumer, worker.app)
         self._app = app
         self._consumer = consumer
 
     @functools.cached_property
     def connection(self) -> Any:
-        """A kombu.Connection for the project alone, since greenworker's own loop must be the only one to use its."""
+        """A separate kombu.Connection for the project, because only the consumer's loop may use the worker's own."""
         return self.app.connection_for_read()
 
     def connection_for_read(self, heartbeat: float | None = None) -> Any:
-        """A new connection."""
+        """Return a new connection."""
         return self.app.connection_for_read(heartbeat=heartbeat)
 
     connection_for_write = connection_for_read
@@ -212,37 +212,39 @@ class SentConsumer(StandIn):
     def add_task_queue(
         self, queue: str, exchange: Any = None, exchange_type: str | None = None, **options: Any
     ) -> None:
-        """Consume one more queue, soon."""
+        """Schedule adding a queue to consume."""
         queues = self.app.amqp.queues
         if queue not in queues:
             queues.select_add(queue, exchange=exchange or queue, exchange_type=exchange_type or "direct", **options)
-        self._consumer.add_queue(self._app.queue_spec(queue)).add_done_callback(functools.partial(_tell, queue))
+        self._consumer.add_queue(self._app.queue_spec(queue)).add_done_callback(
+            functools.partial(_log_add_failure, queue)
+        )
 
     def cancel_task_queue(self, queue: str) -> None:
-        """Stop consuming a queue, soon."""
+        """Schedule canceling a queue."""
         self.app.amqp.queues.deselect(queue)
         self._consumer.cancel_queue(queue)
 
     def call_soon(self, p: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Call ``p`` in the consumer's loop, where it must not wait."""
+        """Call ``p`` in the consumer's loop. It must not block."""
         self._consumer.call_soon(functools.partial(p, *args, **kwargs))
 
     def __repr__(self) -> str:
         return f"<Consumer: {self.hostname} (greenworker)>"
 
 
-class SteppedConsumer(SentConsumer):
-    """The one that boot steps see."""
+class StepConsumerFacade(SentConsumer):
+    """The consumer facade that boot steps see."""
 
     @property
     def connection(self) -> Any:
-        """See consumer/custom_consumers."""
+        """The connection shared by boot steps (see consumer/custom_consumers)."""
         return self._consumer.connection
 
 
-def _tell(queue: str, added: Future[None]) -> None:
+def _log_add_failure(queue: str, added: Future[None]) -> None:
     if exc := added.exception(timeout=0):
-        logger.error("Queue %s, which the project has added, is not consumed: %s", queue, exc)
+        logger.error("Cannot consume queue %s, which the project added: %s", queue, exc)
 
 
 class Heart(StandIn):

@@ -1,14 +1,14 @@
-"""Routes what the tasks of a Celery project publish through greenworker's publisher, so that it survives an outage.
+"""Routes messages from a Celery project's tasks through greenworker's publisher, so that they survive a broker outage.
 
-All of Celery's ways to send, canvas included, publish through what ``app.producer_or_acquire`` gives them. In a worker
-that is a Sender. Celery's client still makes the messages, and sends its signals about them.
+Every way of sending in Celery, including canvas, publishes through the producer from ``app.producer_or_acquire``. In a
+worker, that is a ProducerProxy. Celery's client still builds the messages and sends its publish signals.
 
-* A task message is published at once, batched with others; the call returns when the broker has confirmed it.
-* A message with the id of the running task, its retry or replacement, is published by the settler after the run's state
-  is stored, as for greenworker's own App. Otherwise the next run could end first and have its state overwritten, and a
-  time limit could lose the retry during an outage.
-* Events go into the worker's event buffer, for which no task waits.
-* Everything else uses the project's own producer, and is retried while the broker is unavailable.
+* A task message is published immediately, batched with others. The call returns once the broker has confirmed it.
+* A message with the running task's id (a retry or replacement) is published by the settler after the run's state is
+  stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
+  limit could lose the retry during an outage.
+* Events go into the worker's event buffer, which never blocks a task.
+* Everything else uses the project's own producer and is retried while the broker is unavailable.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from greenworker.execution.links import Link
 from greenworker.protocol import events
 from greenworker.settings.urls import broker_of
 
-_SENDER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # which the worker adds to every event
+_WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
 
 
 def send_through(app: CeleryClient) -> None:
-    """Replace the producers of the project with Senders."""
-    producers = Producers(app)
+    """Replace the project's producers with ProducerProxy objects."""
+    producers = ProducerFactory(app)
     app.celery.producer_or_acquire = producers.producer_or_acquire
     if producers.use_publisher:
         app.celery.events.default_dispatcher = producers.default_dispatcher
 
 
-class Producers:
-    """Makes the Senders of a project. ``acquire`` is Celery's own ``producer_or_acquire``.
+class ProducerFactory:
+    """Creates a project's producer proxies. ``acquire`` is Celery's original ``producer_or_acquire``.
 
-    ``use_publisher`` is False if greenworker's publisher would reach another broker than the project's producers, or if
-    kombu's transport serves the broker, since messages may have properties that only that transport knows.
+    ``use_publisher`` is False if greenworker's publisher would reach a different broker than the project's producers.
+    It is also False with a kombu transport, because messages may have properties that only that transport understands.
     """
 
     def __init__(self, app: CeleryClient) -> None:
@@ -59,11 +59,11 @@ class Producers:
         )
 
     def producer_or_acquire(self, producer: Any = None) -> AbstractContextManager[Any]:
-        """See ``celery.Celery.producer_or_acquire``. A plain producer for the project's broker is replaced, too."""
+        """See ``celery.Celery.producer_or_acquire``. A plain producer for the project's broker is also proxied."""
         if producer is None or (
             type(producer) is self.app.celery.amqp.Producer and _url_of(producer.connection) == self._url
         ):
-            return Sender(self, producer)
+            return ProducerProxy(self, producer)
         return nullcontext(producer)
 
     @contextmanager
@@ -72,7 +72,7 @@ class Producers:
     ) -> Iterator[Any]:
         """See ``celery.app.events.Events.default_dispatcher``, which ``Task.send_event`` uses."""
         make = self.app.celery.events.Dispatcher
-        with Sender(self) as sender, make(None, hostname, False, None, buffer_while_offline) as dispatcher:
+        with ProducerProxy(self) as sender, make(None, hostname, False, None, buffer_while_offline) as dispatcher:
             dispatcher.producer, dispatcher.enabled = sender, enabled
             yield dispatcher
 
@@ -81,24 +81,24 @@ def _url_of(connection: Any) -> str | None:
     return None if connection is None else str(connection.as_uri(include_password=True))
 
 
-class Sender:
-    """Stands in for a kombu.Producer: ``producer``, or else one of the project's pool, which it takes only if needed.
+class ProducerProxy:
+    """A stand-in for a kombu.Producer, valid for one ``with`` block.
 
-    It belongs to one ``with`` block.
+    It wraps ``producer``, or lazily acquires one from the project's pool if it needs a real one.
     """
 
-    def __init__(self, producers: Producers, producer: Any = None) -> None:
+    def __init__(self, producers: ProducerFactory, producer: Any = None) -> None:
         self._producers = producers
         self._app = producers.app
-        self._acquired: Any = None  # the context manager
+        self._acquired: Any = None  # the context manager from ``acquire``
         self._producer = producer
 
-    def __enter__(self) -> Sender:
+    def __enter__(self) -> ProducerProxy:
         return self
 
-    def __exit__(self, *raised: Any) -> None:
+    def __exit__(self, *exc_info: Any) -> None:
         if self._acquired is not None:
-            self._acquired.__exit__(*raised)
+            self._acquired.__exit__(*exc_info)
             self._acquired = self._producer = None
 
     def __getattr__(self, name: str) -> Any:
@@ -109,14 +109,14 @@ class Sender:
 
     @property
     def connection(self) -> Any:
-        """That of the real producer, as far as it is needed."""
+        """A lazy proxy for the real producer's connection."""
         return LazyConnection(self)
 
     def publish(self, body: Any, **options: Any) -> Any:
         """See kombu.Producer.publish. Raises kombu's OperationalError if the broker does not confirm a task."""
         if self._producers.use_publisher:
             if CURRENT.get() is not None and _is_event(body, options):
-                self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _SENDER_FIELDS})
+                self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})
                 return None
             declare = options.get("declare") or ()
             if is_task(body, options) and len(declare) <= 1 and all(isinstance(each, Queue) for each in declare):
@@ -126,7 +126,7 @@ class Sender:
 
     def _publish_task(self, body: Any, options: Mapping[str, Any]) -> None:
         outgoing = outgoing_task(self._app, body, **options)
-        if outgoing.exchange:  # Celery's clients are not told either if no queue is bound to it
+        if outgoing.exchange:  # as in Celery, an exchange without a bound queue is not an error
             outgoing = replace(outgoing, mandatory=False)
         request = own_request(options.get("correlation_id"))
         if request is not None:
@@ -141,9 +141,9 @@ class Sender:
     def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
         timeout = self._app.outage_timeout
         if own_request(options.get("correlation_id")) is not None:
-            timeout = math.inf  # Celery would drop the task; a time limit or a shutdown ends the wait
+            timeout = math.inf  # Celery would drop the task on failure; a time limit or shutdown interrupts the wait
         if timeout is not None:
-            options = {**options, "retry": True}  # without it, kombu does not reconnect
+            options = {**options, "retry": True}  # kombu does not reconnect without it
 
         def publish() -> Any:
             with self.__getattr__("connection")._reraise_as_library_errors():  # as Celery's send_task does
@@ -157,11 +157,11 @@ def _is_event(body: Any, options: Mapping[str, Any]) -> bool:
 
 
 class LazyConnection:
-    """Stands for the connection of a Sender's real producer."""
+    """A proxy for the real producer's connection, which acquires that producer on first use."""
 
-    _reraise_as_library_errors = staticmethod(nullcontext)  # a Sender raises no others
+    _reraise_as_library_errors = staticmethod(nullcontext)  # ProducerProxy only raises library errors anyway
 
-    def __init__(self, sender: Sender) -> None:
+    def __init__(self, sender: ProducerProxy) -> None:
         self._sender = sender
 
     def __getattr__(self, name: str) -> Any:

@@ -1,8 +1,8 @@
-"""What Celery keeps of running tasks, for plain tasks (``plain``), which nobody enters there: they are found when
-somebody looks.
+"""Makes plain tasks (``plain``) visible in Celery's records of running tasks, by lookup instead of registration.
 
-Celery's tracer pushes a task and its request on stacks for each run, and pops them. Below whatever was pushed, these
-stacks have what runs in this slot. And its worker has a set of all requests that run.
+For each run, Celery's tracer pushes the task and its request onto stacks and pops them afterwards. The stacks here
+instead add the plain task running in the current slot as a virtual bottom item. Celery's set of active requests is
+extended in the same way.
 """
 
 from __future__ import annotations
@@ -24,72 +24,72 @@ LocalStack: Any = threads._LocalStack
 
 
 def plain_run() -> CeleryRequest | None:
-    """The plain task that runs here; None if there is none, or Celery's tracer runs it."""
+    """Return the current request if it is a plain run, or None if there is none or Celery's tracer runs it."""
     request = CURRENT.get()
     return request if isinstance(request, CeleryRequest) and request.runs_plainly else None
 
 
-class FoundStack(LocalStack):  # type: ignore[misc]
-    """Base class. ``lowest`` is the item that nobody has pushed.
+class VirtualStack(LocalStack):  # type: ignore[misc]
+    """Base class for stacks with a virtual ``bottom`` item that was never pushed.
 
-    Celery learns that nothing was pushed from two exceptions, and a task that sends another has it ask again and again.
-    So these look first whether any thread has pushed anything.
+    Celery detects an empty stack by catching two exceptions, and does so repeatedly when a task sends another task. To
+    avoid that cost, these first check whether any thread has pushed anything.
     """
 
     @property
-    def lowest(self) -> Any:
-        """None if there is none."""
+    def bottom(self) -> Any:
+        """The virtual bottom item, or None."""
         raise NotImplementedError
 
     @property
     def stack(self) -> list[Any]:
         """See LocalStack."""
-        pushed, lowest = super().stack if self._local.__storage__ else [], self.lowest
-        return pushed if lowest is None else [lowest, *pushed]
+        pushed, bottom = super().stack if self._local.__storage__ else [], self.bottom
+        return pushed if bottom is None else [bottom, *pushed]
 
     @property
     def top(self) -> Any:
         """See LocalStack."""
         pushed = super().top if self._local.__storage__ else None
-        return self.lowest if pushed is None else pushed
+        return self.bottom if pushed is None else pushed
 
     def __len__(self) -> int:
         return len(self.stack)
 
 
-class FoundTasks(FoundStack):
-    """What ``celery.current_task`` looks at."""
+class VirtualTaskStack(VirtualStack):
+    """The stack behind ``celery.current_task``."""
 
     @property
-    def lowest(self) -> Any:
+    def bottom(self) -> Any:
         request = plain_run()
         return None if request is None else request.task.celery
 
 
-class FoundRequests(FoundStack):
-    """What ``self.request`` of one task looks at."""
+class VirtualRequestStack(VirtualStack):
+    """The stack behind one task's ``self.request``."""
 
     @property
-    def lowest(self) -> Any:
+    def bottom(self) -> Any:
         request = plain_run()
         return request.seen if request is not None and request.task.celery.request_stack is self else None
 
 
 def find_runs(task: Any) -> bool:
-    """Have the stacks that concern ``task`` find its plain runs; False if they are of a kind that cannot.
+    """Make the stacks for ``task`` include its plain runs. Return False if their type does not allow it.
 
-    They keep their places and what is on them, as many modules have them, and their methods, by name.
+    The stacks are patched in place, because many modules hold references to them and their bound methods.
     """
-    for stack, kind in ((_state._task_stack, FoundTasks), (task.request_stack, FoundRequests)):
+    for stack, kind in ((_state._task_stack, VirtualTaskStack), (task.request_stack, VirtualRequestStack)):
         if type(stack) is LocalStack:
             stack.__class__ = kind
-        elif type(stack) is not kind:  # Celery has another one if USE_FAST_LOCALS is set
+        elif type(stack) is not kind:  # Celery uses a different class if USE_FAST_LOCALS is set
             return False
     return True
 
 
-class FoundActive(WeakSet[Any]):
-    """``celery.worker.state.active_requests``, where projects look at what runs."""
+class ActiveRequests(WeakSet[Any]):
+    """``celery.worker.state.active_requests``, extended with the running plain tasks."""
 
     ledger: Ledger
 
@@ -107,6 +107,6 @@ class FoundActive(WeakSet[Any]):
 
 
 def find_active(ledger: Ledger) -> None:
-    """Have Celery's set of running requests find the plain ones of ``ledger``. Modules have imported it by now."""
-    state.active_requests.__class__ = FoundActive
+    """Make Celery's active requests include the plain runs in ``ledger``. Patched in place: it is already imported."""
+    state.active_requests.__class__ = ActiveRequests
     state.active_requests.ledger = ledger

@@ -1,8 +1,8 @@
-"""Runs a task's own ``Strategy`` of a Celery project, which decides what becomes of each message.
+"""Runs the custom ``Strategy`` of a Celery task, which decides what happens to each message.
 
-Such a strategy nearly always wraps Celery's default one, which logs and announces the message, makes a Request and
-hands it to the worker's consumer. Here it gets a consumer that passes it on the worker's own way, which knows about
-ETAs, rate limits and revokes by itself.
+Such a strategy almost always wraps Celery's default one, which logs and announces the message, builds a Request and
+passes it to the consumer. Here it gets a consumer facade that feeds the request into greenworker's normal path, which
+handles ETAs, rate limits and revokes itself.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from greenworker.consumer.strategy import DefaultStrategy
 
 
 class ProjectMessage(ReceivedMessage):
-    """One whose headers are always those of protocol 2, as Celery's strategies expect them."""
+    """A message whose headers are always in protocol 2 format, as Celery's strategies expect."""
 
     def __init__(self, received: ReceivedMessage) -> None:
         super().__init__(received.task_message, received.delivery)
@@ -28,57 +28,57 @@ class ProjectMessage(ReceivedMessage):
         return dict(headers_of(self.task_message, self.delivery.envelope))
 
 
-class GivenRequests(DefaultStrategy):
-    """Takes messages as the default strategy does, with the Request that Celery's has made."""
+class PrebuiltRequestStrategy(DefaultStrategy):
+    """The default strategy, using a Request that Celery's strategy has already built."""
 
-    def take(self, celery: Any) -> None:
-        """``celery``: the Request, whose message is a ProjectMessage."""
+    def dispatch(self, celery: Any) -> None:
+        """Dispatch the Celery Request ``celery``, whose message is a ProjectMessage."""
 
-        def given(*args: Any) -> CeleryRequest:
+        def make_request(*args: Any) -> CeleryRequest:
             request = CeleryRequest(*args)
             request.use(celery)
             return request
 
-        self._request_class = given  # type: ignore[assignment]  # the loop takes one message at a time
+        self._request_class = make_request  # type: ignore[assignment]  # safe: the loop handles one message at a time
         self(celery.message.task_message, celery.message.delivery)
 
 
-class StrategysConsumer(StandIn):
-    """The consumer as Celery's default strategy uses it, in front of ``sent``, which has all else."""
+class StrategyConsumerFacade(StandIn):
+    """The consumer interface that Celery's default strategy uses. Other attributes are delegated to ``facade``."""
 
     disable_rate_limits = True
-    event_dispatcher = None  # greenworker tells of the message
+    event_dispatcher = None  # greenworker sends the task-received event
     connection_errors = ()
     task_buckets: dict[str, None] = {}  # noqa: RUF012 - never written
     _limit_task = _limit_post_eta = None
 
-    def __init__(self, sent: SentConsumer, take: Callable[[Any], None]) -> None:
-        self._sent = sent
-        self.on_task_request = self.apply_eta_task = take
+    def __init__(self, facade: SentConsumer, dispatch: Callable[[Any], None]) -> None:
+        self._facade = facade
+        self.on_task_request = self.apply_eta_task = dispatch
         self.timer = self.qos = self.pool = self
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._sent, name)
+        return getattr(self._facade, name)
 
     def call_at(self, eta: float, call: Callable[..., Any], args: Any = (), **options: Any) -> None:
-        """Of its timer, for a message with an ETA: at once, for greenworker has a timer of its own."""
+        """Stand in for the timer: pass an ETA message on immediately, because greenworker has its own timer."""
         call(*args)
 
     def increment_eventually(self, n: int = 1) -> None:
-        """Of its QoS: greenworker adapts its prefetch by itself."""
+        """Stand in for the QoS: do nothing, because greenworker manages the prefetch itself."""
 
     def apply_async(self, *args: Any, **options: Any) -> None:
-        """Of its pool, which is never called."""
+        """Stand in for the pool. Never called."""
 
 
 def project_strategy(task: Any, app: Any, consumer: Consumer) -> Callable[..., None]:
-    """The handler of the project's strategy for ``task``, a CeleryTask. See consumer/handlers."""
+    """Return the handler of the project's strategy for ``task``, a CeleryTask (see consumer/handlers)."""
     celery = task.celery
-    takes = GivenRequests(task, consumer.parts.services)
-    sent = StrategysConsumer(task.app.consumer_for_steps(consumer), takes.take)
-    handler = celery.start_strategy(celery.app, sent)
+    strategy = PrebuiltRequestStrategy(task, consumer.parts.services)
+    facade = StrategyConsumerFacade(task.app.consumer_for_steps(consumer), strategy.dispatch)
+    handler = celery.start_strategy(celery.app, facade)
 
-    def handle(message: ReceivedMessage, *others: Any) -> None:
-        handler(ProjectMessage(message), *others)
+    def handle(message: ReceivedMessage, *args: Any) -> None:
+        handler(ProjectMessage(message), *args)
 
     return handle

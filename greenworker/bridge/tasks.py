@@ -1,4 +1,4 @@
-"""The tasks of a Celery project as the worker registers them, and the parts of them that may be interrupted."""
+"""Wraps a Celery project's tasks for the worker's registry, and makes their bodies and hooks interruptible."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from celery.app.task import Task as TheirTask
+from celery.app.task import Task as BaseTask
 from celery.app.trace import task_has_custom
-from celery.worker.request import Request as TheirRequest
+from celery.worker.request import Request as BaseRequest
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
@@ -25,26 +25,26 @@ from greenworker.middleware.hooks import before_start_timed_out
 
 logger = logging.getLogger(__name__)
 
-# What Celery's worker does with a Request, and greenworker does by itself. A project's own code there would never run.
+# Request methods that Celery's worker calls but greenworker does not, so overriding them would have no effect.
 NEVER_CALLED = ("execute_using_pool", "execute", "revoked", "maybe_expire", "terminate", "cancel")
 
 
 def task_of(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
-    """The task of the worker's registry that stands for ``celery``, whose options are copied.
+    """Return a registry task that wraps the Celery task ``celery`` and copies its options.
 
-    ``name``: the one under which Celery has registered it, for a task may have several. Raises AppError if the project
-    changes what this worker does not use.
+    ``name`` is its key in Celery's registry; a task can have several. Raises AppError if the task overrides something
+    that this worker never calls.
     """
     task = CeleryTask()
-    task.define(app, name, {"typing": False}, _nothing)
+    task.define(app, name, {"typing": False}, _placeholder_body)
     task.celery = celery
     task.request_class = _request_class(name, celery)
     limits = {"time_limit": celery.time_limit, "soft_time_limit": celery.soft_time_limit}
     task.given = {
-        **{name: limit for name, limit in limits.items() if limit is not None},  # else those of all tasks count
+        **{name: limit for name, limit in limits.items() if limit is not None},  # otherwise the global limits apply
         "acks_late": bool(celery.acks_late),
         "ignore_result": bool(celery.ignore_result),
-        "track_started": False,  # Celery's tracer stores this state
+        "track_started": False,  # Celery's tracer stores the STARTED state
         "max_retries": celery.max_retries,
         "default_retry_delay": celery.default_retry_delay,
         "serializer": celery.serializer,
@@ -54,20 +54,20 @@ def task_of(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
     task.send_events = bool(celery.send_events)
     task.throws = tuple(celery.throws or ())
     task.Request = CeleryRequest
-    if celery.Strategy != TheirTask.Strategy:
+    if celery.Strategy != BaseTask.Strategy:
         task.Strategy = project_strategy
     task.__doc__ = celery.__doc__
     return task
 
 
-def _nothing() -> None:
-    """The body of a CeleryTask, which is never called: Celery's tracer calls the project's."""
+def _placeholder_body() -> None:
+    """The placeholder body of a CeleryTask. It is never called: the tracer calls the project's task."""
 
 
 def _request_class(name: str, celery: Any) -> Any:
-    """The class of the task's Celery requests. Raises AppError if its own code would not be called here."""
+    """Return the task's Celery Request class. Raises AppError if it overrides methods that are never called here."""
     found = symbol_by_name(celery.Request)  # type: ignore[no-untyped-call]
-    changed = [each for each in NEVER_CALLED if getattr(found, each) is not getattr(TheirRequest, each)]
+    changed = [each for each in NEVER_CALLED if getattr(found, each) is not getattr(BaseRequest, each)]
     if changed:
         raise AppError(
             f"task {name}: its Request class {found.__module__}.{found.__qualname__} overrides {', '.join(changed)}, "
@@ -78,25 +78,26 @@ def _request_class(name: str, celery: Any) -> Any:
 
 
 def let_interrupt(task: Any, calls: TimedCalls, coroutines: CoroutineRunner) -> None:
-    """Let the worker raise exceptions in the task's body and hooks, but nowhere else.
+    """Allow the worker to raise exceptions inside the task's body and hooks, but nowhere else.
 
-    Celery's tracer around them stores results and sends messages, which must not be broken off. ``calls`` limits the
-    time of each hook. ``coroutines`` runs what the body of an ``async def`` task returns, which Celery's tracer would
-    take for its result.
+    The surrounding Celery tracer stores results and sends messages, which must not be interrupted. ``calls`` enforces
+    each hook's time limit. ``coroutines`` runs the coroutine of an ``async def`` task, which Celery's tracer would
+    otherwise treat as the result.
     """
     task.run = _interruptible(task, task.run, coroutines if inspect.iscoroutinefunction(task.run) else None)
     for name in HOOKS:
         if task_has_custom(task, name):
-            setattr(task, name, _bounded(name, getattr(task, name), calls))
+            setattr(task, name, _with_timeout(name, getattr(task, name), calls))
 
 
 def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRunner | None) -> Callable[..., Any]:
-    """``body``, in which a time limit, a revoke and the end of the worker may raise exceptions."""
+    """Wrap ``body`` so that a time limit, a revoke or a shutdown can raise exceptions in it."""
 
     @functools.wraps(body)
     def interruptible(*args: Any, **kwargs: Any) -> Any:
         request = CURRENT.get()
-        if not isinstance(request, CeleryRequest) or not request.awaits(task):  # called directly, by another perhaps
+        # A direct call, perhaps from another task
+        if not isinstance(request, CeleryRequest) or not request.awaits(task):
             return body(*args, **kwargs)
         try:
             request.begin_body()
@@ -107,8 +108,8 @@ def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRun
     return interruptible
 
 
-def _bounded(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Callable[..., Any]:
-    """``hook``, which is ended when it takes too long, or when a shutdown does not wait any longer."""
+def _with_timeout(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Callable[..., Any]:
+    """Wrap ``hook`` so that it is interrupted when it times out or a shutdown stops waiting."""
 
     @functools.wraps(hook)
     def limited(*args: Any, **kwargs: Any) -> Any:
@@ -116,14 +117,14 @@ def _bounded(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Callable
         run = request.run if isinstance(request, CeleryRequest) else None
         if run is None or run.interruptible:  # called by the project's own code
             return hook(*args, **kwargs)
-        let_throws_pass()  # a limit may have fired as the body ended
+        let_throws_pass()  # a time limit may have fired just as the body returned
         try:
             return calls.call(lambda: hook(*args, **kwargs), run)
         except OvertimeError as exc:
-            logger.error("Task %s: its hook %s was ended: %s", request, name, exc)
+            logger.error("Task %s: its hook %s was interrupted: %s", request, name, exc)
             if name == "before_start":  # Celery's tracer then fails the task without running it
                 raise before_start_timed_out(exc).with_traceback(exc.__traceback__) from None
         except StopTask:
-            logger.warning("Task %s: its hook %s was ended: the worker stops", request, name)
+            logger.warning("Task %s: its hook %s was interrupted: the worker is shutting down", request, name)
 
     return limited

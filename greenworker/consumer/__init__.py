@@ -1,1 +1,1 @@
-"""The Consumer blueprint: everything that lives and dies with the broker connection, a file a step."""
+"""The Consumer blueprint: everything that starts and stops with the broker connection, one file per step."""

@@ -1,7 +1,7 @@
-"""Agents, which run beside the tasks: their base class, the thread that each of them runs in, and the Agent step.
+"""Agents, which run alongside the tasks: their base class, their threads, and the Agent step.
 
-The rule this file keeps: whatever an agent does (raise, hang, take minutes), the worker's tasks go on, and an agent
-never has more than one thread.
+Invariant: whatever an agent does (raise, hang, take minutes), tasks keep running and the agent never has more than one
+thread.
 """
 
 from __future__ import annotations
@@ -25,35 +25,35 @@ SHIPPED = {
     "throttle": "greenworker.consumer.throttle:Throttle",
 }
 
-LONGEST_DELAY = 60.0  # seconds between two tries of an agent that fails
-STOP_TIMEOUT = 1.0  # seconds that a reconnect or a shutdown waits for an agent to end
+MAX_RETRY_DELAY = 60.0  # maximum backoff in seconds for a failing agent
+STOP_TIMEOUT = 1.0  # seconds that a reconnect or shutdown waits for an agent to stop
 
 
 class Actor:
-    """Base class of agents. All methods except ``info`` are called in the agent's own thread, and may wait."""
+    """Base class for agents. All methods except ``info`` run in the agent's own thread and may block."""
 
-    interval: ClassVar[float] = 5.0  # seconds between two calls of ``act``
+    interval: ClassVar[float] = 5.0  # seconds between calls to ``act``
 
     def __init__(self, consumer: Consumer) -> None:
-        """Called once, before there is a connection. ``consumer.parts`` has what agents may look at and change."""
+        """Called once, before connecting. ``consumer.parts`` holds what agents may inspect and change."""
         self.consumer = consumer
 
     def start(self) -> None:
-        """Called when there is a connection to the broker, for the first time or after a reconnect."""
+        """Called after each connect to the broker, including reconnects."""
 
     def act(self) -> None:
-        """Called every ``interval`` seconds: do what the agent is for."""
+        """Do the agent's work. Called every ``interval`` seconds."""
 
     def stop(self) -> None:
-        """Called when the connection is lost or about to be closed: close what ``start`` and ``act`` have opened."""
+        """Release whatever ``start`` and ``act`` opened. Called when the connection is lost or about to close."""
 
     def info(self) -> Mapping[str, Any]:
-        """What remote control shows of this agent, ready for JSON. Any thread may call it; it must not wait."""
+        """Return JSON-serializable status for remote control. May be called from any thread and must not block."""
         return {}
 
 
 class ActorThread:
-    """Runs one agent from ``start`` to ``stop``, again and again."""
+    """Runs one agent in a restartable thread."""
 
     def __init__(self, name: str, actor: Actor) -> None:
         self.actor = actor
@@ -61,16 +61,16 @@ class ActorThread:
         self._thread = LoopThread(f"agent {name}", self._serve)
 
     def start(self) -> None:
-        """Begin. Harmless twice. If the agent still hangs from before the last ``stop``, its thread is used again."""
+        """Start the agent. Idempotent. If it is still hung from before the last ``stop``, its thread is reused."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop, and wait for up to STOP_TIMEOUT. Harmless before ``start``, and twice."""
+        """Stop the agent and wait up to STOP_TIMEOUT. Idempotent, and safe to call before ``start``."""
         if not self._thread.stop(STOP_TIMEOUT):
-            logger.warning("Agent %s has not ended after %g s; going on without it", self._name, STOP_TIMEOUT)
+            logger.warning("Agent %s did not stop within %g s; continuing without it", self._name, STOP_TIMEOUT)
 
     def _serve(self) -> None:
-        """Run the agent from its ``start`` to its ``stop``."""
+        """Call the agent's ``start``, then ``act`` until stopped, then ``stop``."""
         started, delay = False, 0.0
         while not self._thread.pause(delay):
             try:
@@ -79,23 +79,23 @@ class ActorThread:
                     started = True
                 self.actor.act()
                 delay = self.actor.interval
-            except BrokerError as exc:  # its text is enough, no traceback is needed
-                delay = self._longer(delay)
-                logger.warning("Agent %s waits %g s for the next try: %s", self._name, delay, exc)
-            except BaseException:  # also SystemExit; the next try may succeed
-                delay = self._longer(delay)
-                logger.exception("Agent %s failed; the next try is in %g s", self._name, delay)
+            except BrokerError as exc:  # the message is enough; no traceback needed
+                delay = self._next_delay(delay)
+                logger.warning("Agent %s will retry in %g s: %s", self._name, delay, exc)
+            except BaseException:  # includes SystemExit; the next attempt may succeed
+                delay = self._next_delay(delay)
+                logger.exception("Agent %s failed; retrying in %g s", self._name, delay)
         try:
             self.actor.stop()
         except BaseException:  # as above
             logger.exception("Agent %s failed to stop", self._name)
 
-    def _longer(self, delay: float) -> float:
-        return min(max(delay, self.actor.interval) * 2, LONGEST_DELAY)
+    def _next_delay(self, delay: float) -> float:
+        return min(max(delay, self.actor.interval) * 2, MAX_RETRY_DELAY)
 
 
 class Agent(ConsumerStep["Consumer"]):
-    """Runs the agents that ``[agent] class`` names: ``consumer.agents``."""
+    """Runs the agents listed in ``[agent] class`` and sets ``consumer.agents``."""
 
     name: ClassVar[str] = "agent"
     requires: ClassVar[tuple[str, ...]] = ("tasks",)
@@ -120,5 +120,5 @@ class Agent(ConsumerStep["Consumer"]):
 
 
 def find_agent(name: str) -> type[Actor]:
-    """The class for ``name``, an entry of ``[agent] class``. Raises SettingsError."""
+    """Return the class for an ``[agent] class`` entry. Raises SettingsError."""
     return load_class("[agent] class", SHIPPED.get(name, name), Actor)

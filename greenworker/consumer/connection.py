@@ -1,4 +1,4 @@
-"""Connection: opens the broker connection that the rest of the blueprint lives on, from a failover list."""
+"""The connection step: opens the broker connection for the rest of the blueprint, with failover between URLs."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ logger = logging.getLogger(__name__)
 
 
 class ClosedWhileConnectingError(BrokerError):
-    """The worker was told to stop before it had a connection."""
+    """The worker was stopped before it could connect."""
 
 
 class Connection(ConsumerStep["Consumer"]):
-    """Connects to the first broker that answers: ``consumer.source``."""
+    """Connects to the first reachable broker and sets ``consumer.source``."""
 
     name: ClassVar[str] = "connection"
 
@@ -43,32 +43,32 @@ class Connection(ConsumerStep["Consumer"]):
         return {"broker": [mask_url(url) for url in broker.url], "blocked": consumer.parts.app.publisher.blocked}
 
     def _connect(self, consumer: Consumer) -> Source:
-        """Try the brokers in turn until one answers.
+        """Try each broker URL until one connects.
 
-        At the first start, raises errors that another try would not mend: a refused login, an unusable file.
+        On the first start, raise errors that a retry cannot fix: a refused login or an unusable file.
         """
         broker = consumer.parts.settings.broker
         delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
         first = consumer.blueprint.restart_count == 0
         reminder = Reminder(consumer.parts.services.clock)
-        told: dict[str, str] = {}  # by URL, what the log has last
+        logged: dict[str, str] = {}  # URL -> last error logged
         while True:
             delay = next(delays)
             remind = reminder.is_due()
             for url in broker.url:
                 if consumer.closing.is_set():
-                    raise ClosedWhileConnectingError("told to stop while connecting")
+                    raise ClosedWhileConnectingError("stopped while connecting")
                 try:
                     return self._open(consumer, url)
                 except (BrokerError, StateFolderError) as exc:
-                    in_vain = isinstance(exc, StateFolderError) or (
+                    permanent = isinstance(exc, StateFolderError) or (
                         isinstance(exc, LoginRefusedError) and len(broker.url) == 1
                     )
-                    if first and in_vain:
+                    if first and permanent:
                         raise
-                    if remind or told.get(url) != str(exc):
-                        logger.error("Cannot connect to %s (next try in %.1f s)", exc, delay)
-                    told[url] = str(exc)
+                    if remind or logged.get(url) != str(exc):
+                        logger.error("Cannot connect to %s (retrying in %.1f s)", exc, delay)
+                    logged[url] = str(exc)
             consumer.closing.wait(delay)
 
     @staticmethod

@@ -1,13 +1,13 @@
-"""The consumer: connects to the broker, runs the loop that receives messages, and connects again when it has to.
+"""The consumer: connects to the broker, runs the receive loop, and reconnects when needed.
 
-Rules this file keeps:
+Invariants:
 
-* One greenlet (or thread) runs ``Consumer.run``, the loop. It alone uses the source, except for settlements. Others
-  have the loop do things for them, by ``call_soon``.
-* When the connection is lost, the loop ends and the blueprint is stopped. Running tasks go on; messages whose tasks had
-  not started are forgotten, since the broker delivers them again. The next connection has a new source.
-* ``close`` takes no new work, ``stop`` ends the loop. Any greenlet or thread may call them at any time; they do not
-  wait.
+* One greenlet (or thread) runs ``Consumer.run``, the loop. Only the loop uses the source, except to settle messages.
+  Other code schedules work on the loop with ``call_soon``.
+* When the connection is lost, the loop exits and the blueprint stops. Running tasks continue. Messages whose tasks have
+  not started are discarded, because the broker redelivers them. Each connection gets a new source.
+* ``close`` stops accepting work and ``stop`` stops the loop. Both are non-blocking and may be called from any greenlet
+  or thread at any time.
 """
 
 from __future__ import annotations
@@ -51,16 +51,16 @@ from greenworker.settings.checks import LONGEST_QUEUE_NAME_BYTES
 
 logger = logging.getLogger(__name__)
 
-DROPPED_AT_ONCE = 1_000  # messages that are deleted in one turn of the loop
+DROP_BATCH_SIZE = 1_000  # messages deleted per loop iteration
 
 
 class Consumer:
-    """Reads one broker connection after another and hands deliveries on.
+    """Consumes from the broker across reconnects and passes deliveries to the task strategies.
 
-    Fixed from the start: parts, blueprint, intake, prefetch, queues, orders, shared_revokes, cluster, node, listener.
-    Written by steps in the loop's greenlet: source (Connection), loop (Evloop), intake.strategies (Tasks). Written
-    once, by the Agent step: agents. ``closing`` and ``stopping`` may be set by anyone, ``closed`` by the loop when it
-    has closed.
+    Set in the constructor: parts, blueprint, intake, prefetch, queues, control_state, shared_revokes, cluster, node,
+    listener. Written by steps in the loop's greenlet: source (ConnectionStep), loop (Evloop), intake.strategies
+    (Tasks). Written once by the Agent step: agents. Any greenlet or thread may set ``closing`` and ``stopping``; the
+    loop sets ``closed`` once it has closed.
     """
 
     def __init__(
@@ -72,8 +72,9 @@ class Consumer:
         user_steps: Sequence[type[Step[Any]]],
         on_ready: Callable[[Consumer], None],
     ) -> None:
-        """``steps``: as in consumer/steps. ``on_ready`` is called in the loop's greenlet whenever a connection is
-        consumed.
+        """``steps`` are the built-in steps (see consumer/steps).
+
+        ``on_ready`` is called in the loop's greenlet each time consuming starts on a new connection.
         """
         self.parts = parts
         self.blueprint: Blueprint[Consumer] = Blueprint("Consumer", steps, user_steps)
@@ -92,9 +93,9 @@ class Consumer:
         self.node = make_node(self)
         self.listener = Listener(
             connect,
-            on_back=self.learn_orders,  # it may have missed a broadcast
+            on_back=self.learn_orders,  # the listener may have missed a broadcast
         )
-        self.visitors = Visitors(connect, parts.timer, self)
+        self.custom_consumers = Visitors(connect, parts.timer, self)
         self.loop: Callable[[], None] | None = None
         self.agents: Mapping[str, Any] = {}  # by name; see consumer/actor
         self.prefetch = Prefetch(
@@ -110,20 +111,21 @@ class Consumer:
             strict_order=parts.settings.worker.queue_order == "strict",
             told=parts.told,
         )
-        self.orders = Orders(parts.told, self._obey)
+        self.orders = Orders(parts.told, self._apply_command)
         self.shared_revokes = SharedRevokes(revoke_store(parts.settings))
         self.closing = threading.Event()
         self.closed = threading.Event()
         self.stopping = threading.Event()
-        self.called = True  # whether the loop has to ``run_calls``; anyone may set it, the loop clears it
+        self.called = True  # True if the loop must call ``run_calls``; set from anywhere, cleared by the loop
         self._calls: deque[Callable[[], None]] = deque()
         self._on_ready = on_ready
-        self._forget_lost: Callable[[], None] | None = None  # written by the loop: the ledger's, of the last reconnect
-        self._came_back = 0  # how often the source has connected again by itself
-        self._has_consumed = False  # written by the loop; once it is True, the settings must be right
+        # The ledger's cleanup for the last reconnect; written by the loop
+        self._forget_lost: Callable[[], None] | None = None
+        self._source_reconnects = 0  # reconnects that the source handled internally
+        self._has_consumed = False  # written by the loop; once True, the settings are known to work
         self.blueprint.apply(self)
 
-    # --- for boot steps, by Celery's names ----------------------------------------------------------------------
+    # --- for boot steps, under Celery's names -------------------------------------------------------------------
 
     @property
     def app(self) -> App:
@@ -132,12 +134,12 @@ class Consumer:
 
     @property
     def reconnects(self) -> int:
-        """How often the connection for tasks had to be made anew."""
-        return max(0, self.blueprint.restart_count) + self._came_back
+        """The number of times the task connection was reestablished."""
+        return max(0, self.blueprint.restart_count) + self._source_reconnects
 
     @property
     def hostname(self) -> str:
-        """The node's name."""
+        """The node name."""
         return self.parts.hostname
 
     @property
@@ -147,7 +149,7 @@ class Consumer:
 
     @property
     def timer(self) -> Any:
-        """Makes calls later: ``call_after`` and ``call_repeatedly``."""
+        """The timer, with ``call_after`` and ``call_repeatedly``."""
         return self.parts.timer
 
     @property
@@ -157,43 +159,41 @@ class Consumer:
 
     @property
     def event_dispatcher(self) -> EventDispatcher:
-        """``send(type, fields)`` tells monitors something."""
+        """The event dispatcher: ``send(type, fields)`` publishes an event to monitors."""
         return self.parts.events
 
     @property
     def connection(self) -> Any:
-        """A ``kombu.Connection`` for steps alone, to take other programs' messages: see consumer/custom_consumers.
+        """A ``kombu.Connection`` reserved for steps that consume non-task messages (see consumer/custom_consumers).
 
         Raises BrokerError.
         """
-        return self.visitors.connection_for(self.blueprint.starting)
+        return self.custom_consumers.connection_for(self.blueprint.starting)
 
     # --- for any greenlet or thread -----------------------------------------------------------------------------
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """Run ``call`` in the loop's greenlet, at its next turn."""
+        """Schedule ``call`` for the next iteration of the loop."""
         self._calls.append(call)
         self.wake()
 
     def revoke(self, ids: Collection[str], stamps: Collection[str] = ()) -> None:
-        """Keep tasks with these ids or stamps from starting, here and on workers that start later."""
+        """Revoke the tasks with these ids or stamps, on this worker and on workers that start later."""
         self.parts.services.dispatcher.revoke(ids, stamps)
         self.shared_revokes.tell(ids, stamps)
 
     def learn_orders(self) -> None:
-        """Learn from the broker what all nodes were told while this one was away: which tasks are revoked, which queues
-        are paused, which limits were changed.
-        """
+        """Load the revokes, paused queues and limit changes that were broadcast while this node was offline."""
         self.shared_revokes.learn(self.parts.revocations)
         try:
             self.orders.follow(last_orders(order_store(self.parts.settings).read(STORE_TIMEOUT).ids))
         except (BrokerError, StateFolderError, ValueError) as exc:
-            logger.warning("What all nodes were told while this one was away is not known, but for revokes: %s", exc)
+            logger.warning("Cannot load control commands issued while this node was offline (except revokes): %s", exc)
         else:
             self.wake()
 
-    def _obey(self, order: Order) -> None:
-        """See Orders."""
+    def _apply_command(self, order: Order) -> None:
+        """Apply a persisted control command to this node (see ControlState)."""
         arguments, limits = order.arguments, self.parts.task_limits
         if order.command == "pause":
             self.queues.pause(arguments["queue"], order.at)
@@ -205,77 +205,77 @@ class Consumer:
             limits.set_time(arguments["task_name"], arguments.get("soft"), arguments.get("hard"))
 
     def add_queue(self, queue: QueueSpec) -> Future[None]:
-        """Have the loop consume one more queue, soon, over this connection and later ones.
+        """Schedule adding a queue, which is then consumed on this connection and later ones.
 
-        The future raises BrokerError if the broker refuses. Wait for it with a timeout, and never in the loop itself.
-        Raises ValueError for an impossible queue name.
+        The future raises BrokerError if the broker refuses. Wait for it with a timeout, and never from the loop itself.
+        Raises ValueError for an invalid queue name.
         """
         if not 0 < len(queue.name.encode()) <= LONGEST_QUEUE_NAME_BYTES:
             raise ValueError(
-                f"expected a queue's name of 1 to {LONGEST_QUEUE_NAME_BYTES} bytes, got {bounded_repr(queue.name)}"
+                f"expected a queue name of 1 to {LONGEST_QUEUE_NAME_BYTES} bytes, got {bounded_repr(queue.name)}"
             )
         added: Future[None] = Future()
         self.call_soon(functools.partial(self._add_queue, queue, added))
         return added
 
     def cancel_queue(self, name: str) -> None:
-        """Stop consuming a queue, soon. Messages that came from it already are still run. Harmless if not consumed."""
+        """Schedule canceling a queue. Its prefetched messages still run. Does nothing if the queue is not consumed."""
         self.queues.cancel(name)
         self.wake()
 
     def drop_waiting(self, queues: Collection[str]) -> Future[list[Request]]:
-        """Have the loop delete the messages of these queues that came already, and whose tasks have not started.
+        """Schedule deleting the prefetched messages of these queues whose tasks have not started.
 
-        The future has their requests. Wait for it with a timeout, and never in the loop itself.
+        The future returns their requests. Wait for it with a timeout, and never from the loop itself.
         """
         dropped: Future[list[Request]] = Future()
         requests = self.parts.services.dispatcher.drop(queues)
-        self.call_soon(functools.partial(self._drop_some, requests, [], dropped))
+        self.call_soon(functools.partial(self._drop_batch, requests, [], dropped))
         return dropped
 
     def pause_queue(self, name: str) -> None:
-        """Take no messages from a queue until it is resumed, even after a restart. Raises NotConsumedError."""
+        """Stop consuming a queue until it is resumed, even across restarts. Raises NotConsumedError."""
         self.queues.pause(name)
         self.wake()
 
     def resume_queue(self, name: str) -> None:
-        """Consume a paused queue again. Raises NotConsumedError."""
+        """Resume a paused queue. Raises NotConsumedError."""
         self.queues.resume(name)
         self.wake()
 
     def quiet(self) -> None:
-        """Take no new work until ``go_on``, and requeue messages whose tasks have not started. Running tasks go on."""
+        """Stop consuming until ``resume_consuming`` and requeue unstarted messages. Running tasks continue."""
         self.queues.quiet = True
-        self.call_soon(self._give_back_waiting)
+        self.call_soon(self._requeue_waiting)
 
     def go_on(self) -> None:
-        """Take work again. Harmless if ``quiet`` was not called."""
+        """Undo ``quiet``. Does nothing if the consumer is not quiet."""
         if self.queues.quiet:
             self.queues.quiet = False
-            logger.warning("Taking work again")
+            logger.warning("Accepting new work again")
             self.wake()
 
     def keep_alive(self) -> None:
-        """Send the broker a sign of life. For a native thread, while a task keeps the loop from doing so."""
+        """Send heartbeats to the broker. Called from a native thread while a task blocks the event loop."""
         source = self.source
         if source is not None:
             source.keep_alive()
         self.listener.keep_alive()
-        self.visitors.keep_alive()
+        self.custom_consumers.keep_alive()
 
     def close(self) -> None:
-        """Take no new work: stop consuming, and requeue messages whose tasks have not started. Running tasks go on."""
+        """Stop consuming for good and requeue messages whose tasks have not started. Running tasks continue."""
         self.closing.set()
         self.call_soon(self._close)
 
     def stop(self) -> None:
-        """End the loop; ``run`` returns when the connection is closed."""
+        """Stop the loop. ``run`` returns once the connection is closed."""
         self.closing.set()
         self.stopping.set()
         self.wake()
 
     def wake(self) -> None:
-        """End the loop's wait, and have it look at what is to be done and to be consumed."""
+        """Wake the loop so that it runs pending calls and updates the consumed queues."""
         self.called = True
         source = self.source
         if source is not None:
@@ -284,9 +284,9 @@ class Consumer:
     # --- in the loop's greenlet ---------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Consume until ``stop`` is called; reconnect as often as needed.
+        """Consume until ``stop`` is called, reconnecting as often as needed.
 
-        Raises BrokerError if the very first connection fails for a reason that trying again does not mend.
+        Raises BrokerError if the very first connection fails in a way that a retry cannot fix.
         """
         broker = self.parts.settings.broker
         delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
@@ -294,39 +294,39 @@ class Consumer:
             try:
                 self.blueprint.start(self)
                 delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
-                if self.loop is not None:  # None: told to stop before the last step had started
+                if self.loop is not None:  # None if the consumer was stopped before the last step started
                     self._ready()
                     self.loop()
             except ConnectionLostError as exc:
-                # Before all else: the broker gives these messages to others now, and threads would go on to start them.
+                # Do this first: the broker is redelivering these messages, and pool threads would keep starting them.
                 self.parts.services.dispatcher.give_back()
-                logger.warning("Connection to the broker lost: %s. Running tasks go on.", exc)
+                logger.warning("Connection to the broker lost: %s. Running tasks continue.", exc)
             except StepError as exc:
                 if not self._has_consumed and not self.closing.is_set() and not exc.is_connection_error:
                     raise
-                logger.error("Cannot consume: %s. Running tasks go on.", exc)
+                logger.error("Cannot consume: %s. Running tasks continue.", exc)
             except BrokerError as exc:
                 if not self._has_consumed and not self.closing.is_set():
-                    raise  # the settings are wrong, and the operator is there to see the message
+                    raise  # the settings are wrong, and at startup an operator is there to see the error
                 logger.log(logging.INFO if self.closing.is_set() else logging.ERROR, "Cannot consume: %s", exc)
             finally:
-                self._end_connection()
+                self._tear_down_connection()
             if self.closing.is_set():
                 self._run_calls_until_stopped()
             else:
-                gc.collect()  # a closed connection leaves 0.5 MB in cycles, which would otherwise stay for long
+                gc.collect()  # a closed connection leaves 0.5 MB in reference cycles, which would otherwise linger
                 self.closing.wait(next(delays))
 
     def consumes(self, queue: str) -> bool:
-        """Whether messages of this queue are taken at the moment. Any greenlet or thread may ask."""
+        """Return whether this queue is currently consumed. Safe to call from any greenlet or thread."""
         source = self.source
         connected = source is not None and not source.closed
         return connected and not self.closing.is_set() and self.queues.consumes(queue)
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
-        """Take up to ``count`` messages, now, from a side queue of ``origin``; returns how many there were.
+        """Fetch up to ``count`` messages from a side queue of ``origin`` and return how many were fetched.
 
-        Returns None, and takes nothing, if ``origin`` is not consumed or there is no connection at the moment.
+        Returns None without fetching if ``origin`` is not consumed or the consumer is disconnected.
         """
         if self.source is None or not self.consumes(origin):
             return None
@@ -338,20 +338,20 @@ class Consumer:
             self.source.discard(queue)
 
     def forget_deliveries(self) -> None:
-        """The broker has taken back all unacked messages and will deliver them again: forget those not started yet."""
+        """Discard unstarted requests after the broker has reclaimed all unacked messages for redelivery."""
         self.parts.services.dispatcher.give_back()
         self.parts.services.ledger.connection_lost(self.parts.services.clock.monotonic())
         self._expect_redeliveries()
 
     def learn_revokes(self) -> None:
-        """The source has connected again by itself: learn what was revoked meanwhile, as after every other connect."""
-        self._came_back += 1
+        """Catch up on revokes after the source has reconnected internally, as after any other connect."""
+        self._source_reconnects += 1
         for step in self.blueprint.steps:
             if step.name in {"revokes", "mingle"} and not self.closing.is_set():
                 step.start(self)
 
     def run_calls(self) -> None:
-        """Run the calls that were given to ``call_soon``, then adapt the prefetch and the consumed queues."""
+        """Run the calls scheduled with ``call_soon``, then update the prefetch and the consumed queues."""
         self.called = False
         for _ in range(len(self._calls)):
             call = self._calls.popleft()
@@ -359,8 +359,8 @@ class Consumer:
                 call()
             except ConnectionLostError:
                 raise
-            except Exception:  # a fault in one call must not end the loop for all tasks
-                logger.exception("A call in the consumer's loop failed: %r", call)
+            except Exception:  # one failing call must not stop the loop for all tasks
+                logger.exception("A scheduled call failed in the consumer loop: %r", call)
         if self.source is not None and not self.closing.is_set():
             services = self.parts.services
             self.prefetch.apply(self.source, services.dispatcher.deferred, services.ledger.moving)
@@ -371,36 +371,36 @@ class Consumer:
     def _add_queue(self, queue: QueueSpec, added: Future[None]) -> None:
         try:
             if self.source is None or self.closing.is_set():
-                raise BrokerError(f"queue {queue.name} is not consumed: the worker is about to end")
+                raise BrokerError(f"cannot add queue {queue.name}: the worker is shutting down")
             self.queues.add(self.source, queue)
             if needs_delays(self.parts.settings.broker.url[0], [queue]):
                 bind_delays(self.source)
-        except Exception as exc:  # raised to whoever waits for the future; a lost connection also concerns the loop
+        except Exception as exc:  # passed on through the future; the loop must also see a lost connection
             added.set_exception(exc)
             if isinstance(exc, ConnectionLostError):
                 raise
         else:
             added.set_result(None)
 
-    def _drop_some(self, left: Iterator[Request], gone: list[Request], dropped: Future[list[Request]]) -> None:
-        """Some in each turn, since a worker may have a million."""
-        count = len(gone)
+    def _drop_batch(self, remaining: Iterator[Request], deleted: list[Request], dropped: Future[list[Request]]) -> None:
+        """Drop one batch per loop iteration, because a worker may hold a million requests."""
+        count = len(deleted)
         try:
-            gone += itertools.islice(left, DROPPED_AT_ONCE)
+            deleted += itertools.islice(remaining, DROP_BATCH_SIZE)
         except BaseException as exc:
             dropped.set_exception(exc)
             raise
-        if len(gone) > count:
-            self.call_soon(functools.partial(self._drop_some, left, gone, dropped))
+        if len(deleted) > count:
+            self.call_soon(functools.partial(self._drop_batch, remaining, deleted, dropped))
         else:
-            dropped.set_result(gone)
+            dropped.set_result(deleted)
 
-    def _give_back_waiting(self) -> None:
+    def _requeue_waiting(self) -> None:
         if self.source is not None and self.queues.quiet and not self.closing.is_set():
-            self.queues.apply(self.source)  # stop consuming first, or the requeued messages would come back here
+            self.queues.apply(self.source)  # cancel the consumers first, or the requeued messages would come back here
             self.parts.services.dispatcher.give_back()
             running = self.parts.pool.busy
-            logger.warning("Quiet: taking no new work until a SIGCONT; %d running tasks go on", running)
+            logger.warning("Quiet: accepting no new work until SIGCONT; %d running task(s) continue", running)
 
     def _close(self) -> None:
         self.blueprint.close(self)
@@ -409,13 +409,13 @@ class Consumer:
 
     def _ready(self) -> None:
         self._has_consumed = True
-        self.visitors.begin()
+        self.custom_consumers.begin()
         self._expect_redeliveries()
         if not self.closing.is_set():
             self._on_ready(self)
 
     def _expect_redeliveries(self) -> None:
-        """Redeliveries of messages that were here when the connection broke are recognised for a limited time only."""
+        """Start the timeout during which redeliveries of messages from the lost connection are recognized."""
         self._forget_lost = self.parts.services.ledger.connection_back()
         self._forget_later(self._forget_lost)
 
@@ -423,22 +423,22 @@ class Consumer:
         self.parts.timer.call_later(COME_AGAIN_TIMEOUT, functools.partial(self._forget, forget))
 
     def _forget(self, forget: Callable[[], None]) -> None:
-        """Call ``forget``, but not while a queue is paused: its messages can only come again when it is resumed."""
+        """Call ``forget``, or postpone it while a queue is paused: its messages are only redelivered on resume."""
         if all(map(self.consumes, self.queues.names)):
             forget()
-        elif forget is self._forget_lost:  # else a later one, which forgets the same and more, waits already
+        elif forget is self._forget_lost:  # otherwise a newer cleanup that covers this one is already scheduled
             self._forget_later(forget)
 
-    def _end_connection(self) -> None:
+    def _tear_down_connection(self) -> None:
         self.parts.services.dispatcher.give_back()
-        self.visitors.end()
+        self.custom_consumers.end()
         self.blueprint.stop(self)
-        self.visitors.close()
+        self.custom_consumers.close()
         self.source = None
         self.parts.services.ledger.connection_lost(self.parts.services.clock.monotonic())
 
     def _run_calls_until_stopped(self) -> None:
-        """The worker is shutting down and has no connection any more: run calls until all tasks have ended."""
+        """Run scheduled calls until all tasks have finished. Used during a shutdown without a connection."""
         while not self.stopping.wait(0.05):
             self.run_calls()
-        self.run_calls()  # calls that came in the meantime: whoever made them may hold something until they are run
+        self.run_calls()  # drain late calls, whose callers may hold resources until they have run

@@ -1,7 +1,7 @@
-"""The Control step: listens to remote-control commands, and to everything else that is broadcast to workers.
+"""The control step: listens for remote-control commands and all other broadcasts to workers.
 
-It also makes sure that no two nodes have the same name, since they would share a mailbox, and look like one node to
-everybody else. The second one refuses to start, and says who has the name.
+It also enforces unique node names. Two nodes with the same name would share a mailbox and look like a single node, so
+the second one refuses to start and reports which process has the name.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from greenworker.errors import EXIT_UNAVAILABLE, GreenworkerError
 
 logger = logging.getLogger(__name__)
 
-# Seconds to wait for an answer. We ask twice, since a node that starts at the same moment may not listen yet.
+# Seconds to wait for a reply. The ping is sent twice, because a node starting at the same time may not be listening
+# yet.
 PING_TIMEOUT = 0.25
 STATS_TIMEOUT = 1.0
-SAMPLES_LIMIT = 1_000  # of memory
+MAX_MEMORY_SAMPLES = 1_000  # memory samples kept
 
 
 class Control(ConsumerStep[Consumer]):
-    """Runs ``consumer.listener``, which has a connection of its own and goes on when the tasks' connection is lost."""
+    """Runs ``consumer.listener``, which has its own connection and keeps running when the task connection is lost."""
 
     name: ClassVar[str] = "control"
     requires: ClassVar[tuple[str, ...]] = ("connection",)
@@ -40,9 +41,9 @@ class Control(ConsumerStep[Consumer]):
         return consumer.parts.settings.cluster.control
 
     def create(self, consumer: Consumer) -> None:
-        own = {command.name: command for command in consumer.parts.app.node_commands}
-        self._mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **own})
-        self._name = OwnName(consumer.parts.hostname)
+        custom = {command.name: command for command in consumer.parts.app.node_commands}
+        self._mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **custom})
+        self._name = NodeNameGuard(consumer.parts.hostname)
         consumer.listener.subscribe(Subscription(self._mailbox.queue, self._mailbox.on_message, self._name.on_taken))
 
     def start(self, consumer: Consumer) -> None:
@@ -59,48 +60,48 @@ class Control(ConsumerStep[Consumer]):
 
 
 class NameTakenError(GreenworkerError):
-    """Another node has this node's name. ``reason`` says which one, ``nodes`` are the names of all that answered."""
+    """Another node is using this node's name. ``reason`` identifies it; ``nodes`` lists all nodes that replied."""
 
     exit_code = EXIT_UNAVAILABLE
 
     def __init__(self, reason: str, nodes: Collection[str]) -> None:
-        super().__init__(f"{reason}: give this one another name ([worker] name, -n)")
+        super().__init__(f"{reason}: choose a different name for this node ([worker] name, -n)")
         self.reason = reason
         self.nodes = nodes
 
 
-class OwnName:
-    """Used first by the thread that starts the listener, then by the listener's thread."""
+class NodeNameGuard:
+    """Detects duplicate node names. Used by the thread that starts the listener, then by the listener's thread."""
 
     def __init__(self, hostname: str) -> None:
         self._hostname = hostname
         self._is_ours = False
 
     def keep(self) -> None:
-        """This node has started, and keeps its name even if another node takes it while we are disconnected."""
+        """Mark this node as started. It then keeps its name even if another node takes it during a disconnect."""
         self._is_ours = True
 
     def on_taken(self, connection: Any) -> None:
-        """A mailbox of this name exists already. Raises NameTakenError if it belongs to a node that is alive.
+        """Handle an existing mailbox with this node's name. Raises NameTakenError if its owner is alive.
 
-        Otherwise a dead node has left it, or this node before it lost its connection.
+        Otherwise the mailbox was left behind by a dead node, or by this node before it lost its connection.
         """
         if not any(self._ask(connection, "ping", PING_TIMEOUT) for _ in range(2)):
             return
-        other = _described(self._ask(connection, "stats", STATS_TIMEOUT))
+        other = _describe_node(self._ask(connection, "stats", STATS_TIMEOUT))
         if not self._is_ours:
             nodes = {name for reply in ask(connection, Broadcast("ping"), timeout=PING_TIMEOUT) for name in reply}
-            raise NameTakenError(f"there is a node {self._hostname!r} already{other}", nodes)
-        logger.error("While this node had no connection, another one took its name %r%s", self._hostname, other)
+            raise NameTakenError(f"a node named {self._hostname!r} is already running{other}", nodes)
+        logger.error("Another node took this node's name while it was disconnected: %r%s", self._hostname, other)
 
     def _ask(self, connection: Any, command: str, timeout: float) -> Any:
-        """What the node of this name answers; None if there is none."""
+        """Return the reply of the node with this name, or None if there is none."""
         replies = list(ask(connection, Broadcast(command, destination=[self._hostname]), timeout=timeout))
         return replies[0].get(self._hostname) if replies else None
 
 
-def _described(stats: Any) -> str:
-    """The other node's process and start time, from its ``stats``; empty if they do not tell."""
+def _describe_node(stats: Any) -> str:
+    """Describe the other node's pid and start time from its ``stats``. Return "" if they are missing."""
     if not isinstance(stats, dict) or type(stats.get("pid")) is not int or type(stats.get("uptime")) is not int:
         return ""
     since = datetime.now(UTC) - timedelta(seconds=stats["uptime"])
@@ -108,7 +109,7 @@ def _described(stats: Any) -> str:
 
 
 class ConsumerNode:
-    """What remote-control commands can use of this worker: implements control/node.Node."""
+    """The parts of this worker that remote-control commands can use. Implements control/node.Node."""
 
     def __init__(self, consumer: Consumer) -> None:
         parts = consumer.parts
@@ -128,7 +129,7 @@ class ConsumerNode:
         self.worker = parts.worker
         self.cluster = consumer.cluster
         self.started_at = time.monotonic()
-        self.memory_samples: deque[int] = deque(maxlen=SAMPLES_LIMIT)
+        self.memory_samples: deque[int] = deque(maxlen=MAX_MEMORY_SAMPLES)
 
     def beat(self) -> None:
         for step in self.consumer.blueprint.steps:

@@ -15,24 +15,24 @@ MOST_ORDERS = 1_000
 
 
 class Orders:
-    """Any greenlet or thread may use it."""
+    """The latest persisted control command for each subject. Safe to use from any greenlet or thread."""
 
     def __init__(self, told: StateTable, obey: Callable[[Order], None]) -> None:
-        """``told``: subject -> when this node was last told something about it, by whomever.
+        """``changed_at`` maps each subject to the time it was last changed on this node, by any command.
 
-        ``obey`` raises GreenworkerError or ValueError for an order that does not concern this node.
+        ``apply_command`` raises GreenworkerError or ValueError for a command that does not apply to this node.
         """
-        self._told = told
-        self._obey = obey
-        self._known: dict[str, Order] = {}  # by subject, the oldest first
+        self._changed_at = told
+        self._apply_command = obey
+        self._known: dict[str, Order] = {}  # by subject, oldest first
 
     @property
     def known(self) -> list[Order]:
-        """The last one about each subject, whether it concerns this node or not: others may ask."""
+        """The latest command for each subject. Other nodes may ask, so this includes those that do not apply here."""
         return [*self._known.values()]
 
     def note(self, order: Order) -> None:
-        """Remember it for nodes that ask."""
+        """Record a command so that it can be passed on to other nodes."""
         last = self._known.get(order.subject)
         if last is None or order.at > last.at:
             self._known.pop(order.subject, None)
@@ -41,15 +41,15 @@ class Orders:
             self._known.pop(next(iter(self._known)), None)
 
     def follow(self, orders: Iterable[Order]) -> None:
-        """Do as all nodes were told while this one may have been away, unless it was told something since."""
+        """Apply commands that this node may have missed, unless a later command has superseded them."""
         for order in orders:
             self.note(order)
-            if order.at <= self._told.entries.get(order.subject, ""):
+            if order.at <= self._changed_at.entries.get(order.subject, ""):
                 continue
             try:
-                self._obey(order)
+                self._apply_command(order)
             except (GreenworkerError, ValueError, TypeError) as exc:
-                logger.debug("An order for all nodes does not concern this one: %s: %s", order, exc)
+                logger.debug("Skipping a control command that does not apply to this node: %s: %s", order, exc)
             else:
-                self._told.put({order.subject: order.at})
-                logger.info("While this node was away, all were told: %s", order)
+                self._changed_at.put({order.subject: order.at})
+                logger.info("Applied a control command issued while this node was offline: %s", order)

@@ -1,13 +1,13 @@
-"""Visitors: boot steps of users that take other programs' messages, over a connection of their own.
+"""Custom consumers: user boot steps that consume non-task messages over a separate connection.
 
-Rules this file keeps:
+Invariants:
 
-* The connection is opened when a step first asks for it, and closed with the consumer's.
-* While the steps start and stop, they alone use it. In between, a (green) thread waits for messages and calls their
-  handlers, which may wait: they hold up no task.
-* No step waits on this connection without end: after a while, it is broken.
-* If the connection is lost, or a handler raises, only these steps start anew, over a new connection. So the broker
-  delivers again what they have not acked. The tasks' connection stays.
+* The connection is opened when a step first asks for it, and closed together with the task connection.
+* Only the steps use it while they start and stop. In between, a (green) thread waits for messages and calls their
+  handlers, which may block without holding up any task.
+* No step can block on this connection forever: it is aborted after a timeout.
+* If the connection is lost or a handler raises, only these steps restart, on a new connection, so the broker redelivers
+  whatever they have not acked. The task connection is unaffected.
 """
 
 from __future__ import annotations
@@ -25,51 +25,55 @@ from greenworker.broker.listening import ListeningConnection
 logger = logging.getLogger(__name__)
 
 # All in seconds
-TURN = 0.25  # in one wait for messages; a stop comes between two of them
-START_TIMEOUT = 300.0  # for the steps to start; they may do more than to declare queues
-STOP_TIMEOUT = 5.0  # for the handler of a message to end, and for the steps to stop
+POLL_TIMEOUT = 0.25  # per wait for messages; a stop request is noticed between waits
+START_TIMEOUT = 300.0  # for the steps to start; they may do more than declare queues
+STOP_TIMEOUT = 5.0  # for a message handler to return, and for the steps to stop
 RESTART_DELAYS = 1.0, 30.0
 
 
 class Visitors:
-    """Used by the consumer's loop. ``_connection`` and ``_steps`` are the loop's until ``begin``, and from ``end`` on;
-    in between they are the thread's.
+    """Runs the steps that use ``consumer.connection``. Called from the consumer's loop.
+
+    The thread owns ``_connection`` and ``_steps`` between ``begin`` and ``end``. At all other times the loop owns them.
     """
 
     def __init__(self, connect: Callable[[], Any], timer: Timer, parent: Any) -> None:
-        """``connect`` returns an open kombu connection, or raises BrokerError. ``parent`` is that of the steps."""
+        """``connect`` returns an open kombu connection or raises BrokerError. ``parent`` is passed to the steps."""
         self._connect = connect
         self._timer = timer
-        self._limit: TimerEntry | None = None  # breaks the connection
+        self._abort_timer: TimerEntry | None = None  # aborts the connection when it fires
         self._parent = parent
         self._connection: ListeningConnection | None = None
         self._steps: list[Step[Any]] = []
-        self._thread = LoopThread("boot steps' messages", self._run)
+        self._thread = LoopThread("custom consumers", self._run)
 
     def connection_for(self, step: Step[Any] | None) -> Any:
-        """The kombu connection. ``step``: the one that starts just now, and means to use it. Raises BrokerError."""
+        """Return the kombu connection and register ``step``, the step now starting, as a user. Raises BrokerError."""
         if self._connection is None:
             opened = self._connect()
             self._connection = driver_over(opened).listening(opened)
-            self._break_after(START_TIMEOUT)
+            self._abort_after(START_TIMEOUT)
         if step is not None and step not in self._steps:
             self._steps.append(step)
         return self._connection.kombu
 
     def begin(self) -> None:
-        """All steps have started: take their messages from now on."""
-        self._break_after(None)
+        """Start delivering messages. Called once all steps have started."""
+        self._abort_after(None)
         if self._steps:
             self._thread.start()
 
     def end(self) -> None:
-        """The steps are about to stop. Waits a moment for the handler of a message. Harmless before ``begin``."""
+        """Stop delivering messages before the steps stop, waiting briefly for a running handler.
+
+        Safe to call before ``begin``.
+        """
         if not self._thread.stop(STOP_TIMEOUT):
-            logger.warning("The handler of a message in a boot step has not ended after %g s", STOP_TIMEOUT)
-        self._break_after(STOP_TIMEOUT)
+            logger.warning("A message handler of a boot step is still running after %g s", STOP_TIMEOUT)
+        self._abort_after(STOP_TIMEOUT)
 
     def close(self) -> None:
-        """The steps have stopped: close the connection. Harmless if there is none."""
+        """Close the connection, if there is one. Called once the steps have stopped."""
         self._steps.clear()
         self._close()
 
@@ -78,19 +82,19 @@ class Visitors:
         if self._connection is not None:
             self._connection.keep_alive()
 
-    def _break_after(self, seconds: float | None) -> None:
-        """Break the connection then, whoever waits on it; with None, do not."""
-        limit, self._limit = self._limit, None
-        if limit is not None:
-            limit.cancel()
+    def _abort_after(self, seconds: float | None) -> None:
+        """Abort the connection after ``seconds``, unblocking anything that waits on it. None cancels the timeout."""
+        timer_entry, self._abort_timer = self._abort_timer, None
+        if timer_entry is not None:
+            timer_entry.cancel()
         if seconds is not None and self._connection is not None:
-            self._limit = self._timer.call_later(seconds, self._connection.hang_up)
+            self._abort_timer = self._timer.call_later(seconds, self._connection.hang_up)
 
     def _close(self) -> None:
         if self._connection is not None:
-            self._break_after(STOP_TIMEOUT)
+            self._abort_after(STOP_TIMEOUT)
             self._connection.kombu.collect()
-            self._break_after(None)
+            self._abort_after(None)
             self._connection = None
 
     # --- in the thread ------------------------------------------------------------------------------------------
@@ -100,41 +104,41 @@ class Visitors:
         while not self._thread.stopping:
             try:
                 if self._connection is None:
-                    self._start_again()
-                    self._break_after(None)
+                    self._restart_steps()
+                    self._abort_after(None)
                 self._serve()
-            except Exception as exc:  # whatever a handler, or a step that starts again, raises
+            except Exception as exc:  # a handler or a restarting step can raise anything
                 if self._thread.stopping:
                     return
                 delay = next(delays)
                 is_lost = self._connection is None or isinstance(exc, self._connection.errors)
                 logger.error(
-                    "The steps %s start again in %.1f s, since %s: %s: %s",
+                    "Restarting step(s) %s in %.1f s because %s: %s: %s",
                     *(", ".join(step.name for step in self._steps), delay),
-                    "their connection is lost" if is_lost else "the handler of a message failed",
+                    "the connection was lost" if is_lost else "a message handler failed",
                     *(type(exc).__name__, exc),
                     exc_info=not is_lost,
                 )
-                self._break_after(STOP_TIMEOUT)
+                self._abort_after(STOP_TIMEOUT)
                 self._stop_steps()
                 self._close()
                 self._thread.pause(delay)
 
     def _serve(self) -> None:
-        """Have messages handled until ``end``. Raises whatever a handler raises, and the errors of the connection."""
+        """Dispatch messages until ``end`` is called. Handler exceptions and connection errors propagate."""
         connection = self._connection
         assert connection is not None
         for step in self._steps:
-            for consumer in getattr(step, "consumers", ()):  # here, as a message may come before this returns
+            for consumer in getattr(step, "consumers", ()):  # in this thread, since a message can arrive mid-call
                 consumer.consume()
         while not self._thread.stopping:
             try:
-                connection.kombu.drain_events(timeout=TURN)
+                connection.kombu.drain_events(timeout=POLL_TIMEOUT)
             except TimeoutError:
-                pass  # there was no message
+                pass  # no message arrived
             connection.check_life()
 
-    def _start_again(self) -> None:
+    def _restart_steps(self) -> None:
         for step in tuple(self._steps):
             if not self._thread.stopping:
                 step.start(self._parent)
@@ -143,5 +147,5 @@ class Visitors:
         for step in reversed(self._steps):
             try:
                 step.stop(self._parent)
-            except Exception:  # it has to start again all the same
+            except Exception:  # the step must be restarted regardless
                 logger.exception("Step %s could not be stopped", step.name)

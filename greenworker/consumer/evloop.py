@@ -1,7 +1,7 @@
-"""The Evloop step: the loop that receives messages.
+"""The Evloop step: the receive loop.
 
-There is one loop. It waits with whatever waiter the source was given: that of gevent, eventlet or plain threads, or
-kombu's Hub (``worker/hub``). As in Celery it is called ``synloop`` without and ``asynloop`` with the Hub.
+There is a single implementation. It blocks in the source's waiter, which is based on gevent, eventlet, plain threads or
+kombu's Hub (``worker/hub``). As in Celery, it is reported as ``asynloop`` with the Hub and ``synloop`` without.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
     from greenworker.consumer.consumer import Consumer
 
-LONGEST_WAIT = 5.0  # seconds in one wait. The socket or ``wake`` ends it sooner; the limit is a safety net
+LONGEST_WAIT = 5.0  # seconds per wait; only a safety net, because the socket or ``wake`` interrupts it
 
 
 class Evloop(ConsumerStep["Consumer"]):
-    """Has the loop that receives messages, which runs when all steps have started."""
+    """Installs the receive loop, which runs once all steps have started."""
 
     name: ClassVar[str] = "evloop"
     requires: ClassVar[tuple[str, ...]] = ("tasks",)
@@ -43,7 +43,7 @@ def receive(consumer: Consumer) -> None:
     assert source is not None
     seen: object = None
     while not consumer.stopping.is_set():
-        # What the prefetch and the consumed queues depend on. In most turns messages have come, and nothing else.
+        # The inputs to the prefetch and the set of consumed queues. They are unchanged in most iterations.
         state = pool.size, dispatcher.deferred, ledger.moving, results.full, not dispatcher.started
         if consumer.called or state != seen:
             seen = state

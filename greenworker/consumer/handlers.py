@@ -1,6 +1,6 @@
-"""Strategies: how a task takes its messages, by default or in its own way, in greenworker's form or in Celery's.
+"""Strategies: how a task receives its messages. A custom strategy can have greenworker's signature or Celery's.
 
-One in Celery's form gets the consumer, and returns a handler, which gets a message like kombu's:
+A Celery-style strategy takes the consumer and returns a handler, which is called with a kombu-like message:
 
     from greenworker.consumer.handlers import default  # with Celery: from celery.worker.strategy import default
 
@@ -37,10 +37,10 @@ Handler = Callable[..., None]
 
 
 class ReceivedMessage:
-    """A task's message with the parts of a ``kombu.Message`` that are read."""
+    """A task message with the read-only attributes of a ``kombu.Message``."""
 
     def __init__(self, task_message: TaskMessage, delivery: Delivery, envelope: Envelope | None = None) -> None:
-        """``envelope``: that of the delivery, if the caller has decoded it anyway. Its body is not kept."""
+        """Pass the delivery's ``envelope`` if it is already decoded. No reference to its body is kept."""
         self.task_message = task_message
         self.delivery = delivery
         self._properties = None if envelope is None else _properties_of(envelope)
@@ -51,7 +51,7 @@ class ReceivedMessage:
 
     @property
     def properties(self) -> dict[str, Any]:
-        """As kombu has them for AMQP, where the headers are one of them."""
+        """The properties in kombu's AMQP layout, which includes the headers."""
         if self._properties is None:
             self._properties = _properties_of(self.delivery.envelope)
         return self._properties
@@ -68,7 +68,7 @@ class ReceivedMessage:
 
     @property
     def payload(self) -> tuple[Any, Any, Any]:
-        """The decoded body, as protocol 2 has it."""
+        """The decoded body in protocol 2 format."""
         message = self.task_message
         return list(message.args), message.kwargs, embed(message)
 
@@ -86,7 +86,7 @@ class ReceivedMessage:
 
     @property
     def acknowledged(self) -> bool:
-        """Whether it is settled, in whatever way."""
+        """Whether the message has been settled in any way."""
         return self.delivery.settled is not None
 
 
@@ -100,34 +100,34 @@ def _properties_of(envelope: Envelope) -> dict[str, Any]:
 
 
 def prepare(task: Task, services: TaskServices, consumer: Consumer | None = None) -> Strategy:
-    """The strategy of ``task``. Raises AppError if the one it names cannot be found."""
+    """Return the strategy for ``task``. Raises AppError if its custom strategy cannot be found."""
     if not task.Strategy:
         return DefaultStrategy(task, services)
-    make = resolve(task.Strategy, task, "Strategy")
-    if not _is_celerys(make):
-        strategy: Strategy = make(task, services)
+    factory = resolve(task.Strategy, task, "Strategy")
+    if not _has_celery_signature(factory):
+        strategy: Strategy = factory(task, services)
         return strategy
-    return _with_handler(make(task, task.app, consumer), services)
+    return _wrap_handler(factory(task, task.app, consumer), services)
 
 
 def default(task: Task, app: Any, consumer: Consumer, **options: Any) -> Handler:
-    """The handler for tasks without a strategy of their own. ``options`` are Celery's, and ignored."""
+    """Return the default message handler. ``options`` are accepted for Celery compatibility and ignored."""
     strategy = DefaultStrategy(task, consumer.parts.services)
 
-    def handle(message: ReceivedMessage, *settling: Any, **more: Any) -> None:
+    def handle(message: ReceivedMessage, *args: Any, **more: Any) -> None:
         strategy(message.task_message, message.delivery)
 
     return handle
 
 
-def _is_celerys(make: Callable[..., Any]) -> bool:
-    """Whether it takes the task, the app and the consumer, and not the task and its services."""
-    parameters = inspect.signature(make).parameters.values()
+def _has_celery_signature(factory: Callable[..., Any]) -> bool:
+    """Return whether the factory takes Celery's ``(task, app, consumer)`` rather than ``(task, services)``."""
+    parameters = inspect.signature(factory).parameters.values()
     return sum(each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters) >= 3
 
 
-def _with_handler(handler: Handler, services: TaskServices) -> Strategy:
-    """The strategy that has ``handler`` take each message."""
+def _wrap_handler(handler: Handler, services: TaskServices) -> Strategy:
+    """Wrap a Celery-style ``handler`` as a strategy."""
 
     def strategy(message: TaskMessage, delivery: Delivery) -> None:
         def ack(*_: Any, **options: Any) -> None:

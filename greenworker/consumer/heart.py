@@ -1,4 +1,4 @@
-"""The Heart step: sends a regular event that says that this node is alive, and how busy it is."""
+"""The Heart step: sends periodic heartbeat events that report this node's liveness and load."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from greenworker.signals import heartbeat_sent
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer
 
-ASKED_INTERVAL = 60.0  # the interval in seconds that heartbeats name when they are sent only on request
+ASKED_INTERVAL = 60.0  # the ``freq`` reported, in seconds, when heartbeats are only sent on request
 
 
 class Heart(ConsumerStep["Consumer"]):
-    """Sends ``worker-online``, ``worker-heartbeat`` and ``worker-offline``, with Celery's fields.
+    """Sends ``worker-online``, ``worker-heartbeat`` and ``worker-offline`` with Celery's fields.
 
-    With ``[cluster] heartbeat_interval`` 0 it does so only when asked.
+    If ``[cluster] heartbeat_interval`` is 0, heartbeats are only sent on request.
     """
 
     name: ClassVar[str] = "heart"
@@ -41,7 +41,7 @@ class Heart(ConsumerStep["Consumer"]):
                 self.beat(consumer, "worker-offline")
 
     def beat(self, consumer: Consumer, kind: str = "worker-heartbeat") -> None:
-        """Send a heartbeat now, besides the regular ones. Any greenlet or thread may call it."""
+        """Send a heartbeat immediately. Safe to call from any greenlet or thread."""
         parts = consumer.parts
         if heartbeat_sent.receivers:
             heartbeat_sent.send(self)
@@ -58,7 +58,7 @@ class Heart(ConsumerStep["Consumer"]):
 
 
 def _load_average() -> list[float]:
-    """The machine's load over the last 1, 5 and 15 minutes; zeros where it is hidden from us (ProcSubset=pid)."""
+    """Return the 1, 5 and 15 minute load averages, or zeros if they are hidden (ProcSubset=pid)."""
     try:
         return [round(load, 2) for load in os.getloadavg()]
     except OSError:

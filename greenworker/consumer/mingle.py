@@ -1,10 +1,11 @@
-"""The Mingle step: learns what other nodes know to be revoked or paused, before this one takes its first task.
+"""The Mingle step: syncs revokes and paused queues from other nodes before this node starts its first task.
 
-Celery's clients only broadcast such orders. Whoever does not listen at that moment has to ask those who did. So this
-node asks whenever it begins to listen, not only when it starts. Tasks wait for the answers, for a second at most. If it
-is alone, it asks nobody, and they do not wait: the listener has counted the others.
+Celery clients only broadcast these commands, so a node that was not listening has to ask the nodes that were. This node
+therefore asks every time its listener connects, not just at startup. Tasks wait up to one second for the replies. If
+the listener finds no other nodes, nothing is asked and tasks do not wait.
 
-It asks over a connection of its own, because in an alarm RabbitMQ reads nothing more from one that has published.
+The request uses a separate connection, because during a resource alarm RabbitMQ stops reading from any connection that
+has published.
 """
 
 from __future__ import annotations
@@ -27,18 +28,18 @@ from greenworker.protocol.fields import MAX_CLOCK
 
 logger = logging.getLogger(__name__)
 
-PATIENCE = 1.0  # seconds that tasks wait; as long as Celery's do
-REPLY_TIMEOUT = 5.0  # seconds after which we stop to listen to answers: late ones are of use, too
-# Seconds that tasks wait for more answers after the first, where the broker does not tell how many nodes there are. Any
-# node hears all revokes, and has asked the others at its own start, so the first answer rarely lacks any.
-MORE_PATIENCE = 0.1
-CLOSING_INTERVAL = 0.05  # in which a waiting step notices that the worker is to end
-STOP_TIMEOUT = 0.2  # seconds; a thread that is still connecting then is left behind
+PATIENCE = 1.0  # seconds that tasks wait for replies; the same as in Celery
+REPLY_TIMEOUT = 5.0  # seconds to keep listening, because late replies are still useful
+# Seconds that tasks wait for further replies after the first, if the broker cannot count the nodes. Every node receives
+# all revokes and has synced at its own startup, so the first reply is almost always complete.
+EXTRA_REPLY_TIMEOUT = 0.1
+CLOSING_INTERVAL = 0.05  # how often a waiting step checks for shutdown
+STOP_TIMEOUT = 0.2  # seconds; a thread that is still connecting after this is abandoned
 HANG_UP_INTERVAL = 0.01
 
 
 class Mingle(ConsumerStep[Consumer]):
-    """Waits for what other nodes know to be revoked. They are asked whenever ``consumer.listener`` has connected."""
+    """Waits for the revokes that other nodes know of. They are queried whenever ``consumer.listener`` connects."""
 
     name: ClassVar[str] = "mingle"
     requires: ClassVar[tuple[str, ...]] = ("control",)
@@ -51,17 +52,17 @@ class Mingle(ConsumerStep[Consumer]):
     def create(self, consumer: Consumer) -> None:
         self._thread = LoopThread("mingle", lambda: self._run(consumer))
         self._others: int | None = 0
-        self._told = threading.Event()  # nobody is left who may know of more
+        self._synced = threading.Event()  # set when tasks need not wait for more replies
         mailbox = node_queue(consumer.parts.hostname)
         consumer.listener.count_others(mailbox, self._begin)
 
     def start(self, consumer: Consumer) -> None:
         deadline = time.monotonic() + PATIENCE
-        consumer.listener.start()  # does nothing if Control has started it
+        consumer.listener.start()  # no-op if ControlStep has already started it
         consumer.listener.hurry(PATIENCE)
-        while self._thread.running and not self._told.wait(CLOSING_INTERVAL) and not consumer.closing.is_set():
+        while self._thread.running and not self._synced.wait(CLOSING_INTERVAL) and not consumer.closing.is_set():
             if time.monotonic() > deadline:
-                logger.info("Some nodes have not said yet what is revoked; such tasks may run until they do")
+                logger.info("Some nodes have not reported their revoked tasks yet; those tasks may run until they do")
                 return
 
     def stop(self, consumer: Consumer) -> None:
@@ -71,14 +72,14 @@ class Mingle(ConsumerStep[Consumer]):
         deadline = time.monotonic() + STOP_TIMEOUT
         while not self._thread.stop(HANG_UP_INTERVAL) and time.monotonic() < deadline:
             connection = self._connection
-            if connection is not None:  # repeatedly, because the thread may only be about to wait
+            if connection is not None:  # repeat the hang-up, because the thread may not be blocked yet
                 driver_over(connection).listening(connection).hang_up()
 
     def _begin(self, others: int | None) -> None:
-        """This node listens, beside so many others; None: beside some."""
+        """Start a sync when the listener has connected. ``others`` is the number of other nodes, or None if unknown."""
         self._others = others
         if others != 0:
-            self._told.clear()
+            self._synced.clear()
             self._thread.start()
 
     # --- in the thread ------------------------------------------------------------------------------------------
@@ -88,13 +89,13 @@ class Mingle(ConsumerStep[Consumer]):
             self._ask(consumer)
         except (BrokerError, StateFolderError) as exc:
             if not self._thread.stopping:
-                logger.warning("Other nodes could not be asked what is revoked: %s", exc)
+                logger.warning("Cannot sync revoked tasks from other nodes: %s", exc)
         finally:
-            self._told.set()
+            self._synced.set()
 
     def _ask(self, consumer: Consumer) -> None:
         parts = consumer.parts
-        # No heartbeat: the connection lives for seconds, or for as long as a task blocks this thread.
+        # No heartbeats: the connection only lives for seconds, or for as long as a task blocks this thread.
         options = replace(connection_options(parts.settings), heartbeat=0)
         self._connection = connection = open_any(parts.settings.broker.url, options)
         try:
@@ -105,50 +106,50 @@ class Mingle(ConsumerStep[Consumer]):
             self._connection = None
             connection.release()
 
-    def _listen(self, consumer: Consumer, connection: Any, question: Broadcast) -> None:
-        """Learn from the answers until all nodes have answered, or time is over."""
+    def _listen(self, consumer: Consumer, connection: Any, request: Broadcast) -> None:
+        """Merge replies until all nodes have replied or the timeout expires."""
         own, others = consumer.parts.hostname, self._others
-        logger.debug("Asking %s what is revoked", "other nodes" if others is None else f"{others} other nodes")
+        logger.debug("Syncing revoked tasks from %s", "other nodes" if others is None else f"{others} other node(s)")
         answered: set[str] = set()
-        known: set[str] = set()  # nodes that the others know; Celery's do not say
-        namesakes = 0  # this node answers, too, if it has a mailbox
+        known: set[str] = set()  # nodes named in the replies; Celery nodes do not report any
+        own_name_replies = 0  # this node also replies if it has a mailbox
         enough_at = end = time.monotonic() + REPLY_TIMEOUT
-        with asking(connection, question, REPLY_TIMEOUT) as receive:
+        with asking(connection, request, REPLY_TIMEOUT) as receive:
             while not (known and known <= answered | {own} if others is None else len(answered) >= others):
                 now = time.monotonic()
                 if now >= enough_at:
-                    self._told.set()
+                    self._synced.set()
                 if now >= end:
                     return
                 for reply in receive((end if now >= enough_at else enough_at) - now):
                     for name, answer in reply.items():
-                        namesakes += name == own
-                        if namesakes == 2:
-                            logger.error("While this node had no connection, another one took its name %r", own)
+                        own_name_replies += name == own
+                        if own_name_replies == 2:
+                            logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
-                            _take(consumer, name, answer)
+                            _merge_reply(consumer, name, answer)
                             answered.add(name)
-                            known.update(_texts(answer.get("nodes")))
+                            known.update(_strings(answer.get("nodes")))
                 if answered and others is None:
-                    enough_at = min(enough_at, time.monotonic() + MORE_PATIENCE)
-            self._told.set()  # now, because it can take a while to close the connection
+                    enough_at = min(enough_at, time.monotonic() + EXTRA_REPLY_TIMEOUT)
+            self._synced.set()  # set it here, because closing the connection can be slow
 
 
-def _take(consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
+def _merge_reply(consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
     if consumer.parts.settings.cluster.gossip:
         consumer.cluster.met(name)
-    clock, ids = answer.get("clock"), _texts(answer.get("revoked"))
+    clock, ids = answer.get("clock"), _strings(answer.get("revoked"))
     if isinstance(clock, int) and clock <= MAX_CLOCK:
         consumer.parts.logical_clock.adjust(clock)
     consumer.parts.revocations.merge(ids)
     try:
-        consumer.orders.follow(last_orders(_texts(answer.get("orders"))))
+        consumer.orders.follow(last_orders(_strings(answer.get("orders"))))
     except ValueError as exc:
-        logger.warning("What node %s knows of orders for all cannot be read: %s", name, exc)
+        logger.warning("Cannot parse the control state sent by node %s: %s", name, exc)
     consumer.wake()
-    logger.debug("Learned from %s: %d revoked tasks, clock %s", name, len(ids), clock)
+    logger.debug("Synced with %s: %d revoked task(s), clock %s", name, len(ids), clock)
 
 
-def _texts(answer: Any) -> list[str]:
-    """A list of names. Older versions of Celery answer with a mapping whose keys are the ids."""
+def _strings(answer: Any) -> list[str]:
+    """Return the strings in a list. Older Celery versions reply with a mapping keyed by task id instead."""
     return [each for each in answer if isinstance(each, str)] if isinstance(answer, (list, dict)) else []

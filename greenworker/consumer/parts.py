@@ -1,4 +1,4 @@
-"""What the worker hands to its consumer: everything that outlives a connection."""
+"""The components that the worker passes to its consumer: everything that outlives a connection."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from greenworker.watchdog.loop_monitor import LoopWatch
 
 @record
 class WorkerParts:
-    """``consumer.parts``, for its steps, its agents and remote control."""
+    """``consumer.parts``, used by steps, agents and remote control."""
 
     # The process
     app: App
@@ -37,20 +37,20 @@ class WorkerParts:
     worker: Worker
     timer: Timer
 
-    # Its loop, and the pool that tasks run in
-    hub: Any  # kombu's Hub, or None where the pool is green or the broker has no asynchronous transport
+    # The event loop and the task pool
+    hub: Any  # kombu's Hub; None if the pool is green or the broker has no asynchronous transport
     make_waiter: Callable[[], LoopWaiter]
     pool: Pool
     pool_size: PoolSize
     loop_watch: LoopWatch
 
-    # The way of a task's message
-    prefetch_bytes: int  # of messages that may be here
-    queues: dict[str, QueueSpec]  # every queue that was ever consumed; written by the loop
+    # The message path
+    prefetch_bytes: int  # limit on the total size of prefetched messages
+    queues: dict[str, QueueSpec]  # every queue consumed so far; written by the loop
     services: TaskServices
     results: ResultStore
 
-    # What operators have changed on this node
+    # State that operators change by remote control
     revocations: Revocations
     paused_queues: StateTable
     told: StateTable  # see consumer/control_state
@@ -58,5 +58,5 @@ class WorkerParts:
 
     # Other nodes and clients
     logical_clock: LamportClock
-    broadcasts: Publisher  # separate from the tasks' publisher, so that it is never busy with their messages
+    broadcasts: Publisher  # separate from the task publisher, so that task messages never hold it up
     events: EventDispatcher

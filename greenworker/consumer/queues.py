@@ -1,23 +1,26 @@
-"""What is consumed at the moment: which queues, and how many messages at once.
+"""The set of consumed queues, and the prefetch.
 
-The queues are those of the settings, changed by remote control (add, cancel, pause).
+The queues come from the settings and can be changed by remote control (add, cancel, pause).
 
-While the results store is full, no queue is consumed, so that a bounded number of results waits here. (A smaller
-prefetch would not do that: it does not hold back tasks that are acked early.) Messages that were delivered already stay
-here whatever happens to their queue.
+While the result store is full, no queue is consumed. This backpressure bounds the number of pending results. (A smaller
+prefetch would not, because it does not limit tasks that are acked early.) Messages that were already delivered stay in
+this worker regardless of what happens to their queue.
 
-The rules this file keeps: a paused queue stays paused until somebody resumes or cancels it, also after a reconnect or a
-restart; of what this node and what all nodes were told, the last counts; a queue that is newly added is consumed, even
-if it was paused before a restart; if the broker refuses to add a queue, nothing changes.
+Invariants:
 
-The prefetch is how many unsettled messages this worker may have: the number of slots times ``[worker]
-prefetch_multiplier``, plus room for messages that need no slot, which are those of deferred tasks, and those that are
-being moved to another queue. Without that room they would keep other messages from being delivered. The prefetch
-changes in few, large steps, since on quorum queues each change means a new consumer.
+* A paused queue stays paused until it is resumed or canceled, even across reconnects and restarts.
+* The latest command wins, whether it was sent to this node or to all nodes.
+* A newly added queue is consumed even if it was paused before a restart.
+* If the broker refuses to add a queue, nothing changes.
 
-Besides, the messages may have only so many bytes in all. That limit is lower while there are tasks here that may have
-been running when a process died, for it may have died of their size. It is lower, too, until the first task has begun:
-only then is it known whether there are any.
+The prefetch is the number of unsettled messages this worker may hold: the number of slots times ``[worker]
+prefetch_multiplier``, plus headroom for messages that need no slot (deferred tasks, and messages being moved to another
+queue). Without the headroom, those would block other deliveries. The prefetch changes in a few large steps, because on
+quorum queues every change requires a new consumer.
+
+The total size of prefetched messages is limited too. The limit is lower while the worker holds tasks that may have been
+running when a process crashed, because their size may have caused the crash. It is also lower until the first task has
+started, because only then is it known whether there are such tasks.
 """
 
 from __future__ import annotations
@@ -42,9 +45,9 @@ from greenworker.protocol.control_state import QUEUE, now
 logger = logging.getLogger(__name__)
 
 SMALLEST_ROOM = 16
-ROOM_FACTOR = 4
-CAREFUL = 8  # how many times fewer bytes are fetched at first, and after each death
-MOVING_LIMIT = 4_000  # a few batches of the replacer, so that messages come in while others are being moved
+HEADROOM_FACTOR = 4
+CAUTION_FACTOR = 8  # divides the byte limit at startup, and again for each crash
+MOVING_LIMIT = 4_000  # a few replacer batches, so that messages keep arriving while others are being moved
 
 
 class NotConsumedError(GreenworkerError):
@@ -52,71 +55,74 @@ class NotConsumedError(GreenworkerError):
 
 
 class ConsumedQueues:
-    """Only the consumer's loop may call ``begin``, ``apply`` and ``add``; any greenlet or thread may use the rest."""
+    """The queues that this worker consumes.
+
+    Only the consumer's loop may call ``begin``, ``apply`` and ``add``. The rest is safe from any greenlet or thread.
+    """
 
     def __init__(
         self,
         known: dict[str, QueueSpec],
-        no_room: Callable[[], bool],
+        results_full: Callable[[], bool],
         paused: StateTable,
         *,
         strict_order: bool,
         told: StateTable | None = None,
     ) -> None:
-        """``known`` has the queues to begin with. Added queues are put into it, and none is ever removed, since
-        messages of a cancelled queue may still be running here.
+        """``known`` holds the initial queues. Added queues are inserted, but none is ever removed, because tasks from a
+        canceled queue may still be running.
 
-        ``no_room`` says whether the results store is full; the loop calls ``apply`` when that changes. ``paused``: name
-        -> since when. ``told``: see Orders.
+        ``results_full`` returns whether the result store is full; the loop calls ``apply`` when that changes.
+        ``paused`` maps a queue name to the time it was paused. For ``changed_at``, see ControlState.
         """
         self._known = known
-        self._no_room = no_room
+        self._results_full = results_full
         self._paused = paused
-        self._told = told or StateTable("told")
+        self._changed_at = told or StateTable("told")
         self._strict_order = strict_order
-        self._lock = threading.Lock()  # held while _names and _open are replaced
+        self._lock = threading.Lock()  # held while replacing _names and _unpaused
         self._names = tuple(known)
-        self._open: tuple[str, ...] = ()  # those of them that are not paused
-        self._consumed: tuple[str, ...] = ()  # those that are consumed over this connection
-        self.quiet = False  # consume nothing at all; anyone may set it, and it does not survive the process
+        self._unpaused: tuple[str, ...] = ()
+        self._consumed: tuple[str, ...] = ()  # the queues consumed on the current connection
+        self.quiet = False  # consume nothing; may be set from anywhere, and is not persisted
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The queues of this worker, including paused ones."""
+        """This worker's queues, including paused ones."""
         return self._names
 
     @property
     def paused(self) -> dict[str, str]:
-        """The paused queues of this worker, and since when each is paused."""
+        """This worker's paused queues, each with the time it was paused."""
         return {name: since for name, since in self._paused.entries.items() if name in self._names}
 
     def consumes(self, name: str) -> bool:
-        """Whether messages of this queue are taken at the moment."""
+        """Return whether this queue is currently consumed."""
         return name in self._consumed
 
     @property
     def specs(self) -> list[QueueSpec]:
-        """How each of ``names`` is declared."""
+        """The declarations of the queues in ``names``."""
         return [self._known[name] for name in self._names]
 
     def begin(self) -> list[QueueSpec]:
-        """The queues to consume over a new connection."""
+        """Return the queues to consume on a new connection."""
         self._change()
         for name, since in self.paused.items():
-            logger.warning("Queue %s is not consumed: it was paused at %s, and nobody has resumed it", name, since)
+            logger.warning("Queue %s is not consumed: it was paused at %s and has not been resumed", name, since)
         self._consumed = self._wanted()
         return [self._known[name] for name in self._consumed]
 
     def apply(self, source: Source) -> None:
-        """Start and cancel consumers where something has changed. Raises ConnectionLostError or BrokerError.
+        """Start and cancel consumers to match the wanted queues. Raises ConnectionLostError or BrokerError.
 
-        A queue that cannot be consumed at the moment is tried again later, since an error would end the connection, and
-        other workers would then run the tasks that are running here.
+        A queue that cannot be consumed right now is retried later. Raising would close the connection, and other
+        workers would then rerun the tasks that are running here.
         """
         wanted, consumed = self._wanted(), self._consumed
         if wanted == consumed:
             return
-        if self._strict_order:  # queues after a new one have to be consumed anew, to keep the order
+        if self._strict_order:  # to preserve the order, restart the consumers of all queues after a new one
             kept = set(itertools.takewhile(consumed.__contains__, wanted))
         else:
             kept = {*consumed} & {*wanted}
@@ -129,98 +135,98 @@ class ConsumedQueues:
         self._consumed = wanted
 
     def add(self, source: Source, queue: QueueSpec) -> None:
-        """Consume one more queue. Raises BrokerError if the broker refuses."""
+        """Start consuming another queue. Raises BrokerError if the broker refuses."""
         if queue.name in self._names:
             return
-        self.apply(source)  # in case it was cancelled a moment ago
+        self.apply(source)  # in case it was just canceled
         source.add_queue(queue)
         self._known[queue.name] = queue
-        self._told.put({f"{QUEUE} {queue.name}": now()})
+        self._changed_at.put({f"{QUEUE} {queue.name}": now()})
         self._paused.remove(queue.name)
         self._consumed += (queue.name,)
         self._change(add=queue.name)
 
     def cancel(self, name: str) -> None:
-        """Stop consuming a queue. Harmless if it is not consumed."""
+        """Stop consuming a queue. Does nothing if it is not consumed."""
         self._paused.remove(name)
         self._change(remove=name)
 
     def pause(self, name: str, at: str | None = None) -> None:
-        """Take no messages from a queue until it is resumed. Raises NotConsumedError.
+        """Stop consuming a queue until it is resumed. Raises NotConsumedError.
 
-        ``at``: when all nodes were told so, if this one was away.
+        ``at`` is when the command was broadcast, if this node was offline at the time.
         """
         self._check(name)
-        self._told.put({f"{QUEUE} {name}": now()})
+        self._changed_at.put({f"{QUEUE} {name}": now()})
         if name not in self._paused.entries:
             self._paused.put({name: at or datetime.now(UTC).isoformat(timespec="seconds")})
             self._change()
 
     def resume(self, name: str, at: str | None = None) -> None:
-        """Consume a paused queue again. Raises NotConsumedError. ``at``: as above."""
+        """Resume a paused queue. Raises NotConsumedError. For ``at``, see ``pause``."""
         self._check(name)
         if at is not None and at <= self._paused.entries.get(name, ""):
             return
-        self._told.put({f"{QUEUE} {name}": now()})
+        self._changed_at.put({f"{QUEUE} {name}": now()})
         self._paused.remove(name)
         self._change()
 
     def _check(self, name: str) -> None:
         if name not in self._names:
             raise NotConsumedError(
-                f"queue {name!r} is not consumed here; these are: {', '.join(self._names) or 'none'}"
+                f"queue {name!r} is not consumed here; consumed queues: {', '.join(self._names) or 'none'}"
             )
 
     def _change(self, add: str | None = None, remove: str | None = None) -> None:
         with self._lock:
             names = (*self._names, add) if add is not None else self._names
             self._names = tuple(name for name in names if name != remove)
-            self._open = tuple(name for name in self._names if name not in self._paused.entries)
+            self._unpaused = tuple(name for name in self._names if name not in self._paused.entries)
 
     def _wanted(self) -> tuple[str, ...]:
-        return () if self.quiet or self._no_room() else self._open
+        return () if self.quiet or self._results_full() else self._unpaused
 
 
 class Prefetch:
-    """Adapts the prefetch to the pool's size, the number of deferred tasks, and deaths. Used by the loop alone."""
+    """Adapts the prefetch to the pool size, the number of deferred tasks, and crashes. Only the loop uses it."""
 
-    def __init__(self, pool: Pool, multiplier: float, deferred_limit: int, most_bytes: int = sys.maxsize) -> None:
-        self._most_bytes = self._bytes = most_bytes
-        self._has_begun = False
+    def __init__(self, pool: Pool, multiplier: float, deferred_limit: int, max_bytes: int = sys.maxsize) -> None:
+        self._max_bytes = self._bytes = max_bytes
+        self._tasks_started = False
         self._pool = pool
         self._multiplier = multiplier
         self._deferred_limit = deferred_limit
-        self._room = self._moving_room = 0
+        self._deferred_headroom = self._moving_headroom = 0
         self._applied: int | None = None
 
     def target(self) -> int:
-        """The prefetch for the current situation, at least 1."""
-        return max(1, math.ceil(self._pool.size * self._multiplier)) + self._room + self._moving_room
+        """Return the prefetch count for the current state, at least 1."""
+        return max(1, math.ceil(self._pool.size * self._multiplier)) + self._deferred_headroom + self._moving_headroom
 
     def begin_bytes(self) -> int:
-        """How many bytes the unsettled messages of a new connection may have."""
-        careful = not self._has_begun and self._most_bytes < AMPLE_BYTES
-        self._bytes = max(1, self._most_bytes // CAREFUL) if careful else self._most_bytes
+        """Return the limit on the total size of unsettled messages for a new connection."""
+        cautious = not self._tasks_started and self._max_bytes < AMPLE_BYTES
+        self._bytes = max(1, self._max_bytes // CAUTION_FACTOR) if cautious else self._max_bytes
         return self._bytes
 
     def apply_bytes(self, source: Source, deaths: int) -> None:
-        """Tasks have begun. ``deaths``: see Crashes."""
-        self._has_begun = True
-        size = max(1, self._most_bytes // CAREFUL ** min(deaths, 8))
+        """Update the byte limit once tasks have started. For ``crash_count``, see middleware/poison."""
+        self._tasks_started = True
+        size = max(1, self._max_bytes // CAUTION_FACTOR ** min(deaths, 8))
         if size != self._bytes:
             self._bytes = size
             source.set_prefetch_bytes(size)
 
     def begin(self) -> int:
-        """The prefetch for a new connection, over which nothing has been deferred yet."""
-        self._room = self._moving_room = 0
+        """Return the prefetch count for a new connection, which has no deferred requests yet."""
+        self._deferred_headroom = self._moving_headroom = 0
         self._applied = self.target()
         return self._applied
 
     def apply(self, source: Source, deferred: int, moving: int = 0) -> None:
-        """Set the prefetch of ``source`` if it has changed. ``moving``: messages on their way to other queues."""
-        self._room = room_for(deferred, self._room, self._deferred_limit)
-        self._moving_room = room_for(moving, self._moving_room, MOVING_LIMIT)
+        """Update the prefetch of ``source`` if needed. ``moving`` counts messages being moved to other queues."""
+        self._deferred_headroom = room_for(deferred, self._deferred_headroom, self._deferred_limit)
+        self._moving_headroom = room_for(moving, self._moving_headroom, MOVING_LIMIT)
         target = self.target()
         if target != self._applied:
             self._applied = target
@@ -228,25 +234,25 @@ class Prefetch:
 
 
 def room_for(deferred: int, room: int, limit: int) -> int:
-    """The new room for ``deferred`` requests: larger than ``room`` if that is full, smaller if it is mostly empty.
+    """Return the headroom for ``deferred`` requests: grow ``room`` if it is full, shrink it if it is mostly empty.
 
-    It may be somewhat larger than ``limit``, so that messages beyond the limit still come in, to be parked on the
+    The result may slightly exceed ``limit``, so that messages beyond the limit still arrive and can be parked on the
     broker.
     """
     if deferred == 0:
         return 0
     while room <= deferred and room < limit + SMALLEST_ROOM:
-        room = min(max(SMALLEST_ROOM, room * ROOM_FACTOR), limit + SMALLEST_ROOM)
-    while room > SMALLEST_ROOM and deferred * ROOM_FACTOR * 2 < room:
-        room = max(SMALLEST_ROOM, room // ROOM_FACTOR)
+        room = min(max(SMALLEST_ROOM, room * HEADROOM_FACTOR), limit + SMALLEST_ROOM)
+    while room > SMALLEST_ROOM and deferred * HEADROOM_FACTOR * 2 < room:
+        room = max(SMALLEST_ROOM, room // HEADROOM_FACTOR)
     return room
 
 
 def needs_delays(broker_url: str, queues: Iterable[QueueSpec]) -> bool:
-    """Whether one of ``queues`` gets messages with an ETA through the delay exchanges.
+    """Return whether any of ``queues`` receives ETA messages through the delay exchanges.
 
-    Celery 5.5 and later send such tasks to a set of delay exchanges on RabbitMQ (``broker/amqp/delays``), and rely on
-    the worker to declare these exchanges and bind its quorum queues to them.
+    On RabbitMQ, Celery 5.5 and later send such tasks to a set of delay exchanges (``broker/amqp/delays``) and rely on
+    the worker to declare them and bind its quorum queues.
     """
     return driver_of(broker_url).has_delay_exchanges and any(queue.type == "quorum" for queue in queues)
 
@@ -261,4 +267,4 @@ def bind_delays(source: Source | None) -> None:
     except ConnectionLostError:
         raise
     except BrokerError as exc:
-        logger.error("Tasks with an ETA may not arrive from Celery's clients, for RabbitMQ refuses %s", exc)
+        logger.error("ETA tasks from Celery clients may not arrive, because RabbitMQ refused %s", exc)

@@ -1,6 +1,6 @@
-"""The steps of the consumer, in boot order. They are started anew with each connection.
+"""The consumer's steps in boot order. They restart with each connection.
 
-Each is in the file of its name; here are those that only call something.
+Steps that only delegate are defined here. Each of the others has its own file.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 class Revokes(ConsumerStep[Consumer]):
-    """Reads after every connect which tasks are revoked, and which queues paused: it may have missed broadcasts."""
+    """Loads revoked tasks and paused queues after every connect, in case broadcasts were missed."""
 
     name: ClassVar[str] = "revokes"
     requires: ClassVar[tuple[str, ...]] = ("control",)
@@ -36,9 +36,9 @@ class Revokes(ConsumerStep[Consumer]):
 
 
 class Events(ConsumerStep[Consumer]):
-    """Runs ``consumer.parts.events``, which tells monitors and other nodes about this node and its tasks.
+    """Runs ``consumer.parts.events``, which publishes worker and task events to monitors and other nodes.
 
-    Events that happen while there is no connection are sent over the next one.
+    Events that occur while disconnected are sent on the next connection.
     """
 
     name: ClassVar[str] = "events"
@@ -57,7 +57,7 @@ class Events(ConsumerStep[Consumer]):
 
 
 class Tasks(ConsumerStep[Consumer]):
-    """Declares the queues, and starts to consume them. No task runs before all steps have started."""
+    """Declares the queues and starts consuming. No task runs until all steps have started."""
 
     name: ClassVar[str] = "tasks"
     requires: ClassVar[tuple[str, ...]] = ("connection", "revokes", "mingle")
@@ -76,7 +76,9 @@ class Tasks(ConsumerStep[Consumer]):
             try:
                 consumer.source.stop()
             except ConnectionLostError as exc:
-                logger.debug("Nothing to stop consuming from: %s", exc)  # the loop learns of it at its next turn
+                logger.debug(
+                    "Connection already lost when canceling the consumers: %s", exc
+                )  # the loop notices on its next iteration
 
     def info(self, consumer: Consumer) -> Mapping[str, Any]:
         return {
@@ -88,7 +90,7 @@ class Tasks(ConsumerStep[Consumer]):
 
 
 class DelayedDelivery(ConsumerStep[Consumer]):
-    """Lets quorum queues receive tasks with an ETA that Celery's clients send."""
+    """Binds quorum queues to the delay exchanges, so that they receive ETA tasks from Celery clients."""
 
     name: ClassVar[str] = "delayed_delivery"
     requires: ClassVar[tuple[str, ...]] = ("tasks",)
@@ -101,9 +103,9 @@ class DelayedDelivery(ConsumerStep[Consumer]):
 
 
 class Gossip(ConsumerStep[Consumer]):
-    """Receives the events of other nodes, to know who is alive, and takes part in elections: runs ``consumer.cluster``.
+    """Runs ``consumer.cluster``, which tracks live nodes through their events and takes part in elections.
 
-    Like Control, it goes on when the tasks' connection is lost.
+    Like ControlStep, it keeps running when the task connection is lost.
     """
 
     name: ClassVar[str] = "gossip"
@@ -116,7 +118,7 @@ class Gossip(ConsumerStep[Consumer]):
         consumer.listener.subscribe(Subscription(consumer.cluster.queue, consumer.cluster.on_message))
 
     def start(self, consumer: Consumer) -> None:
-        consumer.listener.start()  # does nothing if Control has started it
+        consumer.listener.start()  # no-op if ControlStep has already started it
         consumer.cluster.start()
 
     def stop(self, consumer: Consumer) -> None:
@@ -128,7 +130,7 @@ class Gossip(ConsumerStep[Consumer]):
         return {"nodes": consumer.cluster.members.names}
 
 
-# Control comes before Tasks, because a node must not take tasks if another node has its name. Revokes comes between the
-# two, so that no revoke is missed: those that were broadcast before this node listened are in the store. Mingle waits
-# for what only other nodes know, since Celery's clients store nothing; it has asked them since Control.
+# ControlStep precedes Tasks because a node must not consume if another node has its name. Revokes comes between the two
+# so that no revoke is missed: those broadcast before this node was listening are in the store. Mingle waits for the
+# revokes that only other nodes know of, because Celery clients store nothing; its request went out with ControlStep.
 STEPS = (Connection, Control, Revokes, Events, Mingle, Tasks, DelayedDelivery, Gossip, Heart, Agent, Evloop)

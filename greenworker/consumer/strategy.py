@@ -1,6 +1,7 @@
-"""A message's way in, in the loop: it is decoded, and its task's strategy makes a request of it, which is admitted.
+"""The entry point for messages: each is decoded, turned into a request by its task's strategy, and admitted.
 
-What cannot go on is buried. Nothing here waits: storing a failure, say, is done in a slot.
+Messages that cannot be processed are dead-lettered. This code runs in the loop and never blocks: slow work, such as
+storing a failure, is done in a pool slot.
 """
 
 from __future__ import annotations
@@ -30,24 +31,24 @@ from greenworker.protocol.signing import check_signature
 
 logger = logging.getLogger(__name__)
 
-# RabbitMQ 4 drops a message of a quorum queue that comes back for the 21st time, though it may never have run: lost
-# connections count and, before 4.3, what a worker gives back at a shutdown or a pause.
-MOST_RETURNS = 10
+# RabbitMQ 4 drops a quorum queue message on its 21st return, even if it never ran. Lost connections count as returns,
+# and so, before 4.3, do messages that a worker requeues at a shutdown or pause.
+MAX_RETURNS = 10
 
 
 class Strategy(Protocol):
-    """Takes one message of the task it was prepared for. Runs in the loop: it must not block."""
+    """Handles one message for the task that it was created for. It runs in the loop and must not block."""
 
     def __call__(self, message: TaskMessage, delivery: Delivery) -> None:
-        """See to it that ``delivery`` is settled sooner or later. An exception sends it to the dead-letter queue."""
+        """Ensure that ``delivery`` is eventually settled. If this raises, the message is dead-lettered."""
 
 
 @record
 class TaskServices:
-    """What a message's way in leads to. All of it outlives the connection.
+    """The services that process incoming messages. They all outlive the connection.
 
-    ``set_aside`` is asked about each message before it is decoded; True: it may not run now, and was dealt with. None:
-    no task has a limit for which that is done. ``deaths``: see Crashes.
+    ``set_aside`` is called for each message before it is decoded, and returns True if it has diverted a message that
+    may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see middleware/poison.
     """
 
     ledger: Ledger
@@ -61,7 +62,7 @@ class TaskServices:
 
 
 class Intake:
-    """Where all messages come in. ``strategies``, by the names of tasks, is written by the Tasks step."""
+    """Receives every delivery. The Tasks step fills ``strategies``, which is keyed by task name."""
 
     def __init__(self, app: App, services: TaskServices) -> None:
         settings = app.settings
@@ -73,7 +74,7 @@ class Intake:
         self._keys = settings.security.keys
 
     def on_delivery(self, delivery: Delivery) -> None:
-        """Take one message off the broker. Never raises."""
+        """Process one delivery from the broker. Never raises."""
         services = self._services
         if delivery.redelivered and services.ledger.ack_moved(delivery):
             return
@@ -81,32 +82,32 @@ class Intake:
             return
         envelope = delivery.envelope
         try:
-            # A larger one is refused by decode_task, which costs less.
+            # Skip oversized bodies, which decode_task rejects more cheaply.
             if self._keys and len(envelope.body) <= self._limits.max_body_bytes:
                 check_signature(envelope, self._keys)
             message = decode_task(envelope, self._accept, self._limits)
         except MalformedMessage as exc:
-            delivery.content = envelope  # what follows looks at it several times, and it may be too large for that
-            self._bury(delivery, exc)
+            delivery.content = envelope  # cache it: it is read several times below and may be huge
+            self._dead_letter_malformed(delivery, exc)
             return
         strategy = self.strategies.get(message.task)
         if strategy is None:
-            services.dispatcher.in_slot(delivery, functools.partial(self._refuse, message, delivery))
+            services.dispatcher.in_slot(delivery, functools.partial(self._refuse_unregistered, message, delivery))
             return
         try:
             strategy(message, delivery)
-        except Exception as exc:  # a strategy or request class of the user's own: its fault must not end the loop
+        except Exception as exc:  # a bug in a user's strategy or request class must not stop the loop
             logger.exception("The strategy of task %s failed on message %s", message.task, message.id)
             if delivery.settled is not None or services.ledger.knows(identity_of(message)):
-                return  # it was dealt with before that
+                return  # it was handled before the error
             reason = f"the strategy of task {message.task} failed: {type(exc).__name__}: {exc}"
             services.dispatcher.in_slot(
                 delivery, functools.partial(services.settler.refuse, message, delivery, exc, "strategy", reason)
             )
 
-    def _bury(self, delivery: Delivery, exc: MalformedMessage) -> None:
+    def _dead_letter_malformed(self, delivery: Delivery, exc: MalformedMessage) -> None:
         services, kind = self._services, UNSIGNED if isinstance(exc, UnsignedMessage) else MALFORMED
-        if kind is UNSIGNED:  # whoever has sent it may change no result, and free no lock
+        if kind is UNSIGNED:  # an untrusted sender must not be able to change a result or release a lock
             services.dead_letters.bury(delivery, kind, exc.reason)
         elif (message := readable_part(delivery.envelope)) is not None:
             refuse = functools.partial(services.settler.refuse, message, delivery, exc, kind, exc.reason)
@@ -116,8 +117,8 @@ class Intake:
         for refused in services.companions.new.refused:
             refused(delivery, None, exc)
 
-    def _refuse(self, message: TaskMessage, delivery: Delivery) -> None:
-        """There is no task for it. In a slot: a FAILURE result is stored; then it goes to the dead-letter queue."""
+    def _refuse_unregistered(self, message: TaskMessage, delivery: Delivery) -> None:
+        """Store a FAILURE result for an unregistered task and dead-letter its message. Runs in a pool slot."""
         unknown = NotRegistered(self._registry.unknown(message.task))
         for refused in self._services.companions.new.refused:
             refused(delivery, message, unknown)
@@ -125,14 +126,14 @@ class Intake:
 
 
 class DefaultStrategy:
-    """A request is made, entered in the ledger, and admitted.
+    """Creates a request, adds it to the ledger, and admits it.
 
-    A task replaces it by ``Strategy = callable(task, services)`` or its dotted name, and the request's class by
+    A task can replace it with ``Strategy = callable(task, services)`` or a dotted name, and the request class with
     ``Request``.
     """
 
     def __init__(self, task: Task, services: TaskServices) -> None:
-        task.for_runs = None  # the settings may be others than those of a worker before
+        task.for_runs = None  # drop options cached under a previous worker's settings
         self._task = task
         self._acks_late = task.acks_late
         self._services = services
@@ -140,10 +141,10 @@ class DefaultStrategy:
 
     def __call__(self, message: TaskMessage, delivery: Delivery) -> None:
         services = self._services
-        if delivery.redelivered and self._is_known(message, delivery):
+        if delivery.redelivered and self._handle_known_redelivery(message, delivery):
             return
         if SENT_AGAIN in message.headers and services.ledger.knows(identity_of(message)):
-            logger.info("Task %s[%s] was sent twice, and is known here: it runs once", message.task, message.id)
+            logger.info("Task %s[%s] was sent twice; ignoring the duplicate", message.task, message.id)
             delivery.ack()
             return
         request = self._request_class(message, self._task, delivery, services.clock.monotonic(), self._acks_late)
@@ -152,16 +153,16 @@ class DefaultStrategy:
             companions = services.companions.returned if request.returned else services.companions.new
             for received in companions.received:
                 received(request)
-            if delivery.redelivered and _returns(delivery) >= MOST_RETURNS:
+            if delivery.redelivered and _delivery_count(delivery) >= MAX_RETURNS:
                 services.dispatcher.renew(request)
             else:
                 services.dispatcher.admit(request)
-        except Exception:  # its message will be buried: a shutdown must not wait for it
+        except Exception:  # the message will be dead-lettered, so a shutdown must not wait for it
             services.ledger.remove(request)
             raise
 
-    def _is_known(self, message: TaskMessage, delivery: Delivery) -> bool:
-        """Whether a redelivery is of work that is in hand, or finished here; then it is seen to."""
+    def _handle_known_redelivery(self, message: TaskMessage, delivery: Delivery) -> bool:
+        """Handle a redelivery of a task that is in progress or finished here. Return False for any other."""
         identity, sent_at = identity_of(message), message.sent_at
         ledger = self._services.ledger
         if ledger.adopt(identity, delivery, sent_at) is not None or ledger.resume(identity, delivery, sent_at):
@@ -169,14 +170,14 @@ class DefaultStrategy:
         return ledger.was_finished(identity, sent_at) and delivery.ack()
 
 
-def _returns(delivery: Delivery) -> int:
-    """How often the message came back to its queue; 0 where nobody counts."""
+def _delivery_count(delivery: Delivery) -> int:
+    """Return how often the message was returned to its queue, or 0 if the broker does not count that."""
     count = delivery.envelope.headers.get("x-delivery-count")
     return count if isinstance(count, int) else 0
 
 
 def resolve(named: Any, task: Task, option: str) -> Any:
-    """What a task's option stands for: the object itself, or the one that ``module:name`` or ``module.name`` names."""
+    """Return a task option's value, importing it if it is a ``module:name`` or ``module.name`` string."""
     if not isinstance(named, str):
         return named
     module, _, name = named.partition(":") if ":" in named else named.rpartition(".")

@@ -1,8 +1,8 @@
-"""The agent ``throttle``: takes slots away while the loop is late or memory is short, and gives them back afterwards.
+"""The ``throttle`` agent: shrinks the pool while the event loop lags or memory is low, and grows it back afterwards.
 
-The loop can be late because it has too many tasks, or because a single task blocks it; fewer slots only help with the
-first. The two are told apart by the share of late beats (watchdog/lag): beats come at regular times, so that share is
-the share of time in which the loop is busy. Slots are taken away only if that is 90% or more.
+The loop can lag because it has too many tasks or because a single task blocks it, and fewer slots only help in the
+first case. The fraction of late lag samples (watchdog/lag) distinguishes the two: samples are taken at regular
+intervals, so it equals the fraction of time that the loop is busy. Lag only shrinks the pool if that is at least 90%.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LATE = 0.002  # seconds; if a beat is later than this, the loop was busy when it was due
-SATURATED = 0.9  # share of late beats from which on the loop counts as overloaded
-SOON_TOO_MUCH = 0.8  # share of a limit above which slots are taken away
-AMPLE = 0.6  # share of a limit below which they are given back, if it stays there for CALM seconds
-CALM = 30.0
-FEWER, MORE = 0.8, 1.25  # factors by which the number of slots changes
-LEAST = 0.1  # share of the wanted slots that is always left: if that does not free memory, it has leaked
+LATE_THRESHOLD = 0.002  # seconds; a larger lag means that the loop was busy when the sample was due
+SATURATED = 0.9  # fraction of late samples at which the loop counts as overloaded
+HIGH_WATERMARK = 0.8  # fraction of a limit above which the pool shrinks
+LOW_WATERMARK = 0.6  # fraction of a limit below which the pool grows, after CALM_PERIOD seconds there
+CALM_PERIOD = 30.0
+SHRINK_FACTOR, GROW_FACTOR = 0.8, 1.25  # factors applied to the number of slots
+MIN_FRACTION = 0.1  # fraction of the wanted slots that always remains: if that frees no memory, there is a leak
 
 
 @record
 class Load:
-    """The situation that ThrottleRule decides on.
+    """The measurements that ThrottleRule decides on.
 
-    ``late``: by how many seconds each beat since the last look was late. ``calm``: the same for the last CALM seconds.
-    ``wanted``: slots that there is work for. ``slots``: slots that there are. ``used``: slots that have a job.
+    ``late``: the lag samples since the last check, in seconds. ``calm``: the samples of the last CALM_PERIOD seconds.
+    ``wanted``: slots that there is work for. ``slots``: the current pool size. ``used``: busy slots.
     """
 
     late: Sequence[float]
@@ -49,53 +49,56 @@ class Load:
 
 @record
 class ThrottleRule:
-    """Decides how many slots the process can bear. ``lag_limit`` in seconds, ``memory_limit`` in bytes (None: any)."""
+    """Decides how many slots the process can sustain.
+
+    ``lag_limit`` is in seconds, ``memory_limit`` in bytes (None for no limit).
+    """
 
     lag_limit: float
     memory_limit: int | None = None
 
     def bearable(self, load: Load) -> int:
-        """The new number of slots; ``load.slots`` if it should stay."""
+        """Return the new number of slots, which is ``load.slots`` if nothing should change."""
         lag = percentile(load.late, 0.95) / self.lag_limit
         memory = load.memory_bytes / self.memory_limit if self.memory_limit else 0.0
-        busy = sum(late > LATE for late in load.late) / max(1, len(load.late))
-        fewer = max(1, int(min(load.slots, max(load.used, load.slots // 4)) * FEWER))
-        if lag > SOON_TOO_MUCH and busy >= SATURATED:
+        busy = sum(late > LATE_THRESHOLD for late in load.late) / max(1, len(load.late))
+        fewer = max(1, int(min(load.slots, max(load.used, load.slots // 4)) * SHRINK_FACTOR))
+        if lag > HIGH_WATERMARK and busy >= SATURATED:
             return fewer
-        if memory > SOON_TOO_MUCH:
-            return min(load.slots, max(fewer, int(load.wanted * LEAST)))
-        ample = percentile(load.calm, 0.95) < AMPLE * self.lag_limit and memory < AMPLE
-        if ample and load.used >= load.slots:
-            return int(load.slots * MORE) + 1
+        if memory > HIGH_WATERMARK:
+            return min(load.slots, max(fewer, int(load.wanted * MIN_FRACTION)))
+        relaxed = percentile(load.calm, 0.95) < LOW_WATERMARK * self.lag_limit and memory < LOW_WATERMARK
+        if relaxed and load.used >= load.slots:
+            return int(load.slots * GROW_FACTOR) + 1
         return load.slots
 
 
 class Throttle(Actor):
-    """Limits the pool's size to what the rule allows. ``resizes`` counts the changes."""
+    """Caps the pool size at what the rule allows. ``resizes`` counts the changes."""
 
-    interval: ClassVar[float] = 10.0  # so there are at most six changes a minute
+    interval: ClassVar[float] = 10.0  # at most six resizes a minute
 
     def __init__(self, consumer: Consumer) -> None:
         super().__init__(consumer)
         agent = consumer.parts.settings.agent
         self.resizes = 0
         self._rule = ThrottleRule(agent.lag_limit, agent.memory_limit)
-        self._looked_at = time.monotonic()
+        self._checked_at = time.monotonic()
 
     def act(self) -> None:
         parts, now = self.consumer.parts, time.monotonic()
-        if now - self._looked_at < self.interval:
-            return  # the agent was just started, or the connection was lost for a moment
-        self._looked_at = now
+        if now - self._checked_at < self.interval:
+            return  # the agent has just started, or restarted after a brief disconnect
+        self._checked_at = now
         pool, size = parts.pool, parts.pool_size
         lag = parts.loop_watch.lag
-        load = Load(lag.late(self.interval), lag.late(CALM), resident_bytes(), size.wanted, pool.size, pool.busy)
-        bearable = self._rule.bearable(load)
-        if bearable == load.slots or (bearable > load.slots and size.ceiling is None):
+        load = Load(lag.late(self.interval), lag.late(CALM_PERIOD), resident_bytes(), size.wanted, pool.size, pool.busy)
+        target = self._rule.bearable(load)
+        if target == load.slots or (target > load.slots and size.ceiling is None):
             return
-        size.set_ceiling(bearable if bearable < size.wanted else None)
+        size.set_ceiling(target if target < size.wanted else None)
         self.resizes += 1
-        logger.info("Throttle: from %d slots to %d", load.slots, pool.size)
+        logger.info("Throttle: resized the pool from %d to %d slots", load.slots, pool.size)
 
     def info(self) -> Mapping[str, Any]:
         return {"ceiling": self.consumer.parts.pool_size.ceiling, "resizes": self.resizes}

@@ -145,7 +145,7 @@ def test_every_check_has_celerys_answer(
     with ThreadPoolExecutor() as all_three:
         found, found_plain, expected = all_three.map(answers, workers, places, [(), FOLLOWED, BETTER])
     assert found.keys() == expected.keys() | BETTER.keys()
-    assert f"Task {PROJECT}.fails is run by greenworker alone" in plain.output
+    assert f"Task {PROJECT}.fails uses the fast path" in plain.output
     for way, answers_here in (("Celery's tracer", found), ("plain", found_plain)):
         for name, answer in answers_here.items():
             with subtests.test(f"{name} ({way})"):

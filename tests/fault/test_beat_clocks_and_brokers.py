@@ -45,10 +45,10 @@ def test_a_clock_that_is_set_forward_and_back_by_an_hour(tmp_path: Path, faketim
     with BeatNode(tmp_path, ini=INI, files=SHOP, environ=environ) as node:
         node.wait_for_line(SENT, count=2)
         clock.write_text("+3600\n")
-        node.wait_for_line("or the clock was set. It is sent once")
+        node.wait_for_line("or the clock jumped. Sending it once")
         node.wait_for_line(SENT, count=5)
         clock.write_text("+0\n")
-        node.wait_for_line("ahead of the clock. Was that set back")
+        node.wait_for_line("in the future. Was the clock set back")
         sent = node.output.count(SENT)
         node.wait_for_line(SENT, count=sent + 3)
         assert sent < 15  # not the 3,600 of the hour
@@ -71,9 +71,9 @@ def test_it_goes_on_when_its_broker_is_back(server: Any, tmp_path: Path) -> None
     with BeatNode(tmp_path, ini={**INI, "broker": {"url": url}}, files=SHOP) as node:
         node.wait_for_line(SENT, count=2)
         server.kill()
-        node.wait_for_line("Beat cannot send periodic tasks now, and keeps trying")
+        node.wait_for_line("Beat cannot send periodic tasks and will keep retrying")
         server.start()
-        node.wait_for_line("the broker answers again", 20.0)
+        node.wait_for_line("the broker is reachable again", 20.0)
         sent = node.output.count(SENT)
         take_ids(url)
         node.wait_for_line(SENT, count=sent + 4)

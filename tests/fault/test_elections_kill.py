@@ -32,7 +32,7 @@ def all_know_all(workers: list[Worker]) -> None:
     for worker in workers:
         for other in workers:
             if other is not worker:
-                worker.wait_for_line(rf"(joined: |Learned from ){node(other.name)}")
+                worker.wait_for_line(rf"(joined: |Synced with ){node(other.name)}")
 
 
 def kill_who_sends(scene: Scene, workers: list[Worker], kind: str, number: int) -> Worker:

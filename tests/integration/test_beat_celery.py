@@ -43,5 +43,5 @@ def test_a_scheduler_of_the_projects_own_stays_with_celery_beat(tmp_path: Path) 
     (tmp_path / "project.py").write_text(source)
     refused = run(tmp_path, "beat", "-A", "project")
     assert refused.returncode == 78
-    assert "kept by shop.Scheduler" in refused.stderr
+    assert "managed by shop.Scheduler" in refused.stderr
     assert "celery -A project beat" in refused.stderr

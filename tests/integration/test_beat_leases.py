@@ -126,7 +126,7 @@ def test_what_nobody_sends_is_named(nodes: Nodes, caplog: pytest.LogCaptureFixtu
     nodes.start(tick="tasks.tick")
     nodes.start(queue="blog", tick="tasks.tick")
     nodes.next()
-    assert "nobody to blog, which is the default here: tick. If that node is of another project" in caplog.text
+    assert "instead of blog, this node's default queue: tick. If that node belongs to another project" in caplog.text
 
 
 def test_what_is_sent_otherwise_by_another_node_is_named(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
@@ -134,13 +134,13 @@ def test_what_is_sent_otherwise_by_another_node_is_named(nodes: Nodes, caplog: p
     nodes.start(**same)
     nodes.start(**same)
     assert nodes.next() == ["tasks.report", "tasks.same"]
-    assert "nobody" not in caplog.text
+    assert "not sent" not in caplog.text and "no node sends" not in caplog.text and "instead of" not in caplog.text
     for other in (Signature("tasks.report", ("us",)), same["report"].set(queue="blog")):
         caplog.clear()
         nodes.start(**{**same, "report": other})
-        assert "nobody as they are here: report. Unless" in caplog.text
+        assert "this node's versions are not sent: report. Unless" in caplog.text
     nodes.start(every=60, same=same["same"])
-    assert "nobody as they are here: same. Unless" in caplog.text
+    assert "this node's versions are not sent: same. Unless" in caplog.text
 
 
 def test_an_argument_that_cannot_be_shown_keeps_nothing_from_being_sent(nodes: Nodes) -> None:

@@ -73,7 +73,7 @@ def test_what_may_have_been_sent_twice_runs_once(tmp_path: Path) -> None:
 def test_beat_with_nothing_to_send_says_what_is_missing(tmp_path: Path) -> None:
     app = "from greenworker import App\napp = App('shop')\n"
     with BeatNode(tmp_path, app="shop:app", files={"shop.py": app}) as node:
-        node.wait_for_line(r"Beat has nothing to send: shop has no periodic tasks\. Give it some with \[beat NAME\]")
+        node.wait_for_line(r"Beat has nothing to send: shop has no periodic tasks\. Define them with \[beat NAME\]")
 
 
 @pytest.mark.full

@@ -87,7 +87,7 @@ def test_a_name_taken_by_a_worker_of_another_folder_is_left_to_it(scene: Scene, 
     for worker in (theirs, second, ours):
         worker.start()
     assert names(theirs, second) == [PLAIN, SECOND]
-    ours.wait_for_line(rf"there is a node '{PLAIN}' already \(process {theirs.pid}, .* continues as {THIRD}")
+    ours.wait_for_line(rf"a node named '{PLAIN}' is already running \(process {theirs.pid}, .* continues as {THIRD}")
     ours.wait_for_line(rf"^{THIRD} ready")
     assert paused(scene, THIRD)  # it took its state along
 
@@ -114,4 +114,4 @@ def test_a_given_name_that_is_taken_is_an_error(make: Make, scene: Scene) -> Non
         second = make("second", GREENWORKER_WORKER_NAME="greenworker@%h")
         second.launch()
         assert second.wait() == 69
-        assert re.search(rf"there is a node '{PLAIN}' already .*: give this one another name", second.output)
+        assert re.search(rf"a node named '{PLAIN}' is already running .*: choose a different name", second.output)

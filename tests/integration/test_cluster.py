@@ -26,7 +26,7 @@ def test_a_mixed_cluster(broker: str, open_scene: OpenScene) -> None:
         for worker, other in (one, "two"), (two, "one"):
             worker.wait_for_line(f"joined: {re.escape(node(other))}")
             worker.wait_for_line(f"joined: {CELERY_NODE}")
-            worker.wait_for_line(f"Learned from {CELERY_NODE}: 1 revoked tasks")
+            worker.wait_for_line(f"Synced with {CELERY_NODE}: 1 revoked task")
         scene.celery.send_task("shop.note", (1,), task_id="unwanted", queue="ours")
         _elect_with_celery(scene, 2)
 
@@ -36,7 +36,7 @@ def test_a_mixed_cluster(broker: str, open_scene: OpenScene) -> None:
         wait_until(lambda: _numbers(scene) == [2, 3], state=lambda: _numbers(scene))
 
         assert second.wait() == EXIT_UNAVAILABLE
-        assert f"there is a node '{node('one')}' already (process {one.pid}, since 20" in second.output
+        assert f"a node named '{node('one')}' is already running (process {one.pid}, since 20" in second.output
         assert f"{node('one')} ready" not in second.output
         assert one.stop() == 0
 

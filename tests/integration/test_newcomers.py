@@ -23,7 +23,7 @@ SECTIONS = {
     "worker": {"concurrency": 4, "queues": "ours"},  # which Celery's worker does not consume
     "log": {"level": "DEBUG", "format": "text", "color": "no"},
 }
-ASKS = "Asking"
+ASKS = "Syncing revoked tasks"
 
 
 def _start_among_revoked_tasks(scene: Scene) -> Worker:
@@ -75,7 +75,7 @@ def test_greenworkers_nodes_are_asked_on_the_embedded_broker(open_scene: OpenSce
     connection.release()
     wait_until(lambda: _forget(scene) == len(UNWANTED), what="the neighbour to store the revokes")
     newcomer = _start_among_revoked_tasks(scene)
-    assert f"Learned from {node('neighbour')}: 20 revoked tasks" in newcomer.output
+    assert f"Synced with {node('neighbour')}: 20 revoked task(s)" in newcomer.output
 
 
 def _forget(scene: Scene) -> int:
@@ -97,7 +97,7 @@ def test_a_node_that_does_not_answer_holds_nobody_up(broker: str, open_scene: Op
         neighbour.send(signal.SIGSTOP)
         try:
             (newcomer,) = scene.start("newcomer")
-            assert "Some nodes have not said yet what is revoked" in newcomer.output
+            assert "Some nodes have not reported their revoked tasks yet" in newcomer.output
         finally:
             neighbour.send(signal.SIGCONT)
-        newcomer.wait_for_line("Learned from celery@lab: 1 revoked tasks")
+        newcomer.wait_for_line("Synced with celery@lab: 1 revoked task")

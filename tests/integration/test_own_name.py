@@ -73,7 +73,7 @@ def end(consumer: Consumer) -> None:
 def test_the_second_one_refuses_until_the_first_has_ended(make: Start) -> None:
     first, second, third = make(), make(), make()
     begin(first)
-    with pytest.raises(NameTakenError, match=rf"'a@host' already \(process {os.getpid()}, since 20.* UTC\)"):
+    with pytest.raises(NameTakenError, match=rf"'a@host' is already running \(process {os.getpid()}, since 20.* UTC\)"):
         begin(second)
 
     connection = first.listener._connection
@@ -92,7 +92,7 @@ def test_whose_name_was_taken_while_it_was_away_says_so(make: Start, caplog: pyt
     first.listener.stop()
     begin(second)
     first.listener.start()
-    wait_until(lambda: "another one took its name 'a@host'" in caplog.text, state=lambda: caplog.text)
+    wait_until(lambda: "this node's name while it was disconnected: 'a@host'" in caplog.text, state=lambda: caplog.text)
 
 
 def test_of_two_that_start_at_once_one_refuses(make: Start) -> None:

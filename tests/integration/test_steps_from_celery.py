@@ -11,8 +11,9 @@ from kombu import Producer
 
 from greenworker.app.services import connection_options
 from greenworker.broker.drivers import open_any
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, node
-from tests.support.worker import Worker, wait_until
+from tests.support.worker import Worker
 
 PROJECT = "tests.support.projects.steps_app:app"
 
@@ -72,7 +73,7 @@ def test_steps_written_for_celery(scene: Scene) -> None:
         assert wait_noted(scene, "letter", 1) == ["dear"]
         assert wait_noted(scene, "added", 1, "sum") == [3]
         wait_until(lambda: "last" in noted(scene, "parcel") and noted(scene, "parcel").count("bad") == 2, 20, "parcels")
-        worker.wait_for_line("the handler of a message failed: ValueError: a bad parcel")
+        worker.wait_for_line("a message handler failed: ValueError: a bad parcel")
         before = noted(scene, "close", "step")
         assert worker.stop() == 0
         assert before == []

@@ -28,7 +28,7 @@ AMQP = ("amqp", "pyamqp", "amqps")
 REDIS = ("redis", "rediss", "redis+socket", "sentinel", "sentinel+tls")
 PROJECT = "tests.support.celery_tasks"
 PONG = [{node("worker"): {"ok": "pong"}}]
-THROUGH_KOMBU = "is served through kombu's transport"
+THROUGH_KOMBU = "Using kombu's transport for broker"
 TIMEOUT = 20.0
 PASSWORD, SENTINEL_PASSWORD = "for-redis", "for-sentinels"
 

@@ -24,7 +24,7 @@ def test_a_broker_that_is_not_there_yet_is_waited_for(rabbitmq: RabbitMQ, open_s
     worker.launch()
     try:
         for number in (1, 2, 3):
-            line = worker.wait_for_line(r"Cannot connect to .*next try", count=number)
+            line = worker.wait_for_line(r"Cannot connect to .*retrying", count=number)
             assert f"127.0.0.1:{port}" in line
             assert "connection refused: is the broker running" in line
             assert "guest:guest" not in line

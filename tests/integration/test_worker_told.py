@@ -6,8 +6,8 @@ import pytest
 
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError, TaskRevokedError, TimeLimitExceeded
+from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, ORDERS, OpenScene, Scene
-from tests.support.worker import wait_until
 
 
 @pytest.fixture(params=BROKERS)
@@ -50,7 +50,7 @@ def test_queues_that_only_rabbitmq_has(scene: Scene) -> None:
         with pytest.raises(BrokerError, match=r"queue amq.reserved: RabbitMQ refuses it: .* reserved prefix"):
             scene.tell("consumer.add_queue", "amq.reserved")
         for name in ("", "x" * 251):
-            with pytest.raises(ValueError, match=r"expected a queue's name of 1 to 250 bytes, got '"):
+            with pytest.raises(ValueError, match=r"expected a queue name of 1 to 250 bytes, got '"):
                 scene.tell("consumer.add_queue", name)
         assert scene.tell("consumer.queues.names") == ["celery", ORDERS]
 

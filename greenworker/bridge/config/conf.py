@@ -1,8 +1,7 @@
-"""Reads and writes the configuration of a Celery app, in all the spellings that Celery takes, and turns its values into
-those of greenworker's settings, and back.
+"""Reads and writes a Celery app's configuration, and converts values between Celery's and greenworker's formats.
 
-A setting may stand there under its name, under an old one (CELERY_ACKS_LATE), or behind the project's namespace
-(CELERY_TASK_ACKS_LATE in Django's settings).
+Celery accepts several spellings of a setting: its current name, an old name (CELERY_ACKS_LATE), or a name with the
+project's namespace prefix (CELERY_TASK_ACKS_LATE in Django settings).
 """
 
 from __future__ import annotations
@@ -28,27 +27,27 @@ _COMPRESSIONS = {
     "application/zstd": "zstd",
 }
 _COLORS: Mapping[Any, Any] = {None: "auto", True: "yes", False: "no"}
-_SERIALIZERS = "names of serializers that this process has registered with kombu, such as json"
+_SERIALIZERS = "names of serializers registered with kombu in this process, such as json"
 
 
 def given(celery: Any) -> Any:
-    """The configuration without Celery's defaults: ``get(name, UNSET)`` works with names in their new spelling."""
+    """Return the configuration without Celery's defaults. Use ``get(name, UNSET)`` with current setting names."""
     conf = celery.conf.finalize()
-    # As Configuration.value_set_for of Celery 5.7 does. Older ones look for the new spelling alone.
+    # Same approach as Configuration.value_set_for in Celery 5.7. Older versions only check the current spelling.
     return Configuration({}, conf.maps[:-1], conf._keys, conf.prefix)
 
 
 def set_value(celery: Any, name: str, value: Any) -> None:
-    """Set a setting, so that it counts over what the project has."""
-    conf = celery.conf.finalize()  # until then, its namespace is not known
+    """Override a setting of the project."""
+    conf = celery.conf.finalize()  # the namespace is unknown until then
     conf[name] = value
-    if conf.prefix:  # before Celery 5.7, the project's own value counts over ours unless it has the same spelling
+    if conf.prefix:  # before Celery 5.7, the project's value wins unless ours uses the same spelling
         spelling = f"{conf.prefix}{name}"
         conf[spelling.upper() if conf.prefix.isupper() else spelling.lower()] = value
 
 
 def spellings(celery: Any) -> Iterable[str]:
-    """The names of everything that the project's configuration has, without its namespace."""
+    """Yield every name in the project's configuration, without the namespace prefix."""
     conf = celery.conf.finalize()
     prefix = (conf.prefix or "").lower()
     for mapping in conf.maps[:-1]:
@@ -57,12 +56,12 @@ def spellings(celery: Any) -> Iterable[str]:
                 yield key.lower().removeprefix(prefix)
 
 
-# --- values. Functions that read one of Celery's get the kind of greenworker's setting. They return None where
-# greenworker's default is to hold, and raise ValueError with what was expected.
+# --- converters. A reader takes Celery's value and the kind of greenworker's setting. It returns None to keep
+# greenworker's default, and raises ValueError with a description of what was expected.
 
 
 def plain(value: Any, kind: Kind[Any]) -> Any:
-    """A number, a time, a text, yes or no."""
+    """Read a number, duration, string or boolean."""
     if value is None:
         return None
     if isinstance(value, timedelta):
@@ -75,27 +74,27 @@ def plain(value: Any, kind: Kind[Any]) -> Any:
 
 
 def or_none(value: Any, kind: Kind[Any]) -> Any:
-    """The same, where Celery takes 0 for: not set."""
+    """Like ``plain``, for settings where Celery treats 0 as unset."""
     return plain(value, kind) if value and value != "0" else None
 
 
 def or_zero(value: Any, kind: Kind[Any]) -> Any:
-    """The same, where Celery takes None for 0."""
+    """Like ``plain``, for settings where Celery treats None as 0."""
     return plain(value or 0, kind)
 
 
 def slots(value: Any, kind: Kind[Any]) -> Any:
-    """``auto`` counts the processors in Celery, which says nothing about green threads."""
+    """Read a concurrency. Celery's ``auto`` means the CPU count, which is irrelevant for green threads."""
     return None if isinstance(value, str) and value.strip().lower() == "auto" else or_none(value, kind)
 
 
 def serializer(value: Any, kind: Kind[Any]) -> Any:
-    """Any that the project has registered with kombu, by its name."""
+    """Read the name of any serializer that the project has registered with kombu."""
     return None if value is None else serializers([value], kind)[0]
 
 
 def serializers(value: Any, kind: Kind[Any]) -> Any:
-    """The same for several; Celery takes content types, too."""
+    """Read a list of serializers, given by name or by content type."""
     if not isinstance(value, (list, tuple, set, frozenset)):
         raise ValueError(f"a list of {_SERIALIZERS}")
     names = tuple(dict.fromkeys(registry.type_to_name.get(each, each) for each in value))
@@ -105,7 +104,7 @@ def serializers(value: Any, kind: Kind[Any]) -> Any:
 
 
 def compression(value: Any, kind: Kind[Any]) -> Any:
-    """Celery's own code compresses what tasks send, also in ways that greenworker does not have."""
+    """Read a compression. Unknown ones are ignored, because Celery's own code compresses what tasks send."""
     return _COMPRESSIONS.get(value)
 
 
@@ -114,7 +113,7 @@ def color(value: Any, kind: Kind[Any]) -> Any:
 
 
 def zone(value: Any, kind: Kind[Any]) -> Any:
-    """The name of a time zone. One without a name stays with Celery's code."""
+    """Read a time zone name. An unnamed tzinfo is left to Celery's code."""
     try:
         return plain(str(value) if isinstance(value, tzinfo) else value, kind)
     except ValueError:

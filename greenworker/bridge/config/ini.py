@@ -1,10 +1,10 @@
-"""What the settings of a Celery project are in an INI file, with remarks on what that cannot say.
+"""Converts a Celery project's settings to an INI file, with remarks on whatever the file cannot express.
 
-Rules this file keeps:
+Invariants:
 
-* With the file, a worker serves the project as without it. What the file could only say differently stays with the
-  project's own code.
-* An App of greenworker's own that has the same tasks finds in the file all that it can use.
+* A worker runs the project the same way with the file as without it. Anything that the file cannot express exactly
+  stays in the project's code.
+* The file contains everything that a native App with the same tasks can use.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ from greenworker.settings.model import Settings
 from greenworker.settings.named import LimitSettings, QueueSettings, RouteSettings
 from greenworker.settings.printing import sections
 
-Remark = Callable[[str, str], None]  # called with a setting of Celery's, and what becomes of it
+Remark = Callable[[str, str], None]  # called with a Celery setting's name and a remark about it
 
-# What [broker] can say of ``broker_use_ssl`` and of ``broker_transport_options``.
+# The keys of ``broker_use_ssl`` and ``broker_transport_options`` that [broker] can express.
 TLS = frozenset({*TLS_FILES, "cert_reqs"})
 TRANSPORT = frozenset({*LAYOUT, "queue_order_strategy", "visibility_timeout"})
-SENTINELS = frozenset({"master_name", "sentinel_kwargs"})  # are in the URL
+SENTINELS = frozenset({"master_name", "sentinel_kwargs"})  # these become part of the URL
 
 
 def for_ini(app: CeleryClient) -> tuple[Settings, Sequence[tuple[str, str]]]:
-    """The settings in force, with all of the project's that an INI file can have, and remarks on the others.
+    """Return the effective settings, including all project settings that INI can express, and remarks on the rest.
 
-    What belongs into the file has an origin (``Settings.origin``) other than the default.
+    The settings that belong in the file are those with a non-default origin (``Settings.origin``).
     """
     remarks: list[tuple[str, str]] = []
 
     def remark(name: str, text: str) -> None:
         remarks.append((name, text))
 
-    settings = _for_other_processes(app, remark)
+    settings = _portable_settings(app, remark)
     for word, name, found in (
         ("queue", "task_queues", _queues(app, remark)),
         ("route", "task_routes", _routes(app.celery, remark).items()),
@@ -63,48 +63,50 @@ def for_ini(app: CeleryClient) -> tuple[Settings, Sequence[tuple[str, str]]]:
     if has_few_slots(settings):
         remark(
             "worker_concurrency",
-            "was probably meant for processes. Green threads are cheap: take concurrency out of this file to run 1000 "
+            "was probably meant for processes. Green threads are cheap: remove concurrency from this file to run 1000 "
             "tasks at once",
         )
-    told = {name for name, _ in remarks}
-    remarks += [(name, _left(name, settings, app.celery)) for name in set_names(app.celery) if name not in told]
-    remarks += [(name, f"unknown to Celery; was {meant} meant?") for name, meant in misspelt(app.celery)]
+    remarked = {name for name, _ in remarks}
+    remarks += [
+        (name, _default_remark(name, settings, app.celery)) for name in set_names(app.celery) if name not in remarked
+    ]
+    remarks += [(name, f"unknown to Celery; did you mean {suggestion}?") for name, suggestion in misspelt(app.celery)]
     return settings, sorted((name, text) for name, text in remarks if text)
 
 
-def _left(name: str, settings: Settings, celery: Any) -> str:
-    """The remark on a setting of the project of which nothing is told yet; empty if the file has its value."""
+def _default_remark(name: str, settings: Settings, celery: Any) -> str:
+    """Return the remark for a project setting that has none yet, or "" if its value is in the file."""
     if name == "broker_transport_options":
         others = sorted({*celery.conf.broker_transport_options} - TRANSPORT - SENTINELS)
-        return f"{', '.join(others)}: read by Celery's own transport alone" if others else ""
+        return f"{', '.join(others)}: only read by Celery's own transport" if others else ""
     if reason := without_effect(name):
         return f"no effect: {reason}"
-    ours = COMBINED | {taken.name: (taken.section, taken.key) for taken in TAKEN}
-    if name in ours:
-        section, key = ours[name]
+    targets = COMBINED | {mapping.name: (mapping.section, mapping.key) for mapping in TAKEN}
+    if name in targets:
+        section, key = targets[name]
         is_written = not settings.origin(section, key).is_default or name == "broker_use_ssl"
-        return "" if is_written else f"[{section}] {key} cannot say it, so it stays in the project"
+        return "" if is_written else f"[{section}] {key} cannot express this value, so it stays in the project"
     if any(origin == from_project(name) for origin in settings.origins.values()):
         return ""
     instead = next(text for pattern, text in USED.items() if fnmatchcase(name, pattern))
-    return f"read by Celery's own code alone. In an App of greenworker's own: {instead}"
+    return f"only read by Celery's own code. In a native greenworker App: {instead}"
 
 
-# --- [worker], [broker] and the others that a file has once
+# --- sections that occur once, such as [worker] and [broker]
 
 
-def _for_other_processes(app: CeleryClient, remark: Remark) -> Settings:
-    """The settings in force without what is true in this process alone, and with the origin of all that differs."""
+def _portable_settings(app: CeleryClient, remark: Remark) -> Settings:
+    """Return the effective settings without process-specific values, with an origin for every non-default value."""
     settings, celery = app.settings, app.celery
     urls = tuple(url.removeprefix(KOMBU_PREFIX) for url in settings.broker.url)
     settings = replace(settings, broker=replace(settings.broker, url=urls))
     names = settings.worker.queues
     if celery.conf.worker_direct:
         names = tuple(name for name in names if not name.endswith(".dq"))
-        remark("worker_direct", "the queue of a node's own is added to [worker] queues while the app is Celery's")
+        remark("worker_direct", "each node's direct queue is added to [worker] queues, but only for a Celery app")
     aliases = {queue.name: queue.alias for queue in celery.amqp.queues.values() if queue.alias}
-    for alias in aliases.values():  # of a broadcast, whose queue has another name in each process
-        remark("task_queues", f"{alias} is a broadcast, which greenworker's own Apps do not have")
+    for alias in aliases.values():  # a broadcast queue has a different name in each process
+        remark("task_queues", f"{alias} is a broadcast queue, which native greenworker apps do not support")
     names = tuple(aliases.get(name, name) for name in names)
     settings = replace(settings, worker=replace(settings.worker, queues=names))
     origins = dict(settings.origins)
@@ -117,19 +119,19 @@ def _for_other_processes(app: CeleryClient, remark: Remark) -> Settings:
     if settings.worker.queue_order != "shared" and settings.origin("worker", "queue_order").is_default:
         origins["worker", "queue_order"] = from_project("broker_transport_options")
     if not settings.origin("broker", "url").is_operators:
-        for name, why in _why_broker_stays(celery):
-            remark(name, f"{why}, so the broker is named by the project alone")
-            origins = {place: origin for place, origin in origins.items() if place[0] != "broker"}
+        for name, reason in _inexpressible_broker_settings(celery):
+            remark(name, f"{reason}, so the broker stays configured in the project")
+            origins = {setting: origin for setting, origin in origins.items() if setting[0] != "broker"}
     return replace(settings, origins=MappingProxyType(origins))
 
 
-def _why_broker_stays(celery: Any) -> Iterator[tuple[str, str]]:
-    """What the project says of its broker and [broker] cannot, by the name of its setting."""
+def _inexpressible_broker_settings(celery: Any) -> Iterator[tuple[str, str]]:
+    """Yield (setting, reason) for each broker setting of the project that [broker] cannot express."""
     project = conf.given(celery)
     if celery.conf.broker_read_url != celery.conf.broker_write_url:
         yield "broker_write_url", "there is one [broker] url for reading and writing"
     if callable(project.get("broker_password")):
-        yield "broker_password", "a function gives it anew for each connection"
+        yield "broker_password", "it is a function that is called for each connection"
     if project.get("broker_login_method"):
         yield "broker_login_method", "[broker] has no login method"
     tls = celery.conf.broker_use_ssl
@@ -139,7 +141,7 @@ def _why_broker_stays(celery: Any) -> Iterator[tuple[str, str]]:
 
 
 def _without_unwritable(settings: Settings, remark: Remark) -> Settings:
-    """``settings`` without the origins of values that only Celery's code can use, such as most result backends."""
+    """Drop the origins of values that only Celery's code can use, such as most result backends."""
     origins = dict(settings.origins)
     for name, section, values in sections(settings):
         for row in section.rows:
@@ -147,15 +149,15 @@ def _without_unwritable(settings: Settings, remark: Remark) -> Settings:
             if origin.kind == "project" and not row.can_be_written(row.value_in(values)):
                 del origins[name, row.key]
                 source = origin.where.partition(" ")[0]
-                remark(source, f"[{name}] {row.key} cannot say it, so it stays in the project")
+                remark(source, f"[{name}] {row.key} cannot express this value, so it stays in the project")
     return replace(settings, origins=MappingProxyType(origins))
 
 
-# --- sections of which a file may have several
+# --- named sections, which can occur several times
 
 
 def _with_sections(settings: Settings, word: str, source: str, found: Mapping[str, Any]) -> Settings:
-    """``settings`` with the sections ``[word NAME]`` in ``found``. Those that they have already count."""
+    """Return ``settings`` with the ``[word NAME]`` sections in ``found`` added. Existing sections take precedence."""
     section = next(each for each in table.NAMED_SECTIONS if each.name == word)
     own = getattr(settings, section.plural)
     new = {name: values for name, values in found.items() if name not in own}
@@ -188,7 +190,7 @@ def _queues(app: CeleryClient, remark: Remark) -> Iterator[tuple[str, QueueSetti
             declare=spec.declare,
         )
         if queue.bindings or (exchange is not None and exchange != Exchange(exchange.name, exchange.type)):  # type: ignore[no-untyped-call]
-            remark("task_queues", f"the exchange of queue {queue.name} has more to it than [queue NAME] can say")
+            remark("task_queues", f"the exchange of queue {queue.name} has options that [queue NAME] cannot express")
         elif exchange is not None and (exchange.type != "direct" or exchange.name not in {"", queue.name, default}):
             section = replace(
                 section, exchange=exchange.name, exchange_type=exchange.type, routing_key=queue.routing_key or ""
@@ -198,20 +200,22 @@ def _queues(app: CeleryClient, remark: Remark) -> Iterator[tuple[str, QueueSetti
 
 
 def _routes(celery: Any, remark: Remark) -> Mapping[str, RouteSettings]:
-    """Those of ``task_routes``, up to the first that [route PATTERN] cannot say, such as a function."""
+    """Convert ``task_routes``, up to the first route that [route PATTERN] cannot express, such as a function."""
     given = celery.conf.task_routes or ()
     found: dict[str, RouteSettings] = {}
     maps = []
     for routes in given if isinstance(given, (list, tuple)) else [given]:
         if not isinstance(routes, (Mapping, list, tuple)):
-            text = f"{_shown(routes)} decides for each call, so it stays in the project, with what follows it"
-            remark("task_routes", f"{text}. In an App of greenworker's own: App(router=function)")
+            text = (
+                f"{_display_name(routes)} routes each call dynamically, so it and all later routes stay in the project"
+            )
+            remark("task_routes", f"{text}. In a native greenworker App: App(router=function)")
             break
         pairs = list(routes.items() if isinstance(routes, Mapping) else routes)
         by_exchange = [str(pattern) for pattern, target in pairs if _names_only_exchange(target)]
-        if by_exchange:  # a wider pattern with a queue would count for these tasks, too
-            text = f"{', '.join(by_exchange)}: [route PATTERN] names no exchange"
-            remark("task_routes", f"{text}, so these routes stay in the project, with what follows them")
+        if by_exchange:  # otherwise a broader pattern with a queue would also match these tasks
+            text = f"{', '.join(by_exchange)}: [route PATTERN] cannot name an exchange"
+            remark("task_routes", f"{text}, so these and all later routes stay in the project")
             break
         maps.append(routes)
         for pattern, target in pairs:
@@ -219,19 +223,19 @@ def _routes(celery: Any, remark: Remark) -> Mapping[str, RouteSettings]:
                 shown = getattr(pattern, "pattern", pattern)
                 remark(
                     "task_routes",
-                    f"{shown}: [route PATTERN] has no such pattern; each task that it matches now has a section",
+                    f"{shown}: not a valid [route PATTERN]; each task that currently matches gets its own section",
                 )
                 continue
             others = sorted({*target} - {"queue", "priority"}) if isinstance(target, Mapping) else ()
             if others:
-                remark("task_routes", f"{pattern}: {', '.join(others)} can be said by the project alone")
+                remark("task_routes", f"{pattern}: {', '.join(others)} can only be set in the project")
             section = _route(target if isinstance(target, Mapping) else {"queue": target})
             if section != RouteSettings():
                 found.setdefault(pattern, section)
     for name, task in celery.tasks.items():
         if not name.startswith("celery."):
             routed: Mapping[str, Any] = next(filter(None, (route(name) for route in prepare(maps))), {})
-            found |= _corrected(found, name, routed, task._get_exec_options())
+            found |= _route_correction(found, name, routed, task._get_exec_options())
     return found
 
 
@@ -241,17 +245,17 @@ def _names_only_exchange(target: Any) -> bool:
     )
 
 
-def _corrected(
+def _route_correction(
     found: Mapping[str, RouteSettings], name: str, routed: Mapping[str, Any], own: Mapping[str, Any]
 ) -> Mapping[str, RouteSettings]:
-    """A section for this task alone, if those that are ``found`` would send it elsewhere than the project does.
+    """Return a section for just this task if the ``found`` sections would route it differently than the project does.
 
-    There, a task's ``own`` options count over the routes, and of several patterns that match, the first.
+    In Celery, a task's ``own`` options override the routes, and the first matching pattern wins.
     """
     wanted = _route({**routed, **{key: value for key, value in own.items() if value is not None}})
-    said = said_by_operator(found, name)
-    is_right = all(said.get(key, own.get(key)) == getattr(wanted, key) for key in ("queue", "priority"))
-    return {} if is_right else {name: wanted}
+    routed_options = said_by_operator(found, name)
+    matches = all(routed_options.get(key, own.get(key)) == getattr(wanted, key) for key in ("queue", "priority"))
+    return {} if matches else {name: wanted}
 
 
 def _route(options: Mapping[str, Any]) -> RouteSettings:
@@ -264,9 +268,9 @@ def _limits(celery: Any, remark: Remark) -> Iterator[tuple[str, LimitSettings]]:
     if not isinstance(given, Mapping):
         given = {"*": given}
     for name, options in given.items():
-        others = sorted({*options} - {"rate_limit"}) if isinstance(options, Mapping) else [_shown(options)]
+        others = sorted({*options} - {"rate_limit"}) if isinstance(options, Mapping) else [_display_name(options)]
         if others:
-            remark("task_annotations", f"{name}: {', '.join(others)} can be said by the project alone")
+            remark("task_annotations", f"{name}: {', '.join(others)} can only be set in the project")
         if isinstance(options, Mapping) and "rate_limit" in options and _can_be_header(name):
             rate = str(options["rate_limit"] or 0)
             yield name, LimitSettings(rate_limit=rate if "/" in rate else f"{rate}/s")
@@ -279,16 +283,17 @@ def _periodic(app: CeleryClient, remark: Remark) -> Iterator[tuple[str, Any]]:
         remark("beat_scheduler", str(exc))
         return
     for task in tasks:
-        if task.call.task.startswith("celery."):  # tidies up Celery's result backend
+        if task.call.task.startswith("celery."):  # Celery's result backend cleanup
             continue
         section = as_section(task, app.settings.beat.timezone)
         if section is not None and _can_be_header(task.name):
             yield task.name, section
         else:
             remark(
-                "beat_schedule", f"{task.name} ({task.schedule.words}): [beat NAME] cannot say it, so it stays there"
+                "beat_schedule",
+                f"{task.name} ({task.schedule.words}): [beat NAME] cannot express it, so it stays in the project",
             )
 
 
-def _shown(value: Any) -> str:
+def _display_name(value: Any) -> str:
     return value if isinstance(value, str) else str(getattr(value, "__qualname__", type(value).__name__))

@@ -1,7 +1,7 @@
-"""The queues and routes of a Celery project: declared as its own clients declare them, and chosen by its own router.
+"""A Celery project's queues and routes, declared and resolved exactly as in the project's own clients.
 
-Celery's own code does what it can do here, since the same code runs in the project's clients: ``app.amqp.queues`` knows
-the queues, ``app.amqp.router`` the routes.
+To stay consistent with those clients, this uses Celery's code where possible: ``app.amqp.queues`` for the queues and
+``app.amqp.router`` for the routes.
 """
 
 from __future__ import annotations
@@ -30,37 +30,37 @@ _DECLARATION = ("type", "durable", "exchange", "max_priority", "arguments")  # k
 
 
 def with_queues(settings: Settings, celery: Any) -> Settings:
-    """``settings`` with the queues that this worker takes tasks from: those of -Q, else those of the project.
+    """Return ``settings`` with the queues to consume: those given by -Q, or else the project's.
 
-    Does what Celery's worker does with -Q, -X and ``worker_direct``, so that ``celery.amqp.queues`` says the same.
-    Raises SettingsError for a queue that the project does not know and may not create.
+    Applies -Q, -X and ``worker_direct`` as Celery's worker does, so that ``celery.amqp.queues`` agrees. Raises
+    SettingsError for a queue that the project neither defines nor may create.
     """
     worker, queues = settings.worker, celery.amqp.queues
     if not settings.origin("worker", "queues").is_default:
         try:
             queues.select(list(worker.queues))
         except KeyError as exc:
-            raise SettingsError([_unknown(exc.args[0])]) from None
+            raise SettingsError([_unknown_queue_problem(exc.args[0])]) from None
     queues.deselect(list(worker.exclude_queues))
     if celery.conf.worker_direct:
         queues.select_add(worker_direct(node_name(worker.name, socket.gethostname())))
-    # Not the keys: in Celery 5.6 these may be aliases, such as that of a broadcast.
+    # Do not use the keys: in Celery 5.6 they may be aliases, for example of a broadcast queue.
     names = tuple(queue.name for queue in queues.consume_from.values())
     return replace(settings, worker=replace(worker, queues=names))
 
 
 def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
-    """The queue of that name: as the project describes it, with what ``[queue NAME]`` says otherwise.
+    """Return the project's definition of a queue, with the overrides from ``[queue NAME]``.
 
-    Raises SettingsError for a queue that the project does not know and may not create.
+    Raises SettingsError for a queue that the project neither defines nor may create.
     """
     try:
         queue = celery.amqp.queues[name]
     except KeyError:
-        raise SettingsError([_unknown(name)]) from None
+        raise SettingsError([_unknown_queue_problem(name)]) from None
     section = settings.queues.get(name)
     if section is not None:
-        queue = _changed(celery, settings, queue)
+        queue = _with_overrides(celery, settings, queue)
     arguments = to_rabbitmq_queue_arguments(
         queue.queue_arguments or {},
         expires=queue.expires,
@@ -69,7 +69,7 @@ def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
         max_length_bytes=queue.max_length_bytes,
         max_priority=queue.max_priority,
     )
-    # Celery's clients send to the names of queues, unless their exchange is of another type.
+    # Celery clients publish directly to the queue name unless its exchange is not a direct one.
     by_exchange = queue.exchange is not None and queue.exchange.type != "direct"
     return QueueSpec(
         queue.name,
@@ -84,21 +84,21 @@ def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
         dead_letter=section is None or section.dead_letter,
         declare=not queue.no_declare and (section is None or section.declare),
         entity=queue,
-        broker_buries=_is_buried_by_broker(celery, settings, queue.name, arguments),
+        broker_buries=_broker_dead_letters(celery, settings, queue.name, arguments),
     )
 
 
-def _is_buried_by_broker(celery: Any, settings: Settings, name: str, arguments: Mapping[str, Any]) -> bool:
-    """See QueueSpec.broker_buries."""
+def _broker_dead_letters(celery: Any, settings: Settings, name: str, arguments: Mapping[str, Any]) -> bool:
+    """Return whether dead-lettering is left to the broker (see QueueSpec)."""
     if driver_behind(settings.broker.url[0]).has_dead_letter_exchanges:
         return "x-dead-letter-exchange" in arguments
-    # Of SQS a project may name all queues that there are. Then no other can be used, and none made for dead letters.
+    # On SQS a project can predefine all its queues. No other queue can then be used or created for dead letters.
     predefined = (celery.conf.broker_transport_options or {}).get("predefined_queues") or {}
     return bool(predefined) and f"{name}.dead".replace(".", "-") not in predefined
 
 
-def _changed(celery: Any, settings: Settings, queue: Any) -> Any:
-    """``queue`` with what its section gives. Celery's code in this process then declares it in the same way."""
+def _with_overrides(celery: Any, settings: Settings, queue: Any) -> Any:
+    """Return ``queue`` with its section's overrides, and register it so that Celery's code declares it the same way."""
     name, section = f"queue {queue.name}", settings.queues[queue.name]
     given = {key for key in _DECLARATION if not settings.origin(name, key).is_default}
     if not given:
@@ -120,14 +120,14 @@ def _changed(celery: Any, settings: Settings, queue: Any) -> Any:
     return queue
 
 
-def _unknown(name: str) -> str:
+def _unknown_queue_problem(name: str) -> str:
     return (
-        f"queue {name} is not in task_queues of the Celery project, and its task_create_missing_queues is off: add the "
-        "queue there, or leave it out of [worker] queues (-Q)"
+        f"queue {name} is not in task_queues of the Celery project, and task_create_missing_queues is off: add the "
+        "queue there, or remove it from [worker] queues (-Q)"
     )
 
 
-def route(  # noqa: PLR0917 - a call, as App.prepare takes it, and what decides
+def route(  # noqa: PLR0917 - the arguments of App.prepare plus the routing configuration
     celery: Any,
     name: str,
     args: Any,
@@ -135,32 +135,32 @@ def route(  # noqa: PLR0917 - a call, as App.prepare takes it, and what decides
     options: Mapping[str, Any],
     sections: Mapping[str, RouteSettings],
 ) -> Mapping[str, Any]:
-    """``options`` of a call, with the queue (or exchange and routing key) that Celery's client would send it to.
+    """Return a call's ``options`` with the queue (or exchange and routing key) that Celery's client would choose.
 
-    In order of precedence: ``options``, the ``sections`` [route PATTERN], the task's own options, ``task_routes``, the
+    In order of precedence: ``options``, the [route PATTERN] ``sections``, the task's own options, ``task_routes``, the
     default queue. Raises AppError if the queue is unknown and may not be created.
     """
     task = celery.tasks.get(name)
-    said = {**said_by_operator(sections, name), **options}
-    given = {key: value for key, value in said.items() if value is not None}
+    requested = {**said_by_operator(sections, name), **options}
+    given = {key: value for key, value in requested.items() if value is not None}
     own = {} if task is None else task._get_exec_options()
     try:
         routed = celery.amqp.router.route({**own, **given}, name, args or (), kwargs or {}, task)
     except QueueNotFound as exc:
         raise AppError(f"task {name} cannot be sent: {exc}") from exc
-    # Of what the project says, only greenworker's options count, and not delivery_mode, for instance.
-    projects = {key: value for key, value in routed.items() if key in SendOptions.__annotations__}
-    others = {key: value for key, value in {**projects, **options}.items() if key not in WAY}
+    # Keep only the options that greenworker supports, which excludes delivery_mode, for example.
+    supported = {key: value for key, value in routed.items() if key in SendOptions.__annotations__}
+    others = {key: value for key, value in {**supported, **options}.items() if key not in WAY}
     return {**others, **_target(celery, routed)}
 
 
 def _target(celery: Any, routed: Mapping[str, Any]) -> dict[str, Any]:
-    """Where Celery's client would send a message with these options (celery.app.amqp.AMQP.send_task_message)."""
+    """Return the destination that Celery's client would use (see celery.app.amqp.AMQP.send_task_message)."""
     queue, exchange, key = routed.get("queue"), routed.get("exchange"), routed.get("routing_key")
     exchange = getattr(exchange, "name", exchange)
     kind = routed.get("exchange_type") or (queue.exchange.type if queue is not None and queue.exchange else "direct")
     if queue is not None:
-        celery.amqp.queues.setdefault(queue.name, queue)  # a route may have a queue that task_queues has not
+        celery.amqp.queues.setdefault(queue.name, queue)  # a route may name a queue that is not in task_queues
         if kind == "direct" and not (exchange and key):
             return {"queue": queue.name}
         if kind != "direct" and exchange in {None, queue.exchange.name}:

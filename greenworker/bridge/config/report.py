@@ -1,4 +1,4 @@
-"""Tells people what becomes of the settings of a Celery project: at the start of a worker, and in check-config."""
+"""Explains how a Celery project's settings are used, at worker startup and in check-config."""
 
 from __future__ import annotations
 
@@ -22,59 +22,59 @@ from greenworker.bridge.config.settings import (
 from greenworker.settings.model import Settings
 from greenworker.settings.printing import shown_values
 
-FEW_SLOTS = 100  # fewer were most likely meant for processes
-PROCESSES = frozenset({"prefork", "processes"})
-# Settings of greenworker's that count for its own Apps alone
-NOT_OURS = (
+FEW_SLOTS = 100  # a lower concurrency was most likely meant for processes
+PROCESS_POOLS = frozenset({"prefork", "processes"})
+# greenworker settings that only apply to native apps
+NATIVE_ONLY = (
     ("task", "max_retries"),
     ("task", "default_retry_delay"),
     ("task", "always_eager"),
     ("task", "eager_propagates"),
 )
-ALIKE = 0.92  # above this, an unknown name is most likely one of Celery's, misspelt
+TYPO_SIMILARITY = 0.92  # difflib ratio above which an unknown name is most likely a misspelled Celery setting
 
 
 def without_effect(name: str) -> str:
-    """Why a setting of Celery's has no effect here; empty if it has one."""
+    """Return the reason why a Celery setting has no effect, or "" if it has one."""
     return next((reason for pattern, reason in WITHOUT_EFFECT.items() if fnmatchcase(name, pattern)), "")
 
 
 def is_used(name: str) -> bool:
-    """Whether Celery's own code goes on to use a setting."""
+    """Return whether Celery's own code still reads this setting."""
     return not without_effect(name) and any(fnmatchcase(name, pattern) for pattern in USED)
 
 
 def start_notes(settings: Settings, celery: Any) -> Iterator[str]:
-    """What an operator should know when a worker starts with these merged settings."""
+    """Yield the notes that an operator should see when a worker starts with these merged settings."""
     if settings.origin("task", "acks_late") == CELERYS_DEFAULT and _some_ack_early(celery):
         yield (
-            "Tasks are acknowledged when they start, as is Celery's default: if this process dies, those that run are "
-            "lost. task_acks_late = True in the project, or [task] acks_late = yes, has them run again"
+            "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
+            "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
         )
     if has_few_slots(settings):
         yield (
             f"worker_concurrency = {settings.worker.concurrency} of the project was probably meant for processes. "
-            "Green threads are cheap: -c 1000 runs so many tasks at once, as without that setting"
+            "Green threads are cheap: use -c 1000, or remove the setting, to run 1000 tasks at once"
         )
     project = given(celery)
     pool = pool_name(project.get("worker_pool") or settings.worker.pool)
-    if pool not in PROCESSES | {settings.worker.pool}:
+    if pool not in PROCESS_POOLS | {settings.worker.pool}:
         yield (
-            f"worker_pool = {pool} of the project has no effect, since the pool is chosen before the project is "
-            f"imported: this one is {settings.worker.pool}, and -P {pool} chooses the other"
+            f"worker_pool = {pool} of the project has no effect, because the pool is chosen before the project is "
+            f"imported. The current pool is {settings.worker.pool}; use -P {pool} to change it"
         )
-    given_in_vain = [f"[{section}] {key}" for section, key in NOT_OURS if settings.origin(section, key).is_operators]
-    if given_in_vain:
-        yield f"No effect on a Celery project, whose tasks and settings say it: {', '.join(given_in_vain)}"
-    idle = [name for name in set_names(celery) if without_effect(name) and name != "worker_pool"]
-    if idle:
-        yield f"No effect here: {', '.join(idle)} (greenworker check-config --import tells why)"
+    native_only = [f"[{section}] {key}" for section, key in NATIVE_ONLY if settings.origin(section, key).is_operators]
+    if native_only:
+        yield f"No effect on a Celery project, which uses its own task options and settings: {', '.join(native_only)}"
+    ineffective = [name for name in set_names(celery) if without_effect(name) and name != "worker_pool"]
+    if ineffective:
+        yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
 
 
 def has_few_slots(settings: Settings) -> bool:
-    """Whether the project gives a concurrency that was most likely meant for processes."""
-    is_projects = settings.origin("worker", "concurrency") == from_project("worker_concurrency")
-    return is_projects and settings.worker.concurrency < FEW_SLOTS
+    """Return whether the project sets a concurrency that was most likely meant for processes."""
+    is_from_project = settings.origin("worker", "concurrency") == from_project("worker_concurrency")
+    return is_from_project and settings.worker.concurrency < FEW_SLOTS
 
 
 def _some_ack_early(celery: Any) -> bool:
@@ -82,31 +82,31 @@ def _some_ack_early(celery: Any) -> bool:
 
 
 def set_names(celery: Any) -> Sequence[str]:
-    """Celery's names of the settings that the project gives another value than the default."""
+    """Return the Celery names of the settings that the project changes from their defaults."""
     project = given(celery)
     return [name for name, default in sorted(DEFAULTS.items()) if project.get(name, default) != default]
 
 
 def project_lines(settings: Settings, celery: Any) -> Iterator[str]:
-    """A line for each setting of the project, and what becomes of it in these merged settings."""
+    """Yield report lines that show how each project setting is used in these merged settings."""
     names = set_names(celery)
-    ours = {**COMBINED, **{taken.name: (taken.section, taken.key) for taken in TAKEN}}
+    targets = {**COMBINED, **{each.name: (each.section, each.key) for each in TAKEN}}
     values = shown_values(settings, with_defaults=True)
-    taken = [(name, _became(settings, *ours[name], values)) for name in names if name in ours]
+    taken = [(name, _describe(settings, *targets[name], values)) for name in names if name in targets]
     yield from _table("taken from the project", taken)
-    used = [name for name in names if name not in ours and is_used(name)]
+    used = [name for name in names if name not in targets and is_used(name)]
     if used:
         yield f"used by Celery's own code: {', '.join(used)}"
     yield from _table("without effect", [(name, without_effect(name)) for name in names if without_effect(name)])
-    for name, meant in misspelt(celery):
-        yield f"unknown to Celery: {name}; was {meant} meant?"
+    for name, suggestion in misspelt(celery):
+        yield f"unknown to Celery: {name}; did you mean {suggestion}?"
 
 
-def _became(settings: Settings, section: str, key: str, values: Mapping[str, str]) -> str:
-    """``values``: all settings as they are shown, by ``section.key``."""
+def _describe(settings: Settings, section: str, key: str, values: Mapping[str, str]) -> str:
+    """Describe the effective value of a setting. ``values`` maps ``section.key`` to the displayed value."""
     origin = settings.origin(section, key)
     if origin.is_operators:
-        return f"[{section}] {key}: not taken, since it is set here ({origin})"
+        return f"[{section}] {key}: overridden ({origin})"
     return f"[{section}] {key} = {values.get(f'{section}.{key}', '')}".rstrip()
 
 
@@ -119,7 +119,7 @@ def _table(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[str]:
 
 
 def misspelt(celery: Any) -> Iterator[tuple[str, str]]:
-    """Names that are nearly one of Celery's. All others that Celery does not know are the project's own."""
+    """Yield (name, suggestion) for near misses of Celery's names. Other unknown names are the project's own."""
     for name in sorted(set(spellings(celery)) - {*DEFAULTS}):
-        for meant in difflib.get_close_matches(name, DEFAULTS, 1, ALIKE):
-            yield name, meant
+        for suggestion in difflib.get_close_matches(name, DEFAULTS, 1, TYPO_SIMILARITY):
+            yield name, suggestion

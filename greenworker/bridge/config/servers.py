@@ -1,11 +1,10 @@
-"""The servers of a Celery project, its broker and its result backend: what the project says of them, and what the
-operator says instead.
+"""A Celery project's broker and result backend: reading the project's configuration, and applying operator overrides.
 
-greenworker has drivers for RabbitMQ and Redis. A project may ask for something of Redis that only kombu's transport
-does, such as a fanout exchange for tasks. Its clients do that, too, so a driver that does not know it would wait at
-other keys than they write to. Then kombu's transport is used, which the log says.
+greenworker has native drivers for RabbitMQ and Redis. A project may use a Redis feature that only kombu's transport
+implements, such as a fanout exchange for tasks. Its clients then write to keys that the native driver would not read,
+so kombu's transport is used instead and a warning is logged.
 
-Celery's properties for URLs read the environment first, so what is told to Celery must stand there, too.
+Celery's URL properties check the environment first, so overrides must be written there too.
 """
 
 from __future__ import annotations
@@ -31,17 +30,18 @@ from greenworker.settings.urls import BROKER_URLS, EMBEDDED, SENTINEL, broker_of
 
 logger = logging.getLogger(__name__)
 
-# What stands for Celery's own options, as its command has it: celery -b URL, or $BROKER_URL
-COMMANDS_VARIABLES = {"BROKER_URL": "CELERY_BROKER_URL", "RESULT_BACKEND": "CELERY_RESULT_BACKEND"}
+# Variables that the celery command accepts in place of its options: $BROKER_URL for -b, for example.
+CLI_VARIABLES = {"BROKER_URL": "CELERY_BROKER_URL", "RESULT_BACKEND": "CELERY_RESULT_BACKEND"}
 BROKER_VARIABLES = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 BROKER_SETTINGS = ("broker_url", "broker_read_url", "broker_write_url")
 
-_ENCRYPTED = {"amqp": "amqps", "pyamqp": "amqps", "redis": "rediss"}
-TLS_FILES = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key"}  # of ``broker_use_ssl``, in [broker]
-_UNCHECKED = (ssl.CERT_NONE, "CERT_NONE", "none")
+_TLS_SCHEMES = {"amqp": "amqps", "pyamqp": "amqps", "redis": "rediss"}
+# ``broker_use_ssl`` key -> [broker] key
+TLS_FILES = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key"}
+_NO_VERIFY = (ssl.CERT_NONE, "CERT_NONE", "none")
 
-# Transport options for Redis that change nothing of what is read and written: greenworker has settings of its own for
-# these, or does without.
+# Redis transport options that do not affect the stored data. greenworker has its own settings for these or does not
+# need them.
 _TUNING = frozenset(
     {
         "ack_emulation",
@@ -64,18 +64,18 @@ _TUNING = frozenset(
         "visibility_timeout",
     }
 )
-LAYOUT = ("global_keyprefix", "sep", "priority_steps")  # transport options that are settings of [broker], too
+LAYOUT = ("global_keyprefix", "sep", "priority_steps")  # transport options that are also [broker] settings
 _SENTINEL_LOGIN = ("username", "password")  # keys of ``sentinel_kwargs``
 
 
-# --- what the project says
+# --- the project's configuration
 
 
 def with_broker(settings: Settings, celery: Any) -> Settings:
-    """``settings`` with the project's broker, unless somebody has set ``[broker] url``.
+    """Return ``settings`` with the project's broker, unless ``[broker] url`` is set.
 
-    A URL that has to be served through kombu's transport begins with KOMBU_PREFIX afterwards. Also sets ``[worker]
-    queue_order``, unless somebody has, to what the project has as ``queue_order_strategy``.
+    URLs that need kombu's transport get KOMBU_PREFIX. ``[worker] queue_order`` follows the project's
+    ``queue_order_strategy`` unless it is set.
     """
     broker, worker = settings.broker, settings.worker
     urls = tuple(_urls(celery)) if settings.origin("broker", "url").is_default else broker.url
@@ -90,7 +90,7 @@ def with_broker(settings: Settings, celery: Any) -> Settings:
 
 
 def _make_kombu(celery: Any, url: str, **options: Any) -> Any:
-    """A kombu connection with the project's options. kombu expects one URL for each sentinel, and no query."""
+    """Return a kombu connection with the project's options. kombu expects one URL per sentinel and no query string."""
     if scheme_of(url) == SENTINEL:
         from greenworker.broker.redis.address import parse_address
         from greenworker.broker.redis.kombu import kombu_redis_url
@@ -100,7 +100,7 @@ def _make_kombu(celery: Any, url: str, **options: Any) -> Any:
 
 
 def _layout(settings: Settings, celery: Any) -> dict[str, Any]:
-    """How the project's clients name their keys in Redis, as far as no setting says it."""
+    """Return the Redis key layout that the project's clients use, except for parts that [broker] overrides."""
     given = {name: value for name, value in _options(celery).items() if settings.origin("broker", name).is_default}
     layout = {name: given[name] for name in LAYOUT if given.get(name)}
     if "priority_steps" in layout:
@@ -109,7 +109,7 @@ def _layout(settings: Settings, celery: Any) -> dict[str, Any]:
 
 
 def is_redis(url: str) -> bool:
-    """Whether this is a Redis that greenworker's own driver could serve. Celery has options for Redis alone."""
+    """Return whether this is a Redis URL for the native driver. Celery's options here only apply to Redis."""
     return broker_of(url).driver == "redis"
 
 
@@ -118,23 +118,23 @@ def _options(celery: Any) -> Mapping[str, Any]:
 
 
 def _urls(celery: Any) -> Iterator[str]:
-    """The URLs of the brokers that the project consumes from, in the order in which it fails over."""
+    """Yield the URLs of the brokers that the project consumes from, in failover order."""
     alternatives: list[str] = celery.connection_for_read().alt or [celery.conf.broker_read_url or "amqp://"]
     if scheme_of(alternatives[0]) == SENTINEL:
         yield _sentinel_url(celery, alternatives)
         return
     for url in alternatives:
-        is_ours = driver_of(url).takes_login or not scheme_of(url)
-        if is_ours and not callable(celery.conf.broker_password):
-            # With user, password and virtual host, for which a project may have settings of their own. (A function for
-            # the password is called anew for each connection.)
+        is_native = driver_of(url).takes_login or not scheme_of(url)
+        if is_native and not callable(celery.conf.broker_password):
+            # Include the user, password and virtual host, which may come from separate settings. (A callable password
+            # is instead evaluated for each connection.)
             yield str(celery.connection_for_read(url).as_uri(include_password=True))
         else:
             yield url
 
 
 def _sentinel_url(celery: Any, urls: list[str]) -> str:
-    """One URL with all sentinels, and with what the project says of them in its transport options."""
+    """Return a single URL that combines all sentinels and the project's sentinel transport options."""
     options = _options(celery)
     query = {"master_name": options.get("master_name", "")}
     login = options.get("sentinel_kwargs") or {}
@@ -144,41 +144,41 @@ def _sentinel_url(celery: Any, urls: list[str]) -> str:
 
 
 def _with_driver(url: str, celery: Any) -> str:
-    """``url``, with KOMBU_PREFIX if it is a Redis that the project uses in a way that only kombu's transport knows."""
-    why = _only_kombu(celery) if is_redis(url) else []
+    """Return ``url``, with KOMBU_PREFIX if the project uses Redis features that only kombu's transport supports."""
+    unsupported = _unsupported_options(celery) if is_redis(url) else []
     if scheme_of(url) == SENTINEL and not _supports_sentinel_kwargs(celery):
-        why.append("sentinel_kwargs")
-    if not why:
+        unsupported.append("sentinel_kwargs")
+    if not unsupported:
         return url
     logger.warning(
-        "Broker %s is served through kombu's transport, which is slower than greenworker's own driver and knows no "
-        "leases: the Celery project uses %s",
-        *(mask_url(url), ", ".join(why)),
+        "Using kombu's transport for broker %s, because the Celery project uses %s. It is slower than greenworker's "
+        "native driver and does not support leases",
+        *(mask_url(url), ", ".join(unsupported)),
     )
     return f"{KOMBU_PREFIX}{url}"
 
 
-def _only_kombu(celery: Any) -> list[str]:
-    """What the project sets for Redis that greenworker's own driver cannot do."""
+def _unsupported_options(celery: Any) -> list[str]:
+    """Return the project's Redis options that the native driver does not support."""
     from kombu.transport.redis import Channel, SentinelChannel
 
     options = _options(celery)
     known = {*SentinelChannel.from_transport_options} - _TUNING - {"sentinel_kwargs", "queue_order_strategy", *LAYOUT}
-    why = sorted(name for name in known & {*options} if options[name] != getattr(SentinelChannel, name, None))
+    unsupported = sorted(name for name in known & {*options} if options[name] != getattr(SentinelChannel, name, None))
     if options.get("queue_order_strategy", Channel.queue_order_strategy) not in {"round_robin", "priority"}:
-        why.append("queue_order_strategy")
+        unsupported.append("queue_order_strategy")
     if not {*(options.get("priority_steps") or ())} <= {*range(10)}:
-        why.append("priority_steps beyond 0 to 9")
+        unsupported.append("priority_steps beyond 0 to 9")
     broadcasts = [
         queue.name
         for queue in celery.amqp.queues.consume_from.values()
         if any(each.exchange is not None and each.exchange.type == "fanout" for each in queue.bindings or [queue])
     ]
-    return [*why, *(f"the fanout exchange of queue {name}" for name in broadcasts)]
+    return [*unsupported, *(f"the fanout exchange of queue {name}" for name in broadcasts)]
 
 
 def _supports_sentinel_kwargs(celery: Any) -> bool:
-    """greenworker's own driver connects to the sentinels with their login, and with the TLS options of the master."""
+    """Return whether ``sentinel_kwargs`` has only what the native driver uses: a login and the master's TLS options."""
     given = _options(celery).get("sentinel_kwargs") or {}
     others = {key: value for key, value in given.items() if value and key not in {*_SENTINEL_LOGIN, *_TUNING}}
     tls = celery.conf.broker_use_ssl
@@ -187,18 +187,18 @@ def _supports_sentinel_kwargs(celery: Any) -> bool:
 
 
 def with_tls(settings: Settings, celery: Any) -> Settings:
-    """``settings``, whose broker is the project's, with what ``broker_use_ssl`` and the URL's query say of TLS.
+    """Return ``settings`` with the TLS options from ``broker_use_ssl`` and the query of the project's broker URL.
 
-    Raises SettingsError for a file that is not there.
+    Raises SettingsError if a certificate or key file is missing.
     """
     given = celery.connection_for_read().ssl
     url = settings.broker.url[0]
-    if not given or not driver_of(url).takes_login:  # other transports get the project's options from kombu
+    if not given or not driver_of(url).takes_login:  # other transports get the project's options through kombu
         return settings
-    if is_redis(url) and not isinstance(given, Mapping):  # kombu, too, connects without TLS then
+    if is_redis(url) and not isinstance(given, Mapping):  # kombu also connects without TLS in this case
         return settings
     options = {name.removeprefix("ssl_"): value for name, value in given.items()} if given is not True else {}
-    changes: dict[str, Any] = {"url": tuple(map(_encrypted, settings.broker.url))}
+    changes: dict[str, Any] = {"url": tuple(map(_tls_url, settings.broker.url))}
     for name, key in TLS_FILES.items():
         file = options.get(name)
         if file is not None and settings.origin("broker", key).is_default:
@@ -206,51 +206,51 @@ def with_tls(settings: Settings, celery: Any) -> Settings:
                 raise SettingsError([f"broker_use_ssl of the Celery project: {name}: there is no file {str(file)!r}"])
             changes[key] = str(file)
     if settings.origin("broker", "tls_verify").is_default:
-        changes["tls_verify"] = options.get("cert_reqs") not in _UNCHECKED
+        changes["tls_verify"] = options.get("cert_reqs") not in _NO_VERIFY
     return replace(settings, broker=replace(settings.broker, **changes))
 
 
-def _encrypted(url: str) -> str:
+def _tls_url(url: str) -> str:
     scheme, _, rest = url.partition("://")
     if scheme.lower() == SENTINEL:
         return f"{url}&tls=yes"
-    return f"{_ENCRYPTED.get(scheme.lower(), scheme)}://{rest}"
+    return f"{_TLS_SCHEMES.get(scheme.lower(), scheme)}://{rest}"
 
 
 def results_url(celery: Any) -> str | None:
-    """The project's result backend as a URL, for people, and for the places where greenworker can use a Redis of it.
+    """Return the project's result backend as a URL, or None if it has none.
 
-    None if there is none.
+    The URL is used for display, and by greenworker features that can share the backend's Redis.
     """
     given = celery.conf.result_backend
     if not given or given == "disabled":
         return None
     url = given if isinstance(given, str) else f"{given.__module__}.{given.__qualname__}"
     if "://" not in url:
-        url = f"{url.replace(':', '.')}://"  # a name, such as django-db
+        url = f"{url.replace(':', '.')}://"  # a backend name such as django-db
     if scheme_of(url) in {"rediss", SENTINEL}:
-        return f"celery+{url}"  # which only Celery's backend can reach: it has options of its own for TLS and the like
+        return f"celery+{url}"  # only Celery's backend can connect, since it has its own TLS and sentinel options
     return url
 
 
-# --- what the operator says instead
+# --- operator overrides
 
 
 def heed_command_variables() -> None:
-    """Read the variables that Celery's command takes for its options -b and --result-backend."""
-    for name, variable in COMMANDS_VARIABLES.items():
+    """Honor the environment variables that the celery command accepts for -b and --result-backend."""
+    for name, variable in CLI_VARIABLES.items():
         if os.environ.get(name):
             os.environ[variable] = os.environ[name]
 
 
 def tell_broker(settings: Settings, celery: Any) -> None:
-    """Have Celery's client use the broker of ``settings``."""
+    """Point Celery's client at the broker in ``settings``."""
     kombu = driver_for(settings).for_kombu()
     text = ";".join(kombu.urls)
     on_command_line = settings.origin("broker", "url").kind == "override"
     for variable in BROKER_VARIABLES:
-        # As Celery's own -b, so that programs which a task starts use this broker, too. A URL from a file, which may
-        # be secret, is put into the environment only where another one stands that would count over it.
+        # Like Celery's -b, export the URL so that subprocesses of tasks use this broker too. A URL from a file may be
+        # secret, so it is only exported if the variable is already set and would override it.
         if on_command_line or variable in os.environ:
             os.environ[variable] = text
     for name in BROKER_SETTINGS:
@@ -261,27 +261,29 @@ def tell_broker(settings: Settings, celery: Any) -> None:
 
 
 def tell_tls(settings: Settings, celery: Any) -> None:
-    """Have Celery's client use the certificates of ``settings`` with the broker that the project names."""
+    """Make Celery's client use the certificates in ``settings`` for the project's own broker."""
     broker, names = settings.broker, {**TLS_FILES, "cert_reqs": "tls_verify"}
-    said = {name: getattr(broker, key) for name, key in names.items() if settings.origin("broker", key).is_operators}
-    if not said:
+    overrides = {
+        name: getattr(broker, key) for name, key in names.items() if settings.origin("broker", key).is_operators
+    }
+    if not overrides:
         return
-    if "cert_reqs" in said:
-        said["cert_reqs"] = ssl.CERT_REQUIRED if broker.tls_verify else ssl.CERT_NONE
+    if "cert_reqs" in overrides:
+        overrides["cert_reqs"] = ssl.CERT_REQUIRED if broker.tls_verify else ssl.CERT_NONE
     given = celery.conf.broker_use_ssl
     prefix = "ssl_" if is_redis(str(celery.conf.broker_read_url)) else ""
-    changed = {f"{prefix}{name}": value for name, value in said.items()}
+    changed = {f"{prefix}{name}": value for name, value in overrides.items()}
     set_value(celery, "broker_use_ssl", {**(given if isinstance(given, Mapping) else {}), **changed})
 
 
 def tell_results(settings: Settings, celery: Any) -> None:
-    """Have Celery store results in ``[results] url``. Raises SettingsError if it has no backend for that."""
+    """Make Celery store results in ``[results] url``. Raises SettingsError if Celery has no backend for it."""
     url = settings.results.url or "disabled"
     if scheme_of(url) == EMBEDDED:
         raise SettingsError(
             [
-                f"[results] url: expected a store that Celery has a backend for, such as redis://host:6379/0, since it "
-                f"stores the results of a Celery project; got {EMBEDDED}://, which only greenworker's Apps can use"
+                f"[results] url: expected a store that Celery has a backend for, such as redis://host:6379/0, because "
+                f"Celery stores this project's results; got {EMBEDDED}://, which only native greenworker apps can use"
             ]
         )
     if is_redis(url):

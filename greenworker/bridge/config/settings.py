@@ -1,7 +1,7 @@
-"""The settings of a Celery project: they count below INI files, environment and command line.
+"""Merges a Celery project's settings into greenworker's. INI files, the environment and the command line override them.
 
-The tables say what becomes of every setting that Celery 5.5 to 5.7 know, which a test compares with Celery itself.
-``setting_report`` lists a project's settings by them. In a name, * stands for anything.
+The tables classify every setting of Celery 5.5 to 5.7, and a test checks them against Celery itself. ``report`` uses
+them to explain a project's settings. In a name, * is a wildcard.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ CELERYS_DEFAULT = Origin("project", "Celery's default")
 
 
 @record
-class Taken:
-    """A setting that counts as greenworker's ``[section] key`` where nobody has set that.
+class SettingMapping:
+    """Maps a Celery setting to greenworker's ``[section] key``. The project's value applies if that key is not set.
 
-    What the operator has set there is told to Celery in turn, whose own code reads it.
+    If the operator has set the key, its value is written back to Celery's configuration, which Celery's own code reads.
     """
 
     name: str
@@ -41,63 +41,63 @@ class Taken:
     write: Callable[[Any], Any] = conf.same
 
     @property
-    def ours(self) -> str:
-        """The name of greenworker's setting in messages."""
+    def label(self) -> str:
+        """The greenworker setting as shown in messages."""
         return f"[{self.section}] {self.key}"
 
 
 TAKEN = (
-    Taken("accept_content", "broker", "accept", conf.serializers, list),
-    Taken("broker_connection_timeout", "broker", "connect_timeout"),
-    Taken("broker_heartbeat", "broker", "heartbeat", conf.or_zero),
-    Taken("result_expires", "results", "expires", conf.or_none),
-    Taken("result_persistent", "results", "persistent"),
-    Taken("result_serializer", "results", "serializer", conf.serializer),
-    Taken("task_acks_late", "task", "acks_late"),
-    Taken("task_compression", "task", "compression", conf.compression, conf.to_compression),
-    Taken("task_default_queue", "task", "default_queue"),
-    Taken("task_ignore_result", "task", "ignore_result"),
-    Taken("task_send_sent_event", "events", "sent"),
-    Taken("task_serializer", "task", "serializer", conf.serializer),
-    Taken("task_soft_time_limit", "task", "soft_time_limit", conf.or_none),
-    Taken("task_time_limit", "task", "time_limit", conf.or_none),
-    Taken("task_track_started", "task", "track_started"),
-    Taken("timezone", "beat", "timezone", conf.zone),
-    Taken("worker_concurrency", "worker", "concurrency", conf.slots),
-    Taken("worker_enable_remote_control", "cluster", "control"),
-    Taken("worker_eta_task_limit", "worker", "deferred_limit"),
-    Taken("worker_log_color", "log", "color", conf.color, conf.to_color),
-    Taken("worker_prefetch_multiplier", "worker", "prefetch_multiplier", conf.or_none),
-    Taken("worker_send_task_events", "events", "tasks"),
+    SettingMapping("accept_content", "broker", "accept", conf.serializers, list),
+    SettingMapping("broker_connection_timeout", "broker", "connect_timeout"),
+    SettingMapping("broker_heartbeat", "broker", "heartbeat", conf.or_zero),
+    SettingMapping("result_expires", "results", "expires", conf.or_none),
+    SettingMapping("result_persistent", "results", "persistent"),
+    SettingMapping("result_serializer", "results", "serializer", conf.serializer),
+    SettingMapping("task_acks_late", "task", "acks_late"),
+    SettingMapping("task_compression", "task", "compression", conf.compression, conf.to_compression),
+    SettingMapping("task_default_queue", "task", "default_queue"),
+    SettingMapping("task_ignore_result", "task", "ignore_result"),
+    SettingMapping("task_send_sent_event", "events", "sent"),
+    SettingMapping("task_serializer", "task", "serializer", conf.serializer),
+    SettingMapping("task_soft_time_limit", "task", "soft_time_limit", conf.or_none),
+    SettingMapping("task_time_limit", "task", "time_limit", conf.or_none),
+    SettingMapping("task_track_started", "task", "track_started"),
+    SettingMapping("timezone", "beat", "timezone", conf.zone),
+    SettingMapping("worker_concurrency", "worker", "concurrency", conf.slots),
+    SettingMapping("worker_enable_remote_control", "cluster", "control"),
+    SettingMapping("worker_eta_task_limit", "worker", "deferred_limit"),
+    SettingMapping("worker_log_color", "log", "color", conf.color, conf.to_color),
+    SettingMapping("worker_prefetch_multiplier", "worker", "prefetch_multiplier", conf.or_none),
+    SettingMapping("worker_send_task_events", "events", "tasks"),
 )
 
-# These make up a setting of greenworker's, alone or together.
+# Settings that determine a greenworker setting, alone or in combination.
 COMBINED = {
     **dict.fromkeys(("broker_url", "broker_read_url", "broker_host", "broker_port"), ("broker", "url")),
     **dict.fromkeys(("broker_user", "broker_password", "broker_vhost", "broker_transport"), ("broker", "url")),
     "broker_use_ssl": ("broker", "tls_verify"),  # and tls_ca, tls_cert and tls_key
-    "broker_transport_options": ("broker", "visibility_timeout"),  # kombu's transport takes the others
+    "broker_transport_options": ("broker", "visibility_timeout"),  # other options go to kombu's transport
     "result_backend": ("results", "url"),
     "task_queues": ("worker", "queues"),
     "worker_direct": ("worker", "queues"),
     "worker_disable_rate_limits": ("limit *", "rate_limit"),
 }
 
-_BACKEND = "results are kept in Redis or SQLite, or sent over rpc:// ([results] url)"
-_EACH_QUEUE = "it is said for each queue, in [queue NAME]"
-_SETTLED = "a task that has failed is acknowledged; one that raises Reject is not"
-_DIED = "with [task] acks_late, the messages of a dead process are redelivered, up to [task] max_crashes times"
+_BACKEND = "results are stored in Redis or SQLite, or sent over rpc:// ([results] url)"
+_PER_QUEUE = "set it per queue in [queue NAME]"
+_SETTLED = "a failed task is acknowledged; one that raises Reject is not"
+_DIED = "with [task] acks_late, the messages of a crashed process are redelivered, up to [task] max_crashes times"
 _LOG = "[log] format is text or json"
 
-# Celery's own code goes on to read them: its client, which tasks send with, its tracer, its result backends. With what
-# stands for each in an App of greenworker's own.
+# Settings that Celery's own code still reads: its client (which tasks send with), its tracer and its result backends.
+# Each maps to its equivalent in a native App.
 USED = {
     **dict.fromkeys(("arangodb_*", "azureblockblob_*", "cache_*", "cassandra_*", "cosmosdbsql_*"), _BACKEND),
     **dict.fromkeys(("couchbase_*", "database_*", "elasticsearch_*", "gcs_*", "mongodb_*", "s3_*"), _BACKEND),
     "beat_cron_starting_deadline": "catch_up_limit in [beat NAME]",
     "beat_schedule": "[beat NAME], or app.schedule(...)",
     "beat_scheduler": "the broker records what beat has sent",
-    "broker_login_method": "the URL has user and password",
+    "broker_login_method": "the user and password are part of the URL",
     "broker_pool_acquire_timeout": "[broker] publish_timeout",
     "broker_pool_limit": "[broker] publish_connections",
     "broker_write_url": "there is one broker for reading and writing",
@@ -106,47 +106,47 @@ USED = {
     "include": "App(include=[...])",
     "redis_backend_use_ssl": "rediss:// in [results] url, with the certificates of [broker]",
     "redis_max_connections": "[results] connections",
-    "redis_*": "[results] url has it all",
-    "result_chord_*": "there are no chords",
-    "result_extended": "names and arguments of tasks are in the log, not in results",
-    "result_*": "it is decided by the store",
-    "security_*": "[security] keys: a secret that senders and workers share, in place of certificates",
+    "redis_*": "connection options are part of [results] url",
+    "result_chord_*": "chords are not supported",
+    "result_extended": "task names and arguments are logged, not stored with results",
+    "result_*": "the result store determines this",
+    "security_*": "[security] keys: a secret shared by senders and workers, instead of certificates",
     "task_acks_on_*": _SETTLED,
-    "task_allow_error_cb_on_chord_header": "there are no chords",
+    "task_allow_error_cb_on_chord_header": "chords are not supported",
     "task_always_eager": "[task] always_eager",
     "task_annotations": "[limit PATTERN] for limits; other options in a base class, App(task_cls=...)",
     "task_create_missing_queue*": "queues are declared when they are first used, unless [queue NAME] declare = no",
     "task_default_delivery_mode": "messages are persistent",
-    "task_default_exchange": _EACH_QUEUE,
-    "task_default_exchange_type": _EACH_QUEUE,
+    "task_default_exchange": _PER_QUEUE,
+    "task_default_exchange_type": _PER_QUEUE,
     "task_default_priority": "priority in [route *]",
-    "task_default_queue_type": _EACH_QUEUE,
-    "task_default_rate_limit": "rate_limit in [limit *], which counts for tasks with a limit of their own, too",
-    "task_default_routing_key": _EACH_QUEUE,
+    "task_default_queue_type": _PER_QUEUE,
+    "task_default_rate_limit": "rate_limit in [limit *], which also applies to tasks that have their own limit",
+    "task_default_routing_key": _PER_QUEUE,
     "task_eager_propagates": "[task] eager_propagates",
-    "task_inherit_parent_priority": "the call or its route gives the priority",
-    "task_protocol": "protocol 2 is sent; 1 and 2 are read",
+    "task_inherit_parent_priority": "the priority comes from the call or its route",
+    "task_protocol": "protocol 2 is sent; protocols 1 and 2 are accepted",
     "task_publish_retry*": "tasks retry publishing for 5 minutes, or for [broker] publish_timeout if that is set",
-    "task_queue_max_priority": _EACH_QUEUE,
+    "task_queue_max_priority": _PER_QUEUE,
     "task_reject_on_worker_lost": _DIED,
     "task_remote_tracebacks": "tracebacks are stored as text",
-    "task_repr_maxlevels": "arguments are shown as Celery shows them by default",
+    "task_repr_maxlevels": "arguments are shown in Celery's default format",
     "task_retry_on_worker_lost": _DIED,
     "task_routes": "[route PATTERN], or App(router=function)",
-    "task_store_eager_result": "an eager result is not stored",
-    "task_store_errors_even_if_ignored": "with ignore_result nothing is stored; failures are in the log",
-    "worker_hijack_root_logger": "handlers that the app adds stay",
+    "task_store_eager_result": "eager results are not stored",
+    "task_store_errors_even_if_ignored": "with ignore_result nothing is stored; failures are logged",
+    "worker_hijack_root_logger": "handlers that the app adds are kept",
     **dict.fromkeys(("worker_log_datefmt", "worker_log_format"), _LOG),
     **dict.fromkeys(("worker_task_log_datefmt", "worker_task_log_format"), _LOG),
 }
 
 _NO_CHILDREN = "tasks do not run in child processes"
 _BEAT = "the broker records what beat has sent"
-_CONNECTING = "the worker tries until it is connected"
-_CONTROL = "remote control has Celery's default names, so that all nodes find each other"
-_EVENTS = "events go to the exchange celeryev as JSON, where monitors look for them by default"
+_CONNECTING = "the worker retries until it is connected"
+_CONTROL = "remote control uses Celery's default names, so that all nodes find each other"
+_EVENTS = "events are published as JSON to the celeryev exchange, where monitors expect them by default"
 
-# With the reason.
+# Settings that have no effect, each with the reason.
 WITHOUT_EFFECT = {
     "beat_enable_remote_control": "greenworker beat --list shows what beat does",
     "beat_max_loop_interval": _BEAT,
@@ -157,42 +157,42 @@ WITHOUT_EFFECT = {
     "broker_connection_max_retries": _CONNECTING,
     "broker_connection_retry": _CONNECTING,
     "broker_connection_retry_on_startup": _CONNECTING,
-    "broker_failover_strategy": "several brokers are tried in their order",
-    "broker_heartbeat_checkrate": "it follows from the heartbeat",
-    "broker_native_delayed_delivery_queue_type": "queues that exist keep their type, and new ones are quorum queues",
+    "broker_failover_strategy": "brokers are tried in the order given",
+    "broker_heartbeat_checkrate": "it is derived from the heartbeat interval",
+    "broker_native_delayed_delivery_queue_type": "existing queues keep their type, and new ones are quorum queues",
     "control_*": _CONTROL,
     "event_*": _EVENTS,
-    "worker_autoscaler": "[worker] autoscale (--autoscale) switches greenworker's own on",
-    "worker_cancel_long_running_tasks_on_connection_loss": "a task goes on, and its redelivery is recognised",
-    "worker_deduplicate_successful_tasks": "a redelivery of what this worker has finished is always recognised",
-    "worker_detect_quorum_queues": "greenworker finds the type of a queue by itself",
-    "worker_disable_prefetch": "thousands of slots need prefetch; the least is [worker] prefetch_multiplier = 1",
+    "worker_autoscaler": "[worker] autoscale (--autoscale) enables greenworker's own autoscaler",
+    "worker_cancel_long_running_tasks_on_connection_loss": "tasks keep running, and their redeliveries are detected",
+    "worker_deduplicate_successful_tasks": "redeliveries of tasks that this worker has finished are always detected",
+    "worker_detect_quorum_queues": "greenworker always detects the queue type",
+    "worker_disable_prefetch": "thousands of slots need prefetch; the minimum is [worker] prefetch_multiplier = 1",
     "worker_enable_prefetch_count_reduction": "prefetch always follows the number of running tasks",
-    "worker_enable_soft_shutdown_on_idle": "tasks that wait for their ETA go back to the broker at every shutdown",
+    "worker_enable_soft_shutdown_on_idle": "tasks waiting for their ETA are requeued at every shutdown",
     "worker_lost_wait": _NO_CHILDREN,
-    "worker_max_memory_per_child": "it is [worker] max_memory, with [worker] processes",
-    "worker_max_tasks_per_child": "it is [worker] max_tasks, with [worker] processes",
-    "worker_pool": "the pool is chosen before the project is imported: -P, or [worker] pool",
+    "worker_max_memory_per_child": "use [worker] max_memory with [worker] processes",
+    "worker_max_tasks_per_child": "use [worker] max_tasks with [worker] processes",
+    "worker_pool": "the pool is chosen before the project is imported: use -P or [worker] pool",
     "worker_pool_putlocks": _NO_CHILDREN,
     "worker_pool_restarts": _NO_CHILDREN,
     "worker_pool_start_method": _NO_CHILDREN,
     "worker_proc_alive_timeout": _NO_CHILDREN,
-    "worker_redirect_stdouts": "what tasks print goes to standard output",
-    "worker_redirect_stdouts_level": "what tasks print goes to standard output",
-    "worker_soft_shutdown_timeout": "[worker] shutdown_timeout says how long a shutdown waits for running tasks",
-    "worker_state_db": "revokes are always kept, in [worker] state_directory",
-    "worker_timer": "there is one timer, and it is exact",
-    "worker_timer_precision": "there is one timer, and it is exact",
+    "worker_redirect_stdouts": "task output goes to standard output",
+    "worker_redirect_stdouts_level": "task output goes to standard output",
+    "worker_soft_shutdown_timeout": "[worker] shutdown_timeout sets how long a shutdown waits for running tasks",
+    "worker_state_db": "revokes are always persisted in [worker] state_directory",
+    "worker_timer": "greenworker has a single, precise timer",
+    "worker_timer_precision": "greenworker has a single, precise timer",
 }
 
-# Classes of the project's own that greenworker has no place for, with what to do. Celery's defaults pass.
+# Settings for custom classes that greenworker does not support, each with advice. Celery's defaults are accepted.
 REFUSED = {
-    "worker_agent": "write it as an agent of greenworker's (docs/extending.md)",
-    "worker_consumer": "write what it adds as a boot step ([consumer] steps)",
+    "worker_agent": "rewrite it as a greenworker agent (docs/extending.md)",
+    "worker_consumer": "move its additions into a boot step ([consumer] steps)",
 }
 
 
-# The settings that may have given one of greenworker's, the first that is set having done so.
+# The Celery settings that a greenworker setting can come from. The first one that is set is its origin.
 _SOURCES = {
     ("broker", "url"): ("broker_read_url", "broker_url", "broker_host", "broker_transport"),
     ("worker", "queues"): ("task_queues", "task_default_queue"),
@@ -201,72 +201,74 @@ _SOURCES = {
 
 
 class _Merged:
-    """The operator's settings, to which the project's are added where he has set nothing."""
+    """The operator's settings, with the project's values filling in whatever the operator has not set."""
 
     def __init__(self, settings: Settings) -> None:
         self.origins = {name: origin for name, origin in settings.origins.items() if origin.is_operators}
         self.settings = replace(settings, origins=MappingProxyType(dict(self.origins)))
         self.problems: list[str] = []
 
-    def is_free(self, section: str, key: str) -> bool:
-        """Whether the operator has left a setting to the project."""
+    def is_unset(self, section: str, key: str) -> bool:
+        """Return whether the operator has left this setting unset."""
         return self.settings.origin(section, key).is_default
 
     def put(self, section: str, key: str, value: Any, origin: Origin) -> None:
-        """Set a setting that is free."""
+        """Set a setting that the operator has left unset."""
         changed = replace(getattr(self.settings, section), **{key: value})
         self.settings = replace(self.settings, **{section: changed})
         self.origins[section, key] = origin
 
-    def take(self, taken: Taken, value: Any) -> None:
-        """Add a value of the project's, or a problem with it."""
-        if not self.is_free(taken.section, taken.key):
+    def take(self, mapping: SettingMapping, value: Any) -> None:
+        """Merge a value from the project, or record a problem if it is invalid."""
+        if not self.is_unset(mapping.section, mapping.key):
             return
         try:
-            read = taken.read(value, ROW_BY_NAME[taken.section, taken.key].kind)
+            read = mapping.read(value, ROW_BY_NAME[mapping.section, mapping.key].kind)
         except ValueError as exc:
             self.problems.append(
-                f"{taken.name} of the Celery project: expected {exc}; got {value!r:.80}. Correct it there, or set "
-                f"{taken.ours}, which counts over it"
+                f"{mapping.name} of the Celery project: expected {exc}; got {value!r:.80}. Fix it there, or override "
+                f"it with {mapping.label}"
             )
             return
         if read is not None:
-            self.put(taken.section, taken.key, read, from_project(taken.name))
+            self.put(mapping.section, mapping.key, read, from_project(mapping.name))
 
     def result(self) -> Settings:
-        """All settings, with their origins. Raises SettingsError if there are problems."""
+        """Return the merged settings with their origins. Raises SettingsError if there were problems."""
         if self.problems:
             raise SettingsError(self.problems)
         return replace(self.settings, origins=MappingProxyType(self.origins))
 
 
 def from_project(name: str) -> Origin:
-    """The origin of a value that a setting of the project gives."""
+    """Return the origin for a value that comes from the project's setting ``name``."""
     return Origin("project", f"{name} of the Celery project")
 
 
 def with_project(settings: Settings, celery: Any) -> Settings:
-    """``settings`` with the project's where the operator has set nothing, and with Celery's defaults for broker, queue
-    and acks, which are early, where the project has not either.
+    """Return ``settings`` with the project's values filled in wherever the operator has set nothing.
 
-    Raises SettingsError, which names every setting of the project that cannot be used.
+    If the project sets nothing either, Celery's defaults apply for the broker, the queue and (early) acks. Raises
+    SettingsError listing every unusable project setting.
     """
     project, merged = conf.given(celery), _Merged(settings)
-    merged.problems += _refused(project)
-    if merged.is_free("task", "acks_late"):
+    merged.problems += _unsupported_classes(project)
+    if merged.is_unset("task", "acks_late"):
         merged.put("task", "acks_late", False, CELERYS_DEFAULT)
-    if merged.is_free("worker", "max_depth"):
-        merged.put("worker", "max_depth", 900, CELERYS_DEFAULT)  # Celery's workers run what is nested deeper than 200
-    for taken in TAKEN:
-        value = project.get(taken.name, conf.UNSET)
+    if merged.is_unset("worker", "max_depth"):
+        merged.put("worker", "max_depth", 900, CELERYS_DEFAULT)  # Celery's workers accept nesting deeper than 200
+    for mapping in TAKEN:
+        value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
-            merged.take(taken, value)
+            merged.take(mapping, value)
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
-        merged.take(next(taken for taken in TAKEN if taken.name == "timezone"), celery.conf.timezone)
+        merged.take(next(mapping for mapping in TAKEN if mapping.name == "timezone"), celery.conf.timezone)
     options = celery.conf.broker_transport_options or {}
     if "visibility_timeout" in options:
-        merged.take(Taken("broker_transport_options", "broker", "visibility_timeout"), options["visibility_timeout"])
-    merged.result()  # raises what is wrong so far: the broker's own errors say less
+        merged.take(
+            SettingMapping("broker_transport_options", "broker", "visibility_timeout"), options["visibility_timeout"]
+        )
+    merged.result()  # raise the problems found so far, which are more informative than broker errors
     _add_servers(merged, project, celery)
     if celery.conf.worker_disable_rate_limits and "*" not in settings.limits:
         unlimited = {**settings.limits, "*": LimitSettings(rate_limit="0/s")}
@@ -276,11 +278,11 @@ def with_project(settings: Settings, celery: Any) -> Settings:
 
 
 def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
-    """Add queues, broker and result backend."""
+    """Merge the queues, the broker and the result backend."""
     settings = with_queues(merged.settings, celery)
     try:
         settings = servers.with_broker(settings, celery)
-        if merged.is_free("broker", "url"):
+        if merged.is_unset("broker", "url"):
             settings = servers.with_tls(settings, celery)
     except ImportError as exc:
         merged.problems.append(
@@ -288,57 +290,57 @@ def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
             f"that cannot be imported here ({exc}). Install it in the worker's environment"
         )
         return
-    except (KeyError, ValueError, TypeError, AttributeError) as exc:  # kombu's, for an unusable URL
+    except (KeyError, ValueError, TypeError, AttributeError) as exc:  # raised by kombu for an invalid URL
         got = f"{mask_url(str(celery.conf.broker_read_url))} ({type(exc).__name__})"
         merged.problems.append(
-            f"broker_url of the Celery project: expected a URL such as amqp://user:password@host//, got {got}. Correct "
-            "it there, or set [broker] url"
+            f"broker_url of the Celery project: expected a URL such as amqp://user:password@host//, got {got}. Fix it "
+            "there, or set [broker] url"
         )
         return
     merged.settings = settings
-    if merged.is_free("results", "url"):
+    if merged.is_unset("results", "url"):
         merged.put("results", "url", servers.results_url(celery), CELERYS_DEFAULT)
     for (section, key), names in _SOURCES.items():
-        if merged.is_free(section, key):
+        if merged.is_unset(section, key):
             origins = (from_project(name) for name in names if project.get(name) is not None)
             merged.origins[section, key] = next(origins, CELERYS_DEFAULT)
 
 
-def _refused(project: Any) -> Iterable[str]:
-    """What is wrong with the classes of its own that the project names."""
+def _unsupported_classes(project: Any) -> Iterable[str]:
+    """Yield a problem for each unsupported custom class that the project configures."""
     for name, advice in REFUSED.items():
         value = project.get(name)
         if value is not None and value != DEFAULTS[name]:
             yield (
-                f"{name} of the Celery project: expected none of its own, since greenworker has no place for it; got "
-                f"{value!r:.80}. Take it out, and {advice}"
+                f"{name} of the Celery project: expected the default, because greenworker does not support a custom "
+                f"class here; got {value!r:.80}. Remove the setting and {advice}"
             )
     pool = project.get("worker_pool")
     if pool is not None and not pool_name(pool):
         yield (
-            f"worker_pool of the Celery project: expected one of Celery's pools, got {pool!r:.80}. Take it out: "
-            "greenworker has pools of its own, of which -P chooses one"
+            f"worker_pool of the Celery project: expected one of Celery's pools, got {pool!r:.80}. Remove the setting "
+            "and choose one of greenworker's pools with -P"
         )
 
 
 def pool_name(given: Any) -> str:
-    """The name of a pool of Celery's, which may be given as its class; empty for any other."""
-    place = given if isinstance(given, str) else f"{given.__module__}:{given.__qualname__}"
+    """Return the name of a built-in Celery pool, given by name or class. Return "" for any other pool."""
+    dotted = given if isinstance(given, str) else f"{given.__module__}:{given.__qualname__}"
     classes = {name: str(path).replace(":", ".") for name, path in ALIASES.items() if path}
-    return next((name for name, path in classes.items() if place.replace(":", ".") in {name, path}), "")
+    return next((name for name, path in classes.items() if dotted.replace(":", ".") in {name, path}), "")
 
 
 def tell_project(settings: Settings, celery: Any) -> None:
-    """Set in the project what INI files, environment or command line say, since Celery's own code reads it there.
+    """Write the operator's settings into the project's configuration, where Celery's own code reads them.
 
-    Call it before the app is finalized, when its tasks copy some settings. Raises SettingsError.
+    Call this before the app is finalized, because its tasks copy some settings then. Raises SettingsError.
     """
     servers.heed_command_variables()
-    told = [taken for taken in TAKEN if settings.origin(taken.section, taken.key).is_operators]
-    for taken in told:
-        value = getattr(getattr(settings, taken.section), taken.key)
-        conf.set_value(celery, taken.name, taken.write(value))
-    _tell_tasks(celery, {taken.name for taken in told})
+    overridden = [mapping for mapping in TAKEN if settings.origin(mapping.section, mapping.key).is_operators]
+    for mapping in overridden:
+        value = getattr(getattr(settings, mapping.section), mapping.key)
+        conf.set_value(celery, mapping.name, mapping.write(value))
+    _update_bound_tasks(celery, {mapping.name for mapping in overridden})
     if settings.origin("broker", "url").is_operators:
         servers.tell_broker(settings, celery)
     else:
@@ -347,16 +349,16 @@ def tell_project(settings: Settings, celery: Any) -> None:
         servers.tell_results(settings, celery)
 
 
-def _tell_tasks(celery: Any, names: Container[str]) -> None:
-    """Renew the copies of the settings ``names`` in tasks that have made them already.
+def _update_bound_tasks(celery: Any, names: Container[str]) -> None:
+    """Update the settings ``names`` in tasks that have already copied them.
 
-    A task does so as soon as anybody looks at it, such as a ``beat_schedule`` with ``add.name``.
+    A task copies its settings on first access, for example when ``beat_schedule`` uses ``add.name``.
     """
-    for task in list(celery._tasks.values()):  # not celery.tasks, which would finalize the app
+    for task in list(celery._tasks.values()):  # celery.tasks would finalize the app
         own = list(vars(type(task)))
         if "__bound__" not in own:
             continue
-        copied = own[own.index("__bound__") :]  # what stands before it was given to the task itself, and stays
+        copied = own[own.index("__bound__") :]  # earlier attributes were set on the task explicitly
         for attribute, name in task.from_config:
             if name in names and attribute in copied:
                 setattr(type(task), attribute, celery.conf[name])

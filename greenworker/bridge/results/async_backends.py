@@ -1,4 +1,4 @@
-"""Result backends of a Celery project that tell of news, as Redis and the broker do: nobody has to ask again."""
+"""Mixins for Celery result backends that push notifications (Redis and rpc), so that waiters need not poll."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from greenworker.bridge.results.backends import PATIENCE, Pause, SharedBackend
 from greenworker.errors import ResultsError
 from greenworker.protocol.results import PENDING, SUCCESS
 
-LISTENING_PAUSE = 2.0  # seconds until the first look for a result, in case news are lost
-KEPT_REPLIES = 8_192  # results over rpc that nobody has asked for yet; Celery keeps as many
+FALLBACK_POLL_INTERVAL = 2.0  # seconds until the first poll, in case a notification is lost
+MAX_BUFFERED_REPLIES = 8_192  # rpc results buffered until they are read; the same limit as Celery's
 
 
 class ListeningBackend(SyncBackendMixin, SharedBackend):  # type: ignore[misc]
-    """A backend that tells of news, and so has no need to be asked again and again.
+    """Base mixin for backends that push notifications.
 
-    It does without Celery's ResultConsumer, which breaks when several green threads wait, up to Celery 5.6, and which
-    subscribes to the result of every task that a task sends, whether anybody waits for it or not.
+    It avoids Celery's ResultConsumer, which up to Celery 5.6 breaks when several green threads wait, and which
+    subscribes to the result of every task that a task sends, even if nothing waits for it.
     """
 
-    first_pause = LISTENING_PAUSE
+    first_poll_interval = FALLBACK_POLL_INTERVAL
     wait_for = SharedBackend.wait_for  # not SyncBackendMixin's
 
     def get_many(
@@ -43,19 +43,19 @@ class ListeningBackend(SyncBackendMixin, SharedBackend):  # type: ignore[misc]
         on_interval: Callable[[], object] | None = None,
         **kwargs: Any,
     ) -> Iterator[tuple[str, Any]]:
-        """The results of several tasks, with their ids. Raises Celery's TimeoutError."""
+        """Yield (task id, result) for each task. Raises Celery's TimeoutError."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         for task_id in task_ids:
-            left = None if timeout is None else deadline - time.monotonic()
-            meta = self.wait_for(task_id, left, on_interval=on_interval)
+            remaining = None if timeout is None else deadline - time.monotonic()
+            meta = self.wait_for(task_id, remaining, on_interval=on_interval)
             if on_message is not None:
                 on_message(meta)
             yield task_id, meta
 
 
-# Stores and publishes a result, unless the task has succeeded before: then it returns 0. Returns -1, having done
-# nothing, if what is there is none of Celery's JSON documents, which begin with the state. A result that the user's
-# rights do not let us publish is stored all the same, for those who look for it.
+# Stores and publishes a result, or returns 0 if the task has already succeeded. Returns -1 without doing anything if
+# the existing value is not one of Celery's JSON documents, which start with the state. If the Redis user may not
+# publish, the result is still stored for clients that poll.
 _STORE = """
 local found = redis.call('GET', KEYS[1])
 if found then
@@ -68,14 +68,14 @@ if tonumber(ARGV[2]) > 0 then redis.call('EXPIRE', KEYS[1], ARGV[2]) end
 redis.pcall('PUBLISH', KEYS[1], ARGV[1])
 return 1
 """
-_IN_ONE_STEP: ContextVar[bool] = ContextVar("in_one_step", default=False)  # whether _STORE looks for an earlier result
+_USES_SCRIPT: ContextVar[bool] = ContextVar("uses_script", default=False)  # True if _STORE checks for an earlier result
 
 
 class SharedRedis(ListeningBackend):
-    """Redis, also with TLS or sentinels. One connection more than the pool has is for all who wait.
+    """The mixin for Redis, including TLS and Sentinel. All waiters share one extra connection outside the pool.
 
-    Celery reads what is there before it stores a result. Here Redis does both in one step, which takes a third less of
-    the CPU time of a task.
+    Celery reads the existing result before it stores a new one. Here a script does both in one round trip, which saves
+    a third of a task's CPU time.
     """
 
     def __init__(self, *, connections: int, **kwargs: Any) -> None:
@@ -83,28 +83,28 @@ class SharedRedis(ListeningBackend):
 
         from greenworker.broker.redis.pubsub import RedisChannels
 
-        self.max_connections = connections  # counts where the project has no redis_max_connections
+        self.max_connections = connections  # applies unless the project sets redis_max_connections
         super().__init__(connections=connections, connection_pool=BlockingConnectionPool, **kwargs)
-        self._channels = RedisChannels(self._open_link)
+        self._channels = RedisChannels(self._open_connection)
 
     @cached_property
     def _store(self) -> Any:
         return self.client.register_script(_STORE)
 
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
-        token = _IN_ONE_STEP.set(self.serializer == "json" and not getattr(self, "compression", None))
+        token = _USES_SCRIPT.set(self.serializer == "json" and not getattr(self, "compression", None))
         try:
             return super()._store_result(*args, **kwargs)
         finally:
-            _IN_ONE_STEP.reset(token)
+            _USES_SCRIPT.reset(token)
 
     def _get_task_meta_for(self, task_id: str) -> Any:
-        return {"status": PENDING, "result": None} if _IN_ONE_STEP.get() else super()._get_task_meta_for(task_id)
+        return {"status": PENDING, "result": None} if _USES_SCRIPT.get() else super()._get_task_meta_for(task_id)
 
     def _set(self, key: bytes, value: Any, *expires: float | None) -> None:
-        """``expires``: of Celery 5.7, which may have another time for failures."""
+        """``expires`` is passed by Celery 5.7, which can use a different expiry for failures."""
         seconds = next((each for each in expires if each is not None), self.expires)
-        if _IN_ONE_STEP.get():
+        if _USES_SCRIPT.get():
             if self._store(keys=[key], args=[value, int(seconds or 0)]) >= 0:
                 return
             found = self.client.get(key)
@@ -112,23 +112,23 @@ class SharedRedis(ListeningBackend):
                 return
         super()._set(key, value, *expires)
 
-    def _open_link(self) -> Any:
+    def _open_connection(self) -> Any:
         from greenworker.broker.redis.connection import Link
 
-        # Not from the pool of the others: with Redis' newer protocol, messages and replies are told apart another way.
+        # Use a separate RESP2 pool, because RESP3 distinguishes pub/sub messages from replies differently.
         pool = self._create_client(**{**self.connparams, "protocol": 2, "decode_responses": False}).connection_pool
         connection = pool.make_connection()
         connection.connect()
         return Link(connection)
 
     def _get_sentinel_instance(self, **params: Any) -> Any:
-        """Called where the URL names sentinels, whose pools do not wait for a connection either."""
+        """Make the Sentinel pool block for a free connection too. Only called for a Sentinel URL."""
         from redis import BlockingConnectionPool
         from redis.sentinel import SentinelConnectionPool
 
-        waiting = type("SentinelConnectionPool", (SentinelConnectionPool, BlockingConnectionPool), {})
+        blocking_pool = type("SentinelConnectionPool", (SentinelConnectionPool, BlockingConnectionPool), {})
         sentinel = super()._get_sentinel_instance(**params)
-        sentinel.master_for = partial(sentinel.master_for, connection_pool_class=waiting)
+        sentinel.master_for = partial(sentinel.master_for, connection_pool_class=blocking_pool)
         return sentinel
 
     @contextmanager
@@ -140,33 +140,33 @@ class SharedRedis(ListeningBackend):
         self._channels.close()
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        """Nothing to do: whoever waits looks for the result first, and then listens."""
+        """Do nothing: a waiter checks for the result and subscribes by itself."""
 
     def set_chord_size(self, *args: Any, **kwargs: Any) -> Any:
-        """Part of sending a chord, so it waits out an outage as publishing does."""
+        """Retry during an outage, as publishing does, because this is part of sending a chord."""
         return self.outage.sit_out(partial(super().set_chord_size, *args, **kwargs))
 
     def save_group(self, *args: Any, **kwargs: Any) -> Any:
-        """The same, for a chord of nested groups."""
+        """Like ``set_chord_size``, for a chord of nested groups."""
         return self.outage.sit_out(partial(super().save_group, *args, **kwargs))
 
     def on_chord_part_return(self, *args: Any, **kwargs: Any) -> Any:
-        """Counting the part is safe to do again, and if it were not counted, the chord would never end."""
+        """Retry during an outage. Counting a part is idempotent, and the chord would never finish without it."""
         return self.outage.sit_out(partial(super().on_chord_part_return, *args, **kwargs))
 
 
 class SharedRpc(ListeningBackend):
-    """Results that the broker carries to the process that has sent the task."""
+    """The mixin for rpc://, where the broker delivers each result to the process that sent the task."""
 
     def __init__(self, **kwargs: Any) -> None:
         super().__init__(**kwargs)
-        self._replies = Replies(self)
+        self._replies = ReplyConsumer(self)
 
     def store_result(self, *args: Any, **kwargs: Any) -> Any:
         return self.outage.sit_out(partial(super().store_result, *args, **kwargs))
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        """The queue has to be there before the result comes. A retry reports to the original caller."""
+        """Ensure that the reply queue exists before the result arrives. A retry replies to the original caller."""
         if own_request(task_id) is None:
             self._replies.start()
 
@@ -184,11 +184,11 @@ class SharedRpc(ListeningBackend):
         return self._replies.listening(task_id)
 
 
-class Replies(ConsumerMixin):
-    """Reads the queue of replies, in a thread of its own, from the first task on that this process sends."""
+class ReplyConsumer(ConsumerMixin):
+    """Consumes the reply queue in a thread, which starts when this process first sends a task."""
 
     def __init__(self, backend: SharedRpc) -> None:
-        self.latest: Any = LRUCache(limit=KEPT_REPLIES)  # by task id
+        self.latest: Any = LRUCache(limit=MAX_BUFFERED_REPLIES)  # by task id
         self._backend = backend
         self._ready = threading.Event()
         self._lock = threading.Lock()  # guards ``_waiting``
@@ -200,12 +200,12 @@ class Replies(ConsumerMixin):
         return self._backend.app.connection_for_read()
 
     def start(self) -> None:
-        """Returns when the queue is there. Raises ResultsError if that takes too long."""
+        """Start consuming and wait until the queue exists. Raises ResultsError on timeout."""
         if self._ready.is_set():
             return
         self._thread.start()
         if not self._ready.wait(timeout := PATIENCE.get()):
-            raise ResultsError(f"rpc://: the broker has not made the queue for replies within {timeout:g} s")
+            raise ResultsError(f"rpc://: the broker did not create the reply queue within {timeout:g} s")
 
     def get_consumers(self, Consumer: Any, channel: Any) -> list[Any]:  # noqa: N803 - kombu's name
         backend = self._backend
@@ -218,25 +218,25 @@ class Replies(ConsumerMixin):
         meta = self._backend.meta_from_decoded(body)
         self.latest[meta["task_id"]] = meta
         with self._lock:
-            for news in self._waiting.get(meta["task_id"], ()):
-                news.set()
+            for arrived in self._waiting.get(meta["task_id"], ()):
+                arrived.set()
 
     @contextmanager
     def listening(self, task_id: str) -> Iterator[Pause]:
         """See ListeningBackend.listening."""
-        news = threading.Event()
-        news.set()  # the reply may have come just now
+        arrived = threading.Event()
+        arrived.set()  # the reply may have just arrived
         with self._lock:
-            self._waiting.setdefault(task_id, []).append(news)
+            self._waiting.setdefault(task_id, []).append(arrived)
 
         def pause(seconds: float) -> None:
-            news.wait(seconds)
-            news.clear()
+            arrived.wait(seconds)
+            arrived.clear()
 
         try:
             yield pause
         finally:
             with self._lock:
-                self._waiting[task_id].remove(news)
+                self._waiting[task_id].remove(arrived)
                 if not self._waiting[task_id]:
                     del self._waiting[task_id]

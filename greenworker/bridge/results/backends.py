@@ -1,11 +1,10 @@
-"""What a Celery project's result backend needs to be shared by a thousand tasks: a limit for its connections, a way to
-wait for results that several can use at once, and patience.
+"""Mixins that let a thousand tasks share a Celery result backend: a connection limit, concurrent waits, and retries.
 
-The class of a shared backend is the project's own, below one from this file or, if it tells of news, from
-``listening_backends``.
+A shared backend's class combines the project's backend class with a mixin from this file or, for backends that push
+notifications, from ``async_backends``.
 
-While the backend is away, finished tasks wait for it in their slots, as their messages are not acked or, if they were
-acked early, have the only copy of the result. ``Outage`` tells them when to go on.
+While the backend is unavailable, finished tasks wait for it in their slots, because their messages are still unacked
+or, with early acks, they hold the only copy of the result. ``Outage`` coordinates their retries.
 """
 
 from __future__ import annotations
@@ -28,21 +27,21 @@ from greenworker.protocol.results import READY_STATES
 
 logger = logging.getLogger(__name__)
 
-RETRY_INTERVAL = 1.0  # seconds between two tries to reach a backend that is away
-MOST_FAULTS = 3  # failures of one result while others are stored: then it is not the backend that is away
-FIRST_PAUSE, LONGEST_PAUSE = 0.01, 0.5  # seconds between two looks for a result
-TABLES_TIMEOUT = 10.0  # seconds; Celery tries for half as long
+RETRY_INTERVAL = 1.0  # seconds between attempts to reach an unavailable backend
+MOST_FAULTS = 3  # if one result fails this often while others are stored, it is not an outage
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
+TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 
-PATIENCE: ContextVar[float] = ContextVar("patience", default=300.0)
-"""How many seconds a caller waits for a backend that is away. RabbitMQ closes on who keeps a message for 30 minutes."""
+PATIENCE: ContextVar[float] = ContextVar("outage_timeout", default=300.0)
+"""Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
-_GIVEN_UP: ContextVar[bool] = ContextVar("given_up", default=False)  # for the rest of this run of a task
+_TIMED_OUT: ContextVar[bool] = ContextVar("timed_out", default=False)  # stays set for the rest of the task's run
 
-Pause = Callable[[float], object]  # returns after so many seconds, or sooner if there is news
+Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
 
-# What drivers raise when their server is away, or as long as its operator has not mended it. They have no base class in
-# common, but the names of DB-API 2.0 (PEP 249) and of their own habit. ProgrammingError: the table is missing.
-_AWAY = frozenset(
+# Exceptions that drivers raise while their server is down or needs an operator. They share no base class, but use the
+# names from DB-API 2.0 (PEP 249) or conventional ones. ProgrammingError means that the table is missing.
+_OUTAGE_ERRORS = frozenset(
     {
         "AutoReconnect",
         "ConnectionError",
@@ -59,64 +58,64 @@ _AWAY = frozenset(
 
 
 class Outage:
-    """Has callers wait while the backend is away; about once a second one of them tries again.
+    """Blocks callers while the backend is unavailable, and lets one of them retry about once a second.
 
-    Any thread or green thread may call. They write the fields without a lock: the worst that comes of it is one more
-    try, or one more line in the log.
+    Safe to call from any thread or green thread. The fields have no lock: a race costs at most an extra attempt or log
+    line.
     """
 
-    def __init__(self, place: str) -> None:
-        """``place``: the backend's name in the log, without its password."""
-        self._place = place
-        self._back = threading.Event()
-        self._back.set()
+    def __init__(self, name: str) -> None:
+        """``name`` identifies the backend in the log, and must not contain a password."""
+        self._name = name
+        self._available = threading.Event()
+        self._available.set()
         self._since = self._tried_at = 0.0
-        self._served = 0  # calls that went well
+        self._successes = 0  # successful calls
 
     def sit_out(self, call: Callable[[], Any]) -> Any:
-        """Return what ``call`` returns, which is called again while the backend is away.
+        """Return the result of ``call``, retrying while the backend is unavailable.
 
-        When the caller's PATIENCE is over, raises Reject, so that the task's message goes back to its queue. From then
-        on it does so for whatever else this run of the task wants to store: Celery would store that it has failed.
+        After OUTAGE_TIMEOUT, raise Reject so that the task's message is requeued. Every later write in the same run
+        also raises Reject, because Celery would otherwise store a failure.
         """
-        if _GIVEN_UP.get():
+        if _TIMED_OUT.get():
             raise Reject("Its result could not be stored", requeue=True)
         deadline, faults = time.monotonic() + PATIENCE.get(), 0
-        while self._back.is_set() or self._wait(deadline):
-            served = self._served
+        while self._available.is_set() or self._wait(deadline):
+            successes = self._successes
             try:
                 value = call()
             except Exception as exc:
-                faults += self._served != served
-                if faults == MOST_FAULTS or not is_away(exc):
+                faults += self._successes != successes
+                if faults == MOST_FAULTS or not is_outage(exc):
                     raise
                 self.begin(exc)
             else:
-                self._served += 1
-                if not self._back.is_set():
+                self._successes += 1
+                if not self._available.is_set():
                     self._end()
                 return value
-        _GIVEN_UP.set(True)
-        raise Reject(f"Its result could not be stored in {self._place}, which is away", requeue=True)
+        _TIMED_OUT.set(True)
+        raise Reject(f"Its result could not be stored in {self._name}, which is unavailable", requeue=True)
 
     def begin(self, exc: Exception) -> None:
-        """The backend has answered with ``exc``, or not at all."""
-        if self._back.is_set():
-            self._back.clear()
+        """Start an outage caused by ``exc``, unless one is already in progress."""
+        if self._available.is_set():
+            self._available.clear()
             self._since = self._tried_at = time.monotonic()
-            reason = str(exc).partition("\n")[0].rstrip(".")  # databases add advice, and the statement
+            reason = str(exc).partition("\n")[0].rstrip(".")  # databases append hints and the SQL statement
             logger.error(
-                "Results cannot be stored in %s: %s: %s. Tasks that have ended keep their slots until it is back, for "
-                "%g s at most; then they run again, or lose their results if they were acked when they started",
-                *(self._place, type(exc).__name__, reason, PATIENCE.get()),
+                "Results cannot be stored in %s: %s: %s. Finished tasks keep their slots until it recovers, for up to "
+                "%g s; then they run again, or lose their results if they were acked early",
+                *(self._name, type(exc).__name__, reason, PATIENCE.get()),
             )
 
     def _end(self) -> None:
-        self._back.set()
-        logger.warning("Results are stored in %s again, after %.0f s", self._place, time.monotonic() - self._since)
+        self._available.set()
+        logger.warning("Results are stored in %s again, after %.0f s", self._name, time.monotonic() - self._since)
 
     def _wait(self, deadline: float) -> bool:
-        """Wait until it is time to try; False if ``deadline`` comes first."""
+        """Wait until this caller may retry. Return False if ``deadline`` passes first."""
         while True:
             now = time.monotonic()
             if now >= deadline:
@@ -124,20 +123,20 @@ class Outage:
             if now >= self._tried_at + RETRY_INTERVAL:
                 self._tried_at = now
                 return True
-            if self._back.wait(min(RETRY_INTERVAL, deadline - now)):
+            if self._available.wait(min(RETRY_INTERVAL, deadline - now)):
                 return True
 
 
-def is_away(exc: BaseException) -> bool:
-    """Whether ``exc`` says that the backend is away, and not that it refuses a result."""
-    return isinstance(exc, OSError) or any(kind.__name__ in _AWAY for kind in type(exc).__mro__)
+def is_outage(exc: BaseException) -> bool:
+    """Return whether ``exc`` indicates an outage rather than a rejected result."""
+    return isinstance(exc, OSError) or any(kind.__name__ in _OUTAGE_ERRORS for kind in type(exc).__mro__)
 
 
 class SharedBackend(Backend):  # type: ignore[misc]
-    """What every backend needs. Stands before the project's own class, which is ``kind``."""
+    """The mixin for every backend. It precedes the project's backend class, ``kind``, in the MRO."""
 
     kind: Any
-    first_pause = FIRST_PAUSE
+    first_poll_interval = MIN_POLL_INTERVAL
 
     def __init__(self, *, connections: int, **kwargs: Any) -> None:
         self.connections = connections
@@ -145,47 +144,47 @@ class SharedBackend(Backend):  # type: ignore[misc]
 
     @cached_property
     def outage(self) -> Outage:
-        """Those who store results meet here."""
+        """The outage state shared by all callers that store results."""
         return Outage(self.as_uri())
 
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
-        return self.outage.sit_out(partial(_once(super()._store_result), *args, **kwargs))
+        return self.outage.sit_out(partial(_without_retries(super()._store_result), *args, **kwargs))
 
-    def look(self) -> None:
-        """Have the log say so if the backend is away now."""
+    def probe(self) -> None:
+        """Log an outage if the backend is unavailable right now."""
         read = getattr(self, "_get_task_meta_for", None)
-        if read is None:  # nothing is stored, as over rpc
+        if read is None:  # the backend stores nothing, as with rpc
             return
         try:
-            _once(read)("greenworker")
-        except Exception as exc:  # backends raise what their drivers do
+            _without_retries(read)("greenworker")
+        except Exception as exc:  # backends let their drivers' exceptions through
             self.outage.begin(exc)
 
     def listening(self, task_id: str) -> AbstractContextManager[Pause]:
-        """For the length of the block, news of a task are listened for, if the backend can tell of them."""
+        """Subscribe to a task's notifications for the duration of the block, if the backend supports that."""
         return nullcontext(time.sleep)
 
     def wait_for(
         self,
         task_id: str,
         timeout: float | None = None,
-        interval: float = LONGEST_PAUSE,
+        interval: float = MAX_POLL_INTERVAL,
         no_ack: bool = True,
         on_interval: Callable[[], object] | None = None,
     ) -> Any:
-        """The result of a task that has ended. ``interval``: the longest pause between two looks for it.
+        """Wait for a task to finish and return its result. Raises Celery's TimeoutError.
 
-        ``on_interval`` is called after each look. Raises Celery's TimeoutError.
+        ``interval`` is the maximum delay between polls. ``on_interval`` is called after each poll.
         """
-        deadline, seconds = math.inf if timeout is None else time.monotonic() + timeout, self.first_pause
+        deadline, seconds = math.inf if timeout is None else time.monotonic() + timeout, self.first_poll_interval
         meta = self.get_task_meta(task_id)
         if meta["status"] in READY_STATES:
             return meta
         with self.listening(task_id) as pause:
-            while (left := deadline - time.monotonic()) > 0:
+            while (remaining := deadline - time.monotonic()) > 0:
                 if on_interval is not None:
                     on_interval()
-                pause(min(seconds, left))
+                pause(min(seconds, remaining))
                 seconds = max(seconds, min(2 * seconds, interval))
                 meta = self.get_task_meta(task_id)
                 if meta["status"] in READY_STATES:
@@ -193,32 +192,32 @@ class SharedBackend(Backend):  # type: ignore[misc]
         raise TimeoutError("The operation timed out.")
 
     def close(self) -> None:
-        """End what waits for news, if anything does."""
+        """Stop the notification listener, if there is one."""
 
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
-        """AsyncResults are pickled with their backend, and other processes have only the project's own class."""
-        make, (_, *how) = super().__reduce__(args, kwargs)
-        return make, (self.kind, *how)
+        """Pickle as the project's class: AsyncResults include their backend, and other processes lack the mixin."""
+        make, (_, *rest) = super().__reduce__(args, kwargs)
+        return make, (self.kind, *rest)
 
 
-def _once(method: Any) -> Any:
-    """``method`` of a backend without the decorator that databases have up to Celery 5.6.
+def _without_retries(method: Any) -> Any:
+    """Return a backend's ``method`` without the retry decorator that database backends have up to Celery 5.6.
 
-    It tries three times, and logs a traceback each time.
+    That decorator makes three attempts and logs a traceback for each.
     """
     plain = getattr(method, "__wrapped__", None)
     return method if plain is None else partial(plain, method.__self__)
 
 
 class NoBackend(SharedBackend):
-    """That of a project which keeps no results."""
+    """The mixin for a project without a result backend."""
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         raise NotImplementedError("the Celery project has no result_backend to read results from")
 
 
 class SharedDatabase(SharedBackend):
-    """A database through SQLAlchemy. Outside of its own pool's processes Celery connects anew for each call."""
+    """The mixin for SQLAlchemy. Outside its prefork children, Celery would otherwise connect for each call."""
 
     def __init__(self, *, connections: int, **kwargs: Any) -> None:
         from sqlalchemy.pool import QueuePool
@@ -229,26 +228,26 @@ class SharedDatabase(SharedBackend):
             options.update(poolclass=QueuePool, pool_size=connections, max_overflow=0)
         options = {"pool_pre_ping": True, **options}
         super().__init__(connections=connections, engine_options=options, **kwargs)
-        self.session_manager.forked = True  # which means to Celery that it can keep an engine, with its connections
-        self.session_manager.get_engine(self.url, **self.engine_options)  # raises if there is no driver for the URL
+        self.session_manager.forked = True  # makes Celery cache the engine and its connections
+        self.session_manager.get_engine(self.url, **self.engine_options)  # raises if the URL's driver is missing
 
     def _create_tables(self) -> None:
-        """Not when the backend is made, for the database may be away: the first session makes them."""
+        """Do nothing: the database may be down at startup, so the first session creates the tables."""
 
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
         from sqlalchemy.exc import IntegrityError
 
         try:
             return super()._store_result(*args, **kwargs)
-        except IntegrityError:  # another run of the task has made the row just now
+        except IntegrityError:  # another run of the task has just inserted the row
             return super()._store_result(*args, **kwargs)
 
     def ResultSession(self, session_manager: Any = None) -> Any:  # noqa: N802 - Celery's name
         manager = session_manager or self.session_manager
         if manager.prepared:
             return super().ResultSession(manager)
-        if not self._preparing.acquire(timeout=TABLES_TIMEOUT):  # without it, each of the first callers made them
-            raise OSError(f"its tables were not there after {TABLES_TIMEOUT:g} s")
+        if not self._preparing.acquire(timeout=TABLES_TIMEOUT):  # or all first callers would create them
+            raise OSError(f"its tables were not created within {TABLES_TIMEOUT:g} s")
         try:
             return super().ResultSession(manager)
         finally:
@@ -256,7 +255,7 @@ class SharedDatabase(SharedBackend):
 
 
 class SharedCache(SharedBackend):
-    """memcached, whose clients serve one caller at a time."""
+    """The mixin for memcached, whose clients only support one caller at a time."""
 
     @cached_property
     def client(self) -> Any:
@@ -265,13 +264,13 @@ class SharedCache(SharedBackend):
 
 
 class Clients:
-    """Stands for one client, and has up to ``count``: each call gets one that nobody else uses."""
+    """A pool of up to ``count`` clients that acts like a single one. Each call has exclusive use of a client."""
 
     def __init__(self, make: Callable[[], Any], count: int) -> None:
         self._make = make
         self._idle: queue.LifoQueue[Any] = queue.LifoQueue()
         for _ in range(count):
-            self._idle.put(None)  # made when it is needed
+            self._idle.put(None)  # created on demand
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return partial(self._call, name)
@@ -281,9 +280,9 @@ class Clients:
         try:
             client = client or self._make()
             value = getattr(client, name)(*args, **kwargs)
-            if isinstance(client, threading.local):  # python-memcached, up to Celery 5.6: a connection for each thread
+            if isinstance(client, threading.local):  # python-memcached (up to Celery 5.6) connects per thread
                 client.disconnect_all()
             usable = client
             return value
         finally:
-            self._idle.put(usable)  # after an error or an interruption, the next answer might be to this call
+            self._idle.put(usable)  # drop the client after an error or interrupt: a stale reply may be pending

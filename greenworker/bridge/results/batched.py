@@ -1,7 +1,7 @@
-"""Results of plain tasks, which greenworker's writer stores many at a time, in Celery's documents.
+"""Stores the results of plain tasks in batches through greenworker's writer, in Celery's document format.
 
-Redis and rpc have a writer. For all other backends, and for results that only Celery's own code knows how to store,
-``document_writer`` and ``DocumentWriter.record`` return None, and Celery's backend stores them one by one.
+Only Redis and rpc have a writer. For other backends, and for results that only Celery's code can store,
+``document_writer`` and ``DocumentWriter.record`` return None, and Celery's backend stores each result individually.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from greenworker.protocol.serialization import encode
 from greenworker.results.record import Record
 from greenworker.results.store import ResultsOptions, WrittenResults
 
-LARGEST_BYTES = 1024 * 1024  # of a document that is written with others
-OWN_BACKENDS = frozenset(
+MAX_DOCUMENT_BYTES = 1024 * 1024  # larger documents are not batched
+BATCHED_BACKENDS = frozenset(
     {"celery.backends.redis.RedisBackend", "celery.backends.redis.SentinelBackend", "celery.backends.rpc.RPCBackend"}
 )
 
 
 class DocumentWriter:
-    """Makes the records of results, and has ``store`` write them."""
+    """Builds result records for ``store`` to write."""
 
     def __init__(self, celery: Any, store: WrittenResults) -> None:
         self.store = store
@@ -38,7 +38,7 @@ class DocumentWriter:
         self._extended = bool(celery.conf.result_extended)
 
     def record(self, request: CeleryRequest, value: Any) -> Record | None:
-        """The record of what a task has returned; None if Celery's backend has to store it."""
+        """Return the record for a task's return value, or None if Celery's backend must store it."""
         message = request.message
         if message.stamps and self._extended:
             return None
@@ -58,18 +58,18 @@ class DocumentWriter:
             )
         try:
             body, content_type, content_encoding = encode(document, "json")
-        except EncodeError:  # Celery's backend says it in its own words
+        except EncodeError:  # let Celery's backend raise its own error
             return None
-        if len(body) > LARGEST_BYTES:
+        if len(body) > MAX_DOCUMENT_BYTES:
             return None
         return Record(meta, body, len(body), content_type, content_encoding, None)
 
 
 def document_writer(app: App, celery: Any) -> DocumentWriter | None:
-    """The writer for the results of the project ``celery``; None if its backend has to store them one by one."""
+    """Return a batch writer for the project's results, or None if its backend must store them individually."""
     backend = celery.backend
     kind = getattr(backend, "kind", type(backend))
-    if f"{kind.__module__}.{kind.__qualname__}" not in OWN_BACKENDS:
+    if f"{kind.__module__}.{kind.__qualname__}" not in BATCHED_BACKENDS:
         return None
     if backend.serializer != "json" or getattr(backend, "compression", None):
         return None
@@ -81,8 +81,8 @@ def document_writer(app: App, celery: Any) -> DocumentWriter | None:
     return None
 
 
-# Stores and publishes documents, and leaves earlier successes alone. KEYS: those of the tasks. ARGV: the seconds until
-# they expire (0: never), then the documents. Returns for each 1, or the text of the error if it is not stored.
+# Stores and publishes documents without overwriting an earlier success. KEYS: the tasks' keys. ARGV: the expiry in
+# seconds (0 for never), then the documents. Returns 1 for each document, or the error text if it was not stored.
 _STORE = """
 local replies = {}
 for number, key in ipairs(KEYS) do
@@ -102,7 +102,7 @@ return replies
 
 
 class RedisDocuments(WrittenResults):
-    """Writes to Redis through the client of the project's backend, which knows where that is and how to log in."""
+    """Writes to Redis through the client of the project's backend, which has the address and credentials."""
 
     def __init__(self, backend: SharedRedis, options: ResultsOptions) -> None:
         super().__init__(backend.as_uri(), options)
@@ -118,7 +118,7 @@ class RedisDocuments(WrittenResults):
         keys = [self._backend.get_key_for_task(record.task_id) for record in batch]
         replies = self._script(keys=keys, args=[self._expires, *(record.body for record in batch)])
         return {
-            record: ResultsError(f"Redis refuses: {reply}")
+            record: ResultsError(f"Redis refused the write: {reply}")
             for record, reply in zip(batch, replies, strict=True)
             if reply != 1
         }

@@ -1,6 +1,6 @@
-"""The results of a Celery project: one result backend for all tasks of a worker, and how greenworker reads it.
+"""Shares one Celery result backend among all tasks of a worker, and adapts it to greenworker's ResultStore.
 
-Celery makes a result backend for every thread, and so for every green thread, which takes longer than most tasks.
+Celery creates a backend per thread, and therefore per green thread, which takes longer than most tasks do.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from greenworker.settings.secrets import mask_url
 
 CONNECTIONS = 10  # the default of [results] connections
 
-_ADDITIONS: Mapping[str, Any] = {  # by name, since importing a backend's module needs its driver
+_MIXINS: Mapping[str, Any] = {  # keyed by name, because importing a backend requires its driver
     "celery.backends.base.DisabledBackend": NoBackend,
     "celery.backends.cache.CacheBackend": SharedCache,
     "celery.backends.database.DatabaseBackend": SharedDatabase,
@@ -34,42 +34,41 @@ _ADDITIONS: Mapping[str, Any] = {  # by name, since importing a backend's module
 
 
 def share_backend(celery: Any, connections: int = CONNECTIONS) -> Any:
-    """Have all threads and green threads use one backend object of the app ``celery``; returns it.
+    """Make all threads and green threads share one backend instance of the app ``celery``, and return it.
 
-    It opens as many connections as the project's own settings say (``redis_max_connections``, ``pool_size`` in
-    ``database_engine_options``), else at most ``connections``. Raises SettingsError if the project's backend cannot be
-    made.
+    The project's settings limit its connections (``redis_max_connections``, or ``pool_size`` in
+    ``database_engine_options``); otherwise ``connections`` does. Raises SettingsError if the backend cannot be created.
     """
     wanted = celery.backend_cls or celery.conf.result_backend
     try:
         kind, url = backends.by_url(wanted, celery.loader)
-        backend = _shared(kind)(app=celery, url=url, connections=connections)
-    except Exception as exc:  # drivers have their own for a URL that they cannot use
+        backend = _shared_class(kind)(app=celery, url=url, connections=connections)
+    except Exception as exc:  # each driver has its own exceptions for an unusable URL
         reason = " ".join(str(exc).split())
         raise SettingsError(
             [
                 f"result_backend of the Celery project: {mask_url(str(wanted))} cannot be used: {reason.rstrip('.')}. "
-                "Install what is missing, or set another one"
+                "Install the missing package or configure another backend"
             ]
         ) from exc
-    # These two are where Celery looks for a thread's own backend and reply queue.
+    # Celery looks up the per-thread backend and reply queue in these two attributes.
     celery._local = SimpleNamespace(oid=celery.oid)
     celery._backend_cache = backend
     return backend
 
 
-def _shared(kind: Any) -> Any:
-    """The class ``kind`` of a backend, with what it needs to be shared."""
+def _shared_class(kind: Any) -> Any:
+    """Return a subclass of the backend class ``kind`` with the mixin that makes it shareable."""
     names = [f"{base.__module__}.{base.__name__}" for base in kind.__mro__]
-    addition = next((_ADDITIONS[name] for name in names if name in _ADDITIONS), SharedBackend)
-    return type(kind.__name__, (addition, kind), {"kind": kind})
+    mixin = next((_MIXINS[name] for name in names if name in _MIXINS), SharedBackend)
+    return type(kind.__name__, (mixin, kind), {"kind": kind})
 
 
 class CeleryResults:
-    """The ResultStore (results/store.py) over Celery's backend.
+    """A ResultStore (results/store.py) on top of Celery's backend.
 
-    ``store`` does nothing: Celery's tracer and Request have stored the result when it is called. In a worker, those of
-    plain tasks are given to ``writer``, if there is one.
+    ``store`` stores nothing, because Celery's tracer and Request have already done so. In a worker, the results of
+    plain tasks go to ``writer``, if there is one.
     """
 
     keeps = False
@@ -87,10 +86,10 @@ class CeleryResults:
         return 0 if self.writer is None else self.writer.store.waiting
 
     def start(self) -> None:
-        """Have the log say now if the backend is away. The worker's start does not wait for that."""
+        """Start the writer, and probe the backend in the background so that an outage is logged immediately."""
         if self.writer is not None:
             self.writer.store.writer.start()
-        threading.Thread(target=self._celery.backend.look, name="results-look", daemon=True).start()
+        threading.Thread(target=self._celery.backend.probe, name="results-probe", daemon=True).start()
 
     def reply_to(self) -> str | None:
         """See ResultStore.reply_to."""
@@ -105,7 +104,7 @@ class CeleryResults:
             stored()
 
     def write(self, record: Record) -> None:
-        """Have the ``writer`` store what it has made a record of."""
+        """Queue a record that ``writer`` has built."""
         assert self.writer is not None
         self.writer.store.writer.put(record)
 
@@ -123,7 +122,7 @@ class CeleryResults:
         return self.writer is None or self.writer.store.flush(timeout)
 
     def stop(self) -> None:
-        """Other connections of Celery's backend end with the process."""
+        """Stop the writer and the listener. The backend's other connections close when the process exits."""
         if self.writer is not None:
             self.writer.store.writer.stop()
         self._celery.backend.close()
@@ -133,7 +132,7 @@ def _read(task_id: str, read: Callable[[str], Any]) -> ResultMeta:
     try:
         found = read(task_id)
     except TimeoutError as exc:
-        raise ResultTimeoutError(f"no result of task {task_id} in time") from exc
-    except Exception as exc:  # backends raise what their drivers do
+        raise ResultTimeoutError(f"timed out waiting for the result of task {task_id}") from exc
+    except Exception as exc:  # backends let their drivers' exceptions through
         raise ResultsError(f"result of task {task_id}: {type(exc).__name__}: {exc}") from exc
     return ResultMeta(task_id, found["status"], found["result"], traceback=found.get("traceback"))

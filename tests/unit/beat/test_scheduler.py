@@ -130,7 +130,7 @@ def test_faulty_tasks_are_told_and_the_others_are_sent(
     assert {name for name, progress in store.progress().items() if progress.sent} == {"mail", "report", "last"}
     store.close()
     assert (
-        f"Two periodic tasks are named 'mail': that of {tmp_path}/shop.ini:6 is sent, that of {__file__}:"
+        f"Two periodic tasks are named 'mail': the one at {tmp_path}/shop.ini:6 is sent, the one at {__file__}:"
         in caplog.text
     )
     assert f"Periodic task 'leap' ({__file__}:" in caplog.text
@@ -138,7 +138,7 @@ def test_faulty_tasks_are_told_and_the_others_are_sent(
     assert f"calls 'shop.last', which {app.name} does not have; did you mean 'shop.lost'?" in caplog.text
     assert caplog.text.count("does not have") == 1, "another app may have the others"
     assert "Periodic task unserializable cannot be sent" in caplog.text
-    assert "Periodic task nowhere cannot be published, and is tried again" in caplog.text
+    assert "Periodic task nowhere cannot be published and will be retried" in caplog.text
     assert "no queue takes exchange 'no such exchange'" in caplog.text
 
 

@@ -61,7 +61,7 @@ def test_after_a_takeover_all_that_was_due_is_sent_and_after_a_longer_pause_the_
     assert another.sent(at(35)) == ["tick 10", "tick 20", "tick 30"]
     assert another.sent(at(7205)) == ["tick 7200"]
     assert (
-        "was due at 2026-06-01T12:00:40+00:00; no beat ran then, or the clock was set. It is sent once, for"
+        "was due at 2026-06-01T12:00:40+00:00, but beat was not running or the clock jumped. Sending it once, for"
         in caplog.text
     )
     assert another.sent(at(7210)) == ["tick 7210"]
@@ -71,7 +71,7 @@ def test_what_is_later_than_its_catch_up_limit_is_left_out_for_good(caplog: pyte
     node = Node(periodic("0 * * * *", catch_up_limit=600), periodic("0 * * * *", "patient"))
     node.sent(at(1))
     assert node.sent(at(3600 + 601)) == ["patient 3600"]
-    assert "1 due until 2026-06-01T13:00:00+00:00 not sent, later than its catch_up_limit of 600 s" in caplog.text
+    assert "skipped 1 run(s) due up to 2026-06-01T13:00:00+00:00, later than its catch_up_limit of 600 s" in caplog.text
     assert node.progress["tick"].sent == 0
     assert node.sent(at(7200 + 599)) == ["tick 7200", "patient 7200"]
 
@@ -82,9 +82,9 @@ def test_a_clock_that_is_set_back_does_not_silence_a_task(caplog: pytest.LogCapt
     assert node.sent(at(3610)) == ["tick 3610"]
     assert node.sent(at(3590)) == []  # the clock of another node may be behind: what was sent is not sent again
     assert node.sent(at(3611)) == []
-    assert "ahead of the clock" not in caplog.text
+    assert "in the future" not in caplog.text
     assert node.sent(at(15)) == []
-    assert "its last time, 2026-06-01T13:00:10+00:00, is 0:59:55 ahead of the clock" in caplog.text
+    assert "its last run, 2026-06-01T13:00:10+00:00, is 0:59:55 in the future" in caplog.text
     assert node.sent(at(20)) == ["tick 20"]
 
 
@@ -132,4 +132,4 @@ def test_a_schedule_that_fails_is_told_once_and_asked_again(caplog: pytest.LogCa
     assert [node.sent(at(seconds)) for seconds in (0, 10)] == [[], ["tick 10"]]
     schedule.fails = False
     assert node.sent(at(20)) == ["moody 10", "moody 20", "tick 20"]
-    assert caplog.text.count("Periodic task moody: its schedule cannot tell when it is due") == 1
+    assert caplog.text.count("Periodic task moody: cannot compute the next due time") == 1

@@ -129,7 +129,7 @@ def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: CeleryBench, ca
 
     assert bench.execute(lambda: "value", base=Hanging) == Succeeded("value")
     assert names == ["before_start", "on_success", "after_return"]
-    assert "its hook on_success was ended: not done in 30 s" in caplog.text
+    assert "its hook on_success was interrupted: timed out after 30 s" in caplog.text
 
 
 def test_a_before_start_that_times_out_fails_the_task(bench: CeleryBench) -> None:
@@ -146,7 +146,7 @@ def test_a_before_start_that_times_out_fails_the_task(bench: CeleryBench) -> Non
     outcome = bench.execute(lambda: names.append("body"), base=Hanging)
     assert (names, bench.state) == (["before_start", "after_return"], states.FAILURE)
     assert isinstance(outcome, Failed) and isinstance(outcome.error, TimeoutError)
-    assert "before_start hook was not done in 30 s" in str(outcome.error)
+    assert "before_start hook timed out after 30 s" in str(outcome.error)
 
 
 def test_a_shutdown_before_the_body_puts_the_task_back(bench: CeleryBench) -> None:
@@ -221,10 +221,10 @@ def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options
     ("options", "reason"),
     [
         ({}, ""),
-        ({"on_failure": lambda *told: None}, "it has hooks of its own: on_failure"),
-        ({"Request": ToldRequest}, "it has a Request or a Strategy of its own"),
-        ({"track_started": True}, "its start is stored"),
-        ({"backend": object()}, "it has a result backend of its own, or one that is told of each run"),
+        ({"on_failure": lambda *told: None}, "it has custom hooks: on_failure"),
+        ({"Request": ToldRequest}, "it has a custom Request or Strategy"),
+        ({"track_started": True}, "it tracks the STARTED state"),
+        ({"backend": object()}, "it has its own result backend, or one with a process_cleanup hook"),
     ],
 )
 def test_celerys_tracer_runs_a_task_only_if_it_has_to(options: dict[str, Any], reason: str) -> None:

@@ -184,7 +184,7 @@ def test_celerys_schedulers_are_replaced(celery: Celery, scheduler: str) -> None
 
 def test_other_schedulers_are_not(celery: Celery) -> None:
     celery.conf.beat_scheduler = "redbeat.RedBeatScheduler"
-    with pytest.raises(OtherSchedulerError, match=r"kept by redbeat.RedBeatScheduler .* celery -A shop beat"):
+    with pytest.raises(OtherSchedulerError, match=r"managed by redbeat.RedBeatScheduler .* celery -A shop beat"):
         periodic_tasks(served(celery, {"GREENWORKER_WORKER_APP": "shop"}), AT)
 
 

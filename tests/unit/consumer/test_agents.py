@@ -81,7 +81,7 @@ def test_one_that_fails_is_tried_again(
     thread.stop()
     failures = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert [str(record.exc_info[1]) for record in failures if record.exc_info] == ["a fault", "3"]
-    assert "Agent noting failed; the next try is in" in failures[0].getMessage()
+    assert "Agent noting failed; retrying in" in failures[0].getMessage()
 
 
 def test_a_broker_that_is_away_is_one_line(
@@ -106,7 +106,7 @@ def test_one_that_hangs_is_left_behind_and_never_doubled(
     thread.start()
     wait_until(lambda: actor.calls == ["start", "act"], TIMEOUT)
     thread.stop()
-    assert "has not ended after 0.05 s" in caplog.text
+    assert "did not stop within 0.05 s" in caplog.text
     thread.start()
     assert actor.calls == ["start", "act"], "a second thread runs it"
     actor.goes_on.set()

@@ -18,7 +18,7 @@ from greenworker.consumer import mingle
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import Control
 from greenworker.consumer.heart import Heart
-from greenworker.consumer.mingle import Mingle, _take
+from greenworker.consumer.mingle import Mingle, _merge_reply
 from greenworker.consumer.steps import Events, Gossip
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
@@ -89,7 +89,7 @@ def test_mingle(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) ->
 def test_what_mingle_learns(revoked: object, learned: list[str], make_consumer: MakeConsumer) -> None:
     """From nodes of today, and of older versions of Celery. What is malformed is ignored."""
     consumer = make_consumer()
-    _take(consumer, "other@host", {"revoked": revoked, "clock": 1})
+    _merge_reply(consumer, "other@host", {"revoked": revoked, "clock": 1})
     assert list(consumer.parts.revocations.listing()) == learned
 
 

@@ -146,7 +146,7 @@ def test_a_known_queue_that_cannot_be_consumed_at_the_moment_does_not_end_the_co
 
 @pytest.mark.parametrize("ask", ["pause", "resume"])
 def test_a_queue_that_is_not_consumed_is_told_with_those_that_are(bench: QueuesBench, ask: str) -> None:
-    with pytest.raises(NotConsumedError, match=r"queue 'mail' is not consumed here; these are: a, b, c"):
+    with pytest.raises(NotConsumedError, match=r"queue 'mail' is not consumed here; consumed queues: a, b, c"):
         getattr(bench.queues, ask)("mail")
 
 

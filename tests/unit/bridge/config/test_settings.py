@@ -275,7 +275,7 @@ def test_each_mistake_names_the_setting_what_was_expected_and_what_to_do() -> No
     with pytest.raises(SettingsError) as caught:
         merged(project(**wrong))
     assert {problem.partition(" ")[0] for problem in caught.value.problems} == set(wrong)
-    text = "worker_concurrency of the Celery project: expected a whole number from 1 to 1000000; got 'many'. Correct"
+    text = "worker_concurrency of the Celery project: expected a whole number from 1 to 1000000; got 'many'. Fix"
     assert any(problem.startswith(text) for problem in caught.value.problems)
 
 
@@ -315,7 +315,7 @@ def test_the_start_tells_what_nobody_chose() -> None:
     assert "-P eventlet" in pool
     assert idle.startswith("No effect here: worker_max_tasks_per_child (")
     [vain] = start_notes(merged(project(task_acks_late=True), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}), project())
-    assert vain == "No effect on a Celery project, whose tasks and settings say it: [task] max_retries"
+    assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
 
 
 def test_the_start_is_silent_where_all_was_chosen() -> None:
@@ -344,10 +344,10 @@ def test_the_list_says_what_becomes_of_each_setting() -> None:
     text = "\n".join(project_lines(merged(app, environ={"GREENWORKER_WORKER_CONCURRENCY": "50"}), app))
     assert "broker_url          [broker] url = amqp://u:***@h:5672//" in text
     assert "task_time_limit     [task] time_limit = 30s" in text
-    assert "[worker] concurrency: not taken, since it is set here (environment: GREENWORKER_WORKER_CONCURRENCY)" in text
+    assert "[worker] concurrency: overridden (environment: GREENWORKER_WORKER_CONCURRENCY)" in text
     assert "used by Celery's own code: task_routes" in text
-    assert "worker_state_db  revokes are always kept" in text
-    assert "unknown to Celery: task_acks_lat; was task_acks_late meant?" in text
+    assert "worker_state_db  revokes are always persisted" in text
+    assert "unknown to Celery: task_acks_lat; did you mean task_acks_late?" in text
     assert "shop_currency" not in text
 
 

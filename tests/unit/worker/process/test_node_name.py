@@ -118,7 +118,7 @@ def test_it_gives_up_after_many_refusals(workers: Workers) -> None:
     worker = workers.start()
     for _ in range(own_name.REFUSALS):
         worker = workers.refuse(worker, worker.name)
-    with pytest.raises(NameTakenError, match="give this one another name"):
+    with pytest.raises(NameTakenError, match="choose a different name"):
         workers.refuse(worker, worker.name)
 
 
