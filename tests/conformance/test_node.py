@@ -133,7 +133,7 @@ def test_wrong_commands_are_told_to_their_sender(node: Node) -> None:
         ("pool_grow", {"n": -1}, "expected a whole number that leaves from 1 to 1000000 slots, got -1"),
         ("pool_grow", {"n": 10**7}, "expected a whole number that leaves from 1 to 1000000 slots"),
         ("add_consumer", {"queue": "x" * 300}, "expected a queue name of 1 to "),
-        ("ping", {"loud": True}, "ping: expected no arguments; got 'loud', which it does not have"),
+        ("ping", {"loud": True}, "ping: expected no arguments; got 'loud', which it does not take"),
         ("louder", {"n": "very"}, "louder: expected [n: int]; got n = 'very'"),
         ("broken", {}, "ZeroDivisionError: as the test wants it"),
         ("unsayable", {}, "unsayable has run, but its answer: "),
