@@ -37,7 +37,7 @@ CROWD = 20  # callers; fewer are not worth a second batch
 OUTCOME_TIMEOUT = 1.0  # seconds that a timed-out caller still waits for its batch's outcome, to get the real error
 
 
-class _Call:
+class _PublishCall:
     """One caller's messages.
 
     ``pending`` holds those not yet confirmed, and is updated by the batch that carries them. ``alone`` means that they
@@ -65,14 +65,14 @@ class RoundTrips:
         self._connections = self._free = places
         self._trip = trip
         self._collecting = False  # whether a leader is about to start a batch and will take queued callers
-        self._line: deque[_Call] = deque()
+        self._line: deque[_PublishCall] = deque()
         self._in_flight = 0  # callers whose messages are in flight
         self._lock = threading.Lock()  # guards the four fields above
         self._confirmed = 0  # batches confirmed so far; callers only check whether it changed
 
     def publish(self, messages: Sequence[Outgoing], timeout: float) -> None:
         """Publish ``messages`` and wait for all confirms. Raise a PublishError that lists the unconfirmed ones."""
-        call = _Call(messages, timeout)
+        call = _PublishCall(messages, timeout)
         self._submit(call)
         if call.pending:
             if call.remaining <= 0:
@@ -80,7 +80,7 @@ class RoundTrips:
             call.alone = True
             self._submit(call)
 
-    def _submit(self, call: _Call) -> None:
+    def _submit(self, call: _PublishCall) -> None:
         """Wait until a batch has carried the call's messages. ``call.pending`` then holds the unconfirmed ones."""
         with self._lock:
             leads = self._free > 0 and not self._collecting
@@ -93,7 +93,7 @@ class RoundTrips:
         if leads or self._wait_in_queue(call):
             self._lead(call)
 
-    def _wait_in_queue(self, call: _Call) -> bool:
+    def _wait_in_queue(self, call: _PublishCall) -> bool:
         """Wait in the queue. Return True if the caller must lead a batch, or False if another batch took its messages.
 
         Raise PublishError on timeout.
@@ -110,7 +110,7 @@ class RoundTrips:
         _await_outcome(call)
         return False
 
-    def _wait(self, call: _Call) -> bool:
+    def _wait(self, call: _PublishCall) -> bool:
         """Wait until the call is woken. Return False on timeout."""
         while call.remaining > 0:
             confirmed, step = self._confirmed, min(call.remaining, call.timeout / WAIT_STEPS)
@@ -119,7 +119,7 @@ class RoundTrips:
             call.remaining = call.remaining - step if confirmed == self._confirmed else call.timeout
         return False
 
-    def _leave_queue(self, call: _Call) -> bool:
+    def _leave_queue(self, call: _PublishCall) -> bool:
         """Remove the call from the queue. Return False if another batch has already taken its messages.
 
         If the call was granted a permit in the meantime, pass it on.
@@ -134,7 +134,7 @@ class RoundTrips:
             self._release_permit()
         return was_queued or call.leads
 
-    def _lead(self, call: _Call) -> None:
+    def _lead(self, call: _PublishCall) -> None:
         try:
             followers = self._collect(call)
         except BaseException:  # for example a time limit raised in this greenlet before others joined
@@ -151,7 +151,7 @@ class RoundTrips:
         if not self._wait(call):
             _await_outcome(call)
 
-    def _run_batch(self, calls: Sequence[_Call]) -> None:
+    def _run_batch(self, calls: Sequence[_PublishCall]) -> None:
         try:
             self._publish(calls, time.monotonic() + max(each.remaining for each in calls))
         finally:
@@ -165,7 +165,7 @@ class RoundTrips:
             self._in_flight -= callers
         self._release_permit()
 
-    def _publish(self, calls: Sequence[_Call], deadline: float) -> None:
+    def _publish(self, calls: Sequence[_PublishCall], deadline: float) -> None:
         try:
             self._trip([message for each in calls for message in each.pending], deadline)
         except BaseException as exc:  # PublishError, or EncodeError, in which case nothing was published
@@ -186,12 +186,12 @@ class RoundTrips:
             for each in calls:
                 each.pending = []
 
-    def _collect(self, call: _Call) -> list[_Call]:
+    def _collect(self, call: _PublishCall) -> list[_PublishCall]:
         """Return the calls that join the batch: the head of the queue, up to the first call that must go alone.
 
         They and the leader are counted as ``_in_flight``.
         """
-        followers: list[_Call] = []
+        followers: list[_PublishCall] = []
         count = len(call.pending)
         try:
             if not call.alone:
@@ -237,13 +237,13 @@ def _let_others_join() -> None:
         time.sleep(0)
 
 
-def _await_outcome(call: _Call) -> None:
+def _await_outcome(call: _PublishCall) -> None:
     """Give the batch that carries a timed-out call a moment to finish. Raise PublishError if it does not."""
     if not call.woken.wait(OUTCOME_TIMEOUT):
         raise not_confirmed("the broker did not answer in time", call.pending)
 
 
-def _caller_error(call: _Call) -> PublishError:
+def _caller_error(call: _PublishCall) -> PublishError:
     """Return the error of a shared batch, narrowed to one caller's messages."""
     error = PublishError(str(call.failure))
     error.unpublished = call.pending

@@ -399,7 +399,7 @@ static int find_frame(const unsigned char *bytes, Py_ssize_t length, Py_ssize_t 
     return frame->end <= length && bytes[7 + frame->size] == 0xCE;
 }
 
-/* take_delivery(data, at, sinks): return the delivery that starts at `at` as (end offset, sink, tag, redelivered, route,
+/* take_delivery(data, at, sinks): return the delivery that starts at `at` as (end, sink, tag, redelivered, route,
  * properties, body). Return None if it is incomplete, has a multi-frame body, or its consumer is not in `sinks`.
  */
 static PyObject *take_delivery(PyObject *module, PyObject *const *args, Py_ssize_t count)
