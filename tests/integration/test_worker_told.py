@@ -47,7 +47,7 @@ def test_what_a_worker_is_told_holds(scene: Scene) -> None:
 @pytest.mark.parametrize("scene", ["rabbitmq"], indirect=True)
 def test_queues_that_only_rabbitmq_has(scene: Scene) -> None:
     with scene.worker() as worker:
-        with pytest.raises(BrokerError, match=r"queue amq.reserved: RabbitMQ refuses it: .* reserved prefix"):
+        with pytest.raises(BrokerError, match=r"queue amq.reserved: RabbitMQ refused it: .* reserved prefix"):
             scene.tell("consumer.add_queue", "amq.reserved")
         for name in ("", "x" * 251):
             with pytest.raises(ValueError, match=r"expected a queue name of 1 to 250 bytes, got '"):
