@@ -1,4 +1,4 @@
-"""Promises about tasks that harm others: one function a row of the table, named as the row."""
+"""Guarantees about tasks that harm others. Each function tests the row of the same name in the reliability table."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from tests.support.reliability.trial import Figures, Trial, block_all
 from tests.support.scene import Scene
 from tests.support.worker import Worker
 
-MOST_DEATHS = 6
+MAX_DEATHS = 6
 LIMIT = 0.5  # seconds
 
 
 def deadly_task(trial: Trial) -> Figures:
-    return _die_until_it_is_buried(trial)
+    return _crash_until_dead_lettered(trial)
 
 
 def deadly_task_on_other_nodes(trial: Trial) -> Figures:
-    return _die_until_it_is_buried(trial, between=lambda scene: (scene.folder / "state" / STARTS_FILE).unlink(True))
+    return _crash_until_dead_lettered(trial, between=lambda scene: (scene.folder / "state" / STARTS_FILE).unlink(True))
 
 
-def _die_until_it_is_buried(trial: Trial, between: Callable[[Scene], None] = lambda scene: None) -> Figures:
-    """``between``: what happens after each death."""
+def _crash_until_dead_lettered(trial: Trial, between: Callable[[Scene], None] = lambda scene: None) -> Figures:
+    """Restart the worker until the deadly task is dead-lettered. ``between`` is called after each crash."""
     count = trial.pick(4, 400)
     scene = trial.begin(results=True, worker={"concurrency": 500}, broker={"lease_timeout": "1s"})
     worker = trial.worker().start()
@@ -36,9 +36,9 @@ def _die_until_it_is_buried(trial: Trial, between: Callable[[Scene], None] = lam
     (deadly,) = scene.send("kills")
     neighbours += trial.send(0.5, count // 2)
     deaths = 0
-    while not _live_through(worker, lambda: _outcome(scene, deadly, 0.0) and _ended(trial, neighbours)):
+    while not _survives(worker, lambda: _outcome(scene, deadly, 0.0) and _ended(trial, neighbours)):
         deaths += 1
-        assert deaths < MOST_DEATHS, f"not done after {deaths} deaths"
+        assert deaths < MAX_DEATHS, f"not done after {deaths} deaths"
         between(scene)
         worker.launch()
     error = _outcome(scene, deadly)
@@ -46,7 +46,7 @@ def _die_until_it_is_buried(trial: Trial, between: Callable[[Scene], None] = lam
     assert letter.headers["id"] == deadly
     assert letter.headers["x-greenworker-kind"] == "crashed"
     tries = letter.headers["x-greenworker-tries"]
-    assert 3 <= tries <= deaths <= trial.pick(3, 4)  # of many neighbours, each is suspected at first
+    assert 3 <= tries <= deaths <= trial.pick(3, 4)  # with many neighbors, all are suspects at first
     assert isinstance(error, WorkerLostError)
     assert f"its process died {tries} times while it ran" in str(error)
     trial.nothing_left()
@@ -77,14 +77,14 @@ def swallowed_limit(trial: Trial) -> Figures:
         for computes in (False, True):
             (id,) = scene.send("swallow", str(released), kwargs={"computes": computes}, time_limit=LIMIT)
             slowest = max(slowest, _timed_out_after(trial, id) - LIMIT)
-            # What computes is interrupted wherever it is, which may be where it catches nothing.
+            # A CPU-bound task can be interrupted anywhere, including outside its try block.
             ended = "|exceeded its time limit" if computes else ""
             worker.wait_for_line(
                 rf"{id}\] (is still running after its time limit of 0.5 s: .* its slot is replaced{ended})"
             )
             trial.wait_for_ends(trial.send(0.0, 10))
             released.touch()
-            if not computes:  # one that computes is never let on
+            if not computes:  # a CPU-bound task is never resumed
                 worker.wait_for_line(rf"{id}\] finished after it was settled; discarding")
                 released.unlink()
             assert isinstance(_outcome(scene, id), TimeLimitExceeded), "its late outcome is its result"
@@ -96,10 +96,10 @@ def swallowed_limit(trial: Trial) -> Figures:
 
 def blocking_task(trial: Trial) -> Figures:
     beat, task, block = trial.pick(("1s", "compute", 4.0), ("10s", "wait_in_c", 60.0))
-    # Without gossip: a worker that has just started asks the others over a connection of its own, which nobody keeps.
+    # No gossip: a new worker queries the others over a separate connection, which gets no heartbeats.
     settings = {"broker": {"heartbeat": beat, "lease_timeout": beat}, "cluster": {"gossip": "no"}}
     scene = trial.begin(worker={"concurrency": 50}, **settings)
-    other = scene.worker("other", worker={"queues": "other", "pool": "threads"})  # would take over what is lost
+    other = scene.worker("other", worker={"queues": "other", "pool": "threads"})  # would take over lost messages
     with trial.worker() as worker, contextlib.nullcontext() if trial.amqp else other:
         block_all(scene, worker, task, block)
     losses = re.findall(r'"WARNING".*(?:[Ll]ost|broke|ran out|expired|died).*', worker.output + other.output)
@@ -125,13 +125,13 @@ def held_interpreter(trial: Trial) -> Figures:
     return {"s that nothing could run": held, "lost": 0, "run twice": 0}
 
 
-def _live_through(worker: Worker, done: Callable[[], object]) -> bool:
-    """Wait until ``done``, and end the worker; False if it died before."""
+def _survives(worker: Worker, done: Callable[[], object]) -> bool:
+    """Wait until ``done()``, then stop the worker. Return False if it died first."""
     wait_until(lambda: done() or not worker.alive, 60.0, "done, or dead", lambda: worker.output[-3_000:])
     if worker.alive:
         assert worker.stop() == EXIT_OK
         return True
-    worker.kill()  # what is left of it
+    worker.kill()  # clean up its process group
     return False
 
 
@@ -140,13 +140,13 @@ def _ended(trial: Trial, ids: list[str]) -> bool:
 
 
 def _outcome(scene: Scene, id: str, timeout: float = 20.0) -> Any:
-    """What the task returned or raised; with ``timeout`` 0 whether there is an outcome."""
+    """Return the task's result or exception. If ``timeout`` is 0, return whether it is ready."""
     result = scene.client.AsyncResult(id)
     return result.get(timeout=timeout, propagate=False) if timeout else result.ready()
 
 
 def _timed_out_after(trial: Trial, id: str) -> float:
-    """Seconds from the task's begin until its result said that it has timed out."""
+    """Return the seconds from the task's start until its result reported the timeout."""
     result = trial.scene.client.AsyncResult(id)
     assert isinstance(result.get(timeout=40, propagate=False), TimeLimitExceeded)
     (began_at,) = (line["at"] for line in trial.tally.look().lines if line["id"] == id and line["event"] == "begin")

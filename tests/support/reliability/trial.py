@@ -1,4 +1,4 @@
-"""One cell of the table of guarantees under test: a broker to be harmed, workers on it, and a count of all tasks."""
+"""A test of one cell of the reliability table: a broker to disrupt, its workers, and a tally of all tasks."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tests.support.scene import QUEUE, TASKS, Scene, sqlite_url
 from tests.support.worker import Worker
 
 Server = RabbitMQ | RedisServer
-Figures = Mapping[str, float]  # what a trial has measured: its name, with the unit, and the number
+Figures = Mapping[str, float]  # a trial's measurements, keyed by a label that includes the unit
 Size = TypeVar("Size")
-UNPROVEN = 0.1  # seconds before a fault in which a task may have ended whose ack was not written yet
+UNPROVEN = 0.1  # a task that finished this many seconds before a fault may not have been acked yet
 LOST = "Connection to the broker lost|Lost the connection to redis"
 AGAIN = "Reconnected; consuming again|Reconnected to redis"
 
 
 class Tally:
-    """What the tasks wrote, read on from where the last look ended: how often each began and ended."""
+    """Counts how often each task started and finished, reading the journal incrementally."""
 
     def __init__(self, journal: Path) -> None:
         self._journal = journal
@@ -38,7 +38,7 @@ class Tally:
         self.ended: Counter[str] = Counter()
 
     def look(self) -> Self:
-        """Take in what was written since."""
+        """Read the lines written since the last call."""
         if not self._journal.exists():
             return self
         with self._journal.open("rb") as journal:
@@ -53,13 +53,13 @@ class Tally:
         return self
 
     def begins_after(self, at: float) -> list[float]:
-        """When tasks began after ``at``, on the wall clock, in order."""
+        """Return the sorted wall-clock times at which tasks started after ``at``."""
         return sorted(line["at"] for line in self.lines if line["event"] == "begin" and line["at"] > at)
 
     def in_flight(self, at: float, pid: int, noticed_at: float | None = None) -> set[str]:
-        """The tasks that ran in the process ``pid`` then, or had ended so shortly before that no ack may be out.
+        """Return the tasks that were running in process ``pid`` at ``at``, or had finished too recently to be acked.
 
-        ``noticed_at``: when the process knew of the fault; what it had in hand and began until then is among them.
+        ``noticed_at`` is when the process noticed the fault. Prefetched tasks that it started until then are included.
         """
         lines = [line for line in self.lines if line.get("pid") == pid and line["at"] <= (noticed_at or at)]
         over = {line["id"] for line in lines if line["event"] == "end" and line["at"] < at - UNPROVEN}
@@ -67,15 +67,16 @@ class Tally:
 
 
 class Trial:
-    """``broker``: classic, quorum, redis or sqlite. ``long``: with as many tasks and faults as the promise names.
+    """A trial on ``broker``: classic, quorum, redis or sqlite. ``long`` uses the documented numbers of tasks and
+    faults.
 
-    Written by ``begin``: scene, tally and ``server``, which is None for SQLite.
+    ``begin`` sets ``scene``, ``tally`` and ``server``, which is None for SQLite.
     """
 
     def __init__(
         self, folder: Path, broker: str, pool: str, *, long: bool, shared_server: Callable[[], Server | None]
     ) -> None:
-        """``shared_server`` gives one that other tests use, too: see ``use_own_server``."""
+        """``shared_server`` returns the server that other tests also use. See ``use_own_server``."""
         self.broker = broker
         self.pool = pool
         self.long = long
@@ -91,11 +92,11 @@ class Trial:
         self._ending.close()
 
     def pick(self, short: Size, long: Size) -> Size:
-        """The size of this trial."""
+        """Return the value for a trial of this length."""
         return long if self.long else short
 
     def promised(self, seconds: float) -> float:
-        """What a promise allows. A short trial allows more: it runs beside others, on a machine that stands still."""
+        """Return the allowed duration. A short trial gets extra time, because it shares a machine that may stall."""
         return self.pick(seconds + 20.0, seconds)
 
     @property
@@ -104,11 +105,11 @@ class Trial:
 
     @property
     def queue(self) -> Mapping[str, object]:
-        """What an INI file says of one more queue of the trial's kind."""
+        """The INI section for an additional queue of this trial's type."""
         return {"type": self.broker} if self.amqp else {}
 
     def use_own_server(self) -> Server:
-        """Start one that may be killed, and that keeps over it what it has confirmed. Before ``begin``."""
+        """Start a private server that can be killed and persists confirmed messages. Call this before ``begin``."""
         if self.amqp:
             own: Server = RabbitMQ(self.folder / "rabbitmq")
         else:
@@ -119,14 +120,14 @@ class Trial:
         return own
 
     def new_url(self) -> str:
-        """An empty broker's."""
+        """Return the URL of an empty broker."""
         self.server = self.server or self._shared_server()
         if isinstance(self.server, RabbitMQ):
             return self.server.new_vhost()
         return sqlite_url(self.folder) if self.server is None else self.server.new_database()
 
     def begin(self, *, app: str = TASKS, results: bool = False, **sections: Mapping[str, object]) -> Scene:
-        """The scene, with a queue of the trial's kind; ``sections`` are its workers'. ``results``: they are stored."""
+        """Open the scene with a queue of this trial's type. ``sections`` configure its workers."""
         worker = {"pool": self.pool, **sections.pop("worker", {})}
         if self.amqp:
             sections = {**sections, "queue celery": self.queue}
@@ -136,23 +137,23 @@ class Trial:
         return self.scene
 
     def proxy(self) -> Proxy:
-        """One more way to the broker, to be cut or frozen."""
+        """Return a new proxy to the broker, which can be cut or frozen."""
         return self.scene.proxy()
 
     def worker(self, name: str = "worker", proxy: Proxy | None = None, **sections: Mapping[str, object]) -> Worker:
-        """A worker that is not started yet, behind ``proxy`` if there is one."""
+        """Return a worker that is not started yet, and connects through ``proxy`` if given."""
         if proxy is not None:
             sections = {**sections, "broker": {"url": self.scene.through(proxy), **sections.get("broker", {})}}
         return self.scene.worker(name, **sections)
 
     def send(self, seconds: float, count: int, queue: str = QUEUE) -> list[str]:
-        """Send ``count`` tasks that each take ``seconds``, confirmed; returns their ids."""
+        """Send ``count`` tasks that each take ``seconds``, wait for the confirms, and return their ids."""
         return self.scene.send("work", seconds, count=count, queue=queue)
 
-    # --- what came of it
+    # --- outcomes
 
     def wait_for_ends(self, ids: Collection[str], timeout: float = 60.0) -> None:
-        """Wait until all of ``ids`` have ended."""
+        """Wait until all of ``ids`` have finished."""
         wanted = set(ids)
         wait_until(
             lambda: len(self.tally.look().ended) >= len(wanted) and wanted <= self.tally.ended.keys(),
@@ -162,35 +163,35 @@ class Trial:
         )
 
     def wait_for_count(self, event: str, count: int, timeout: float = 60.0) -> None:
-        """Wait until ``count`` tasks have begun, or ended."""
+        """Wait until ``count`` tasks have reached ``event``, which is "begun" or "ended"."""
         wait_until(lambda: len(getattr(self.tally.look(), event)) >= count, timeout, f"{count} tasks {event}")
 
     def nothing_left(self) -> None:
-        """Every message was acked. To be called when the workers have ended."""
+        """Check that every message was acked. Call this after the workers have exited."""
         wait_until(lambda: self.scene.waiting() == 0, what="no message waits on the broker")
         if self.broker == "redis":
-            wait_until(lambda: Keys(self.scene.url).unacked == 0, what="no message is in anybody's hand")
+            wait_until(lambda: Keys(self.scene.url).unacked == 0, what="no message is unacked")
 
     @property
     def extra_runs(self) -> dict[str, int]:
-        """The tasks that began more than once, and how often."""
+        """The tasks that started more than once, with their counts."""
         return {each: count for each, count in self.tally.look().begun.items() if count > 1}
 
 
 def resumed_after(tally: Tally, fault_at: float, again_at: float) -> float:
-    """Seconds from a fault to the first task that began when the connection stood again."""
+    """Return the seconds from a fault until the first task that started after the reconnect."""
     begins = tally.look().begins_after(again_at)
     assert begins, "no task began after the fault: the load was over"
     return begins[0] - fault_at
 
 
 def now() -> float:
-    """The wall clock, as the journal has it."""
+    """Return the wall-clock time, which the journal uses."""
     return time.time()
 
 
 def block_all(scene: Scene, worker: Worker, task: str, seconds: float) -> None:
-    """One task keeps 20 others from running: it is named meanwhile, then all end, once each, and so does the worker."""
+    """Check that a task that blocks 20 others is reported while it blocks, and that all then run exactly once."""
     scene.send("work", 1.0, count=20)
     wait_until(lambda: len(scene.ids("begin")) == 20, what="the neighbours run")
     (id,) = scene.send(task, seconds)
