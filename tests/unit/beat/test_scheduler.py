@@ -139,7 +139,7 @@ def test_faulty_tasks_are_told_and_the_others_are_sent(
     assert caplog.text.count("does not have") == 1, "another app may have the others"
     assert "Periodic task unserializable cannot be sent" in caplog.text
     assert "Periodic task nowhere cannot be published and will be retried" in caplog.text
-    assert "no queue takes exchange 'no such exchange'" in caplog.text
+    assert "no queue is bound to exchange 'no such exchange'" in caplog.text
 
 
 def test_many_that_are_due_together_are_sent_once_each_whatever_is_among_them(
