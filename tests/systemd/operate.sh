@@ -106,7 +106,7 @@ main=$(state $pair MainPID)
 echo "processes: $(pgrep -c -P "$main")"
 blocking=$(to_pair shop.block_once 600 /var/lib/greenworker/pair/blocked)
 until_ says $pair "Restarting"
-echo "blocked: $(journalctl TASK_ID="$blocking" -o cat --no-pager | grep -c 'Ending the process')"
+echo "blocked: $(journalctl TASK_ID="$blocking" -o cat --no-pager | grep -c 'Event loop hung for')"
 until_ has_processes $pair 2
 echo "after the block: $(state $pair ActiveState) $(state $pair NRestarts) restarts"
 kill -KILL "$main"

@@ -163,7 +163,7 @@ def test_a_full_disk_ends_nobody(told: dict[str, str]) -> None:
 
 
 def test_it_waits_for_its_broker(told: dict[str, str]) -> None:
-    assert told["without a broker"] == "activating, waits for the broker"
+    assert told["without a broker"] == "activating, waiting for the broker"
     assert told["processes"] == "2"
 
 
