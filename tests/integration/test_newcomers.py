@@ -55,7 +55,7 @@ def test_who_was_away_asks_again(broker: str, open_scene: OpenScene) -> None:
         (worker,) = scene.start("worker", broker={"url": scene.through(proxy)})
         proxy.refuse()
         proxy.cut()
-        worker.wait_for_line("Connection to the broker lost|broke, connecting again")
+        worker.wait_for_line("Connection to the broker lost|Lost the connection to redis")
         scene.celery.control.revoke(UNWANTED)
         wait_until(lambda: "flagged as revoked" in neighbour.output, state=lambda: neighbour.output)
         for task_id in (*UNWANTED, "wanted"):
