@@ -136,7 +136,7 @@ def test_wrong_commands_are_told_to_their_sender(node: Node) -> None:
         ("ping", {"loud": True}, "ping: expected no arguments; got 'loud', which it does not take"),
         ("louder", {"n": "very"}, "louder: expected [n: int]; got n = 'very'"),
         ("broken", {}, "ZeroDivisionError: as the test wants it"),
-        ("unsayable", {}, "unsayable has run, but its answer: "),
+        ("unsayable", {}, "unsayable ran, but its reply cannot be encoded: "),
     ]:
         assert node.ours(command, **arguments)["error"].startswith(told), command
 
@@ -192,7 +192,7 @@ def test_a_command_that_hangs_holds_up_nobody(node: Node) -> None:
         node.client.control.broadcast("hang", {"path": str(gate)}, [OURS])
     try:
         assert node.ours("ping") == {"ok": "pong"}
-        assert node.ours("clock") == {"error": f"not begun: {LIMIT} commands have not ended yet (hang)"}
+        assert node.ours("clock") == {"error": f"not started: {LIMIT} commands are still running (hang)"}
     finally:
         gate.touch()
     wait_until(lambda: "clock" in node.ours("clock"))
@@ -276,6 +276,6 @@ def test_a_node_that_scales_itself_is_given_another_range_and_restarted(broker: 
         assert Path(drawn[OURS]["filename"]).stat().st_size > 0
         Path(drawn[OURS]["filename"]).unlink()
         [restarted] = control.pool_restart(**options)
-        assert "starts again" in restarted[OURS]["ok"]
+        assert "restarting" in restarted[OURS]["ok"]
         worker.wait_for_line(r"\bready\b", 20.0, count=2)
         assert control.ping([OURS], timeout=LONG) == [{OURS: {"ok": "pong"}}]

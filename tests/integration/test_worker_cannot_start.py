@@ -138,7 +138,7 @@ def test_all_mistakes_in_the_settings_are_told_at_once(tmp_path: Path) -> None:
         (["worker", "--no-such-flag"], r"unknown option --no-such-flag"),
         (["worker", "-c"], r"expected one argument"),
         (["worker", "extra"], r"unexpected argument"),
-        (["wroker"], r"there is no command 'wroker'; did you mean 'worker'"),
+        (["wroker"], r"unknown command 'wroker'; did you mean 'worker'"),
         ([], r"usage: greenworker COMMAND"),
     ],
 )

@@ -257,7 +257,7 @@ def test_tls_as_rabbitmq_and_redis_have_it(tmp_path: Path) -> None:
 
 
 def test_a_missing_certificate_is_told_at_once() -> None:
-    with pytest.raises(SettingsError, match=r"broker_use_ssl .* ca_certs: there is no file '/no/ca.pem'"):
+    with pytest.raises(SettingsError, match=r"broker_use_ssl .* ca_certs: file '/no/ca.pem' does not exist"):
         merged(project(broker_url="amqp://h", broker_use_ssl={"ca_certs": "/no/ca.pem"}))
 
 
@@ -275,7 +275,7 @@ def test_each_mistake_names_the_setting_what_was_expected_and_what_to_do() -> No
     with pytest.raises(SettingsError) as caught:
         merged(project(**wrong))
     assert {problem.partition(" ")[0] for problem in caught.value.problems} == set(wrong)
-    text = "worker_concurrency of the Celery project: expected a whole number from 1 to 1000000; got 'many'. Fix"
+    text = "worker_concurrency of the Celery project: expected an integer from 1 to 1000000; got 'many'. Fix"
     assert any(problem.startswith(text) for problem in caught.value.problems)
 
 
