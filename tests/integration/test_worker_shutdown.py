@@ -168,7 +168,9 @@ def test_task_that_never_yields(pool: str, open_scene: OpenScene) -> None:
     assert code == EXIT_PUT_BACK
     if pool == "solo":
         assert took < 0.5 + HANG_TIMEOUT + 1.0
-        assert "hard_tasks.py" in worker.output.partition("ending the process")[2], "it says where the process is stuck"
+        assert "hard_tasks.py" in worker.output.partition("terminating the process")[2], (
+            "it says where the process is stuck"
+        )
         return
     assert took < 0.5 + 5.0
     assert there.waiting() == 1
@@ -238,7 +240,7 @@ def test_early_acked_task_that_is_interrupted_is_said_to_be_lost(pool: str, open
     result = there.client.AsyncResult(task_id)
     assert result.state == "FAILURE"
     assert "TaskLostError" in repr(result.result)
-    assert f"tests.early[{task_id}] acked its message when it started" in worker.output
+    assert f"tests.early[{task_id}] was acked when it started" in worker.output
     assert there.waiting() == 0
 
 
