@@ -23,7 +23,7 @@ from greenworker.watchdog.lag import WINDOW, Lag, percentile
 logger = logging.getLogger(__name__)
 
 SHOWN_TASKS = 20  # task names logged per distinct stack
-NO_LOOP = "not available: only the gevent and eventlet pools have an event loop to watch"
+NO_LOOP = "not known: only the gevent and eventlet pools have an event loop to watch"
 
 
 class LoopWatch:
