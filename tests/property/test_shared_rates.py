@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greenworker.errors import LimitStoreError
-from greenworker.limits.rate_limits import ASK_AGAIN, SharedRate
+from greenworker.limits.rate_limits import RETRY_DELAY, SharedRate
 from greenworker.limits.store import HORIZON, Starts, next_starts
 from tests.support.clocks import FakeClock, FakeTimer
 
@@ -162,10 +162,10 @@ def test_it_asks_again_when_the_store_is_back() -> None:
     cluster = Cluster(100, 1)
     cluster.away = True
     cluster.rates[0].wait(cluster.start)
-    cluster.run(3 * ASK_AGAIN)
+    cluster.run(3 * RETRY_DELAY)
     assert not cluster.started
     cluster.away = False
-    cluster.run(ASK_AGAIN + STEP)
+    cluster.run(RETRY_DELAY + STEP)
     assert len(cluster.started) == 1
 
 
