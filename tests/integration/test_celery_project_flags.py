@@ -53,10 +53,8 @@ def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path)
     done = run(tmp_path, "-A", "proj", "check-config", "--import", "-c", "50", "-O", "fair")
     assert (done.returncode, done.stderr) == (0, "")
     assert re.search(r"broker_url +\[broker\] url = amqp://u:\*\*\*@h:5672//\n", done.stdout)
-    assert re.search(r"worker_concurrency +\[worker\] concurrency: not taken, .*\(command line\)\n", done.stdout)
-    assert re.search(
-        r"worker_max_tasks_per_child +it is \[worker\] max_tasks, with \[worker\] processes\n", done.stdout
-    )
+    assert re.search(r"worker_concurrency +\[worker\] concurrency: overridden \(command line\)\n", done.stdout)
+    assert re.search(r"worker_max_tasks_per_child +use \[worker\] max_tasks with \[worker\] processes\n", done.stdout)
     (tmp_path / "proj.py").write_text('from celery import Celery\napp = Celery("p")\napp.conf.task_time_limit = "x"\n')
     done = run(tmp_path, "check-config", "-A", "proj", "--import")
     assert done.returncode == 78 and done.stdout == ""
