@@ -112,7 +112,7 @@ def test_a_node_alone_is_elected(make_consumer: MakeConsumer, caplog: pytest.Log
         consumer.cluster.elect("2", "rotate", "asked twice")
         consumer.cluster.elect("3", "task", {"args": "no task"})
         wait_until(lambda: "cannot send its task" in caplog.text, what="the third election")
-        wait_until(lambda: "rotate has failed" in caplog.text, what="the second election")
+        wait_until(lambda: "rotate failed" in caplog.text, what="the second election")
     finally:
         for step in reversed(steps):
             step.stop(consumer)

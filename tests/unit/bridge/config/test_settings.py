@@ -257,7 +257,7 @@ def test_tls_as_rabbitmq_and_redis_have_it(tmp_path: Path) -> None:
 
 
 def test_a_missing_certificate_is_told_at_once() -> None:
-    with pytest.raises(SettingsError, match=r"broker_use_ssl .* ca_certs: file '/no/ca.pem' does not exist"):
+    with pytest.raises(SettingsError, match=r"broker_use_ssl .* ca_certs: there is no file '/no/ca.pem'"):
         merged(project(broker_url="amqp://h", broker_use_ssl={"ca_certs": "/no/ca.pem"}))
 
 
