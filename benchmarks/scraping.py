@@ -17,7 +17,7 @@ from benchmarks.filling import open_feed
 from benchmarks.rates import COMPUTED_SECONDS, at_intervals
 from benchmarks.session import Session, cpu_seconds
 from benchmarks.trial import Figures, Trial
-from greenworker.protocol.metrics import MOST_SERIES
+from greenworker.protocol.metrics import MAX_SERIES
 
 SECONDS = 10.0  # of each of the two measurements
 EACH = 150  # calls of each task
@@ -30,19 +30,19 @@ def scraped(trial: Trial) -> Figures:
     """Tasks of 200 names that compute for a millisecond, so that all metrics have changed at each scrape."""
     with trial.stand() as stand, tempfile.TemporaryDirectory() as folder:
         with open_feed(stand.broker) as feed:
-            calls = [feed.template(f"shop.tasks.compute_{name}", [COMPUTED_SECONDS]) for name in range(MOST_SERIES)]
+            calls = [feed.template(f"shop.tasks.compute_{name}", [COMPUTED_SECONDS]) for name in range(MAX_SERIES)]
             for number in range(EACH):
                 feed.send([call.copies([number])[0] for call in calls])
                 feed.confirm()
         path = str(Path(folder) / "http")
         client = httpx.Client(transport=httpx.HTTPTransport(uds=path), base_url="http://worker", timeout=10.0)
         with client, stand.worker("--http-listen", f"unix:{path}") as worker:
-            worker.expect("each task to end", lambda: stand.tally.ended > 5 * MOST_SERIES)
+            worker.expect("each task to end", lambda: stand.tally.ended > 5 * MAX_SERIES)
             without = _supervisors_share(worker, lambda: None)
             scrape = partial(_scrape, client)
             scrape()
             share = _supervisors_share(worker, at_intervals(1.0, scrape))
-            if stand.tally.ended >= EACH * MOST_SERIES:
+            if stand.tally.ended >= EACH * MAX_SERIES:
                 raise RuntimeError("expected the worker to be busy to the end, but its queue ran empty")
     return {COST: share - without, SCRAPED: share, UNSCRAPED: without}
 

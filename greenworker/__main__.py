@@ -13,10 +13,10 @@ import sys
 from typing import TYPE_CHECKING
 
 from greenworker.cli.order import command_first
-from greenworker.service.early_signals import note_early_signals
+from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:
-    from greenworker.green.patching import Audit
+    from greenworker.green.patching import PatchReport
 
 # Allocations between young-generation collections; Python's default is 700 or 2,000. A single batch of messages
 # allocates more than that, and it all stays alive until the tasks have run, so collecting that often took a sixth of a
@@ -33,11 +33,11 @@ def main() -> int:
         # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
         # the middle of patching has been seen to make the process hang on exit.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        note_early_signals()
+        record_early_signals()
         gc.set_threshold(GC_THRESHOLD)
-        from greenworker.settings.early import find_pool, has_place, wants_supervisor
+        from greenworker.settings.early import find_pool, is_supervised, wants_supervisor
 
-        if has_place(os.environ) or not wants_supervisor(arguments[1:], os.environ):
+        if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
             report = _patch(find_pool(arguments[1:], os.environ))
     try:
         from greenworker.cli.main import run
@@ -49,7 +49,7 @@ def main() -> int:
         return EXIT_INTERRUPTED
 
 
-def _patch(pool: str) -> Audit:
+def _patch(pool: str) -> PatchReport:
     from greenworker.green.patching import cached_entry_points, patch
 
     report = patch(pool)

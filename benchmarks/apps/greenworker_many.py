@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.apps.greenworker import app
 from benchmarks.work import compute
-from greenworker.protocol.metrics import MOST_SERIES
+from greenworker.protocol.metrics import MAX_SERIES
 
-for number in range(MOST_SERIES):
+for number in range(MAX_SERIES):
     app.task(name=f"shop.tasks.compute_{number}", ignore_result=True)(compute)

@@ -148,7 +148,7 @@ class App(Client):
         The worker stores the REVOKED state when their messages arrive.
         """
         if any(limits_of(task).unique for task in self.tasks.values()):
-            self.lost_work.note_revoked(ids)
+            self.stale_locks.note_revoked(ids)
 
     @overload  # the first three overloads match TaskDecorator
     def task(self, function: Callable[Arguments, Never], /) -> BaseTask[Arguments, Any]: ...
@@ -227,7 +227,7 @@ class App(Client):
         section of the same name in the INI file overrides this definition. Raises ValueError for an invalid schedule
         and TypeError for an unknown option.
         """
-        task = new_periodic_task(self, name, call, when, place=_caller_location(), catch_up_limit=catch_up_limit)
+        task = new_periodic_task(self, name, call, when, location=_caller_location(), catch_up_limit=catch_up_limit)
         self.periodic_tasks.append(task)
         return task
 
@@ -242,7 +242,7 @@ class App(Client):
     ) -> str:
         """Celery's form of ``schedule``. Return the name, which defaults to the repr of the call."""
         call = Signature(sig, app=self).clone(args, kwargs, **options)
-        task = new_periodic_task(self, name or repr(call), call, schedule, place=_caller_location())
+        task = new_periodic_task(self, name or repr(call), call, schedule, location=_caller_location())
         self.periodic_tasks.append(task)
         return task.name
 

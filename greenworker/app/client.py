@@ -17,19 +17,19 @@ from typing import Any, Self, Unpack, cast
 
 from greenworker.app.context import CURRENT, worker_context
 from greenworker.app.options import SendOptions, TaskDefaults
-from greenworker.app.project import Project, file_of_maker
+from greenworker.app.project import Project, defining_file
 from greenworker.app.registry import Registry
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.events import Events
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of, new_message, send_options, sender_name, serializer_of
-from greenworker.app.send.overrides import RECORDER, SendCall, calls_made, is_overridden, original
+from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
 from greenworker.app.send.routes import Router, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
-from greenworker.app.send.templates import Drafts
+from greenworker.app.send.templates import MessageTemplates
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
-from greenworker.app.services import Reach, Resources, load_app_settings, with_code_values
+from greenworker.app.services import Resources, ThreadAccess, load_app_settings, with_code_values
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -78,12 +78,12 @@ class Client(ABC):
         self._results_url = results
         self._clock = clock or SystemClock()
         self._resources = Resources(self._load)
-        self._defining_file = file_of_maker(self)
+        self._defining_file = defining_file(self)
         # Cached, with the settings it was derived from
         self._project: tuple[Settings | None, Project | None] = None, None
         self._reply_to = str(uuid.uuid4())
-        self._drafts = Drafts()
-        self.lost_work = StaleLocks(self)
+        self._templates = MessageTemplates()
+        self.stale_locks = StaleLocks(self)
         if settings is not None:
             self._resources.use_settings(settings)
 
@@ -188,7 +188,7 @@ class Client(ABC):
         self,
         run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any],
         tell_event: Callable[[str, Mapping[str, Any]], None],
-        reach: Reach,
+        reach: ThreadAccess,
     ) -> None:
         """Attach the worker that runs this App's tasks.
 
@@ -261,12 +261,12 @@ class Client(ABC):
             message = self.message(name, args, kwargs, merged)
             add_lock(message, task, self.project)
             return self._addressed(message, merged)
-        template = self._drafts.find(name, merged, settings)
+        template = self._templates.find(name, merged, settings)
         if template is not None:
             return template.outgoing(self.message(name, args, kwargs, {}), self._clock.utcnow())
         message = self.message(name, args, kwargs, merged)
         outgoing = self._addressed(message, merged)
-        self._drafts.keep(merged, settings, message, outgoing)
+        self._templates.add(merged, settings, message, outgoing)
         return outgoing
 
     def prepare_all(
@@ -279,7 +279,7 @@ class Client(ABC):
         task = self.tasks.find(name)
         if not is_overridden(self, task):
             return [self.prepare(name, args, kwargs, options)]
-        calls = calls_made(self, task, SendCall(name, args, kwargs, options))
+        calls = apply_overrides(self, task, SendCall(name, args, kwargs, options))
         return [self.prepare(each.name, each.args, each.kwargs, each.options) for each in calls]
 
     def _addressed(self, message: TaskMessage, options: SendOptions) -> Outgoing:

@@ -60,7 +60,7 @@ class TaskContext:
     caller: TaskContext | None = None  # for a direct call: the caller's context
     message: TaskMessage | None = None  # the message that the worker received; None for a direct call
     envelope: Callable[[], Envelope] | None = None  # re-reads that message
-    came: TaskMessage | None = None  # the cache of ``original_message``
+    cached_original: TaskMessage | None = None  # the cache of ``original_message``
 
     def task_context(self) -> TaskContext:
         """Return self (see HasContext)."""
@@ -71,11 +71,11 @@ class TaskContext:
         """The hard and soft time limits in seconds, as Celery's messages carry them."""
         return self.time_limit, self.soft_time_limit
 
-    def as_it_came(self) -> TaskMessage | None:
+    def original_message(self) -> TaskMessage | None:
         """Return ``message`` as it arrived, before the task mutated any lists or dicts in its arguments."""
-        if self.came is None and self.message is not None and self.envelope is not None:
-            self.came = decode_again(self.envelope(), self.message)
-        return self.came or self.message
+        if self.cached_original is None and self.message is not None and self.envelope is not None:
+            self.cached_original = decode_again(self.envelope(), self.message)
+        return self.cached_original or self.message
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return the named attribute, or ``default``."""

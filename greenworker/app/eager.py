@@ -37,7 +37,7 @@ def run(task: Task, message: TaskMessage, *, throw: bool) -> EagerResult:
             state, value = _run_once(task, context, message)
         if state != RETRY:
             break
-        message, _ = retry_message(context.as_it_came() or message, value, datetime.now(UTC))
+        message, _ = retry_message(context.original_message() or message, value, datetime.now(UTC))
     if state == FAILURE and throw:
         raise value
     result = None if state in {IGNORED, REJECTED} else value
@@ -96,7 +96,7 @@ def _context(task: Task, message: TaskMessage) -> TaskContext:
         message, hostname=socket.gethostname(), delivery_info=delivery_info, ignore_result=ignore_result
     )
     context.is_eager = True
-    context.came = _copied(message)
+    context.cached_original = _copied(message)
     return context
 
 

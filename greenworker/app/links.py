@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 @record
-class Next:
+class FollowUp:
     """A task to send: ``args`` are prepended to the signature's own, and ``options`` override its own."""
 
     signature: Signature
@@ -35,7 +35,7 @@ class Next:
     options: dict[str, Any]
 
 
-def after_success(app: Client, message: TaskMessage, value: Any) -> list[Next]:
+def after_success(app: Client, message: TaskMessage, value: Any) -> list[FollowUp]:
     """Return the links of ``message`` and the next task of its chain, for a task that returned ``value``."""
     following = signatures(app, message, message.callbacks, "link")
     if message.chain:
@@ -50,15 +50,15 @@ def after_success(app: Client, message: TaskMessage, value: Any) -> list[Next]:
             message.chord.get("task"),
         )
     lineage = _lineage(message)
-    return [Next(each, (value,), lineage) for each in following]
+    return [FollowUp(each, (value,), lineage) for each in following]
 
 
-def after_failure(app: Client, message: TaskMessage) -> tuple[list[Next], list[Signature]]:
+def after_failure(app: Client, message: TaskMessage) -> tuple[list[FollowUp], list[Signature]]:
     """Return the errbacks of ``message``: those to send, and those to call inline with ``call``."""
     errbacks = signatures(app, message, message.errbacks, "link_error")
     inline = [errback for errback in errbacks if _is_called_inline(app, errback)]
     lineage = _lineage(message)
-    return [Next(each, (message.id,), lineage) for each in errbacks if each not in inline], inline
+    return [FollowUp(each, (message.id,), lineage) for each in errbacks if each not in inline], inline
 
 
 def call(app: Client, errback: Signature, context: TaskContext, exc: BaseException, traceback: str | None) -> None:

@@ -70,7 +70,7 @@ def _import_tasks(app: App, name: str) -> None:
         raise AppImportError(_describe_import_error(exc, "its tasks", name)) from exc
 
 
-def add_folder() -> None:
+def add_cwd_to_path() -> None:
     """Put the current directory on ``sys.path``, as Celery does."""
     folder = str(Path.cwd())
     if folder not in sys.path:
@@ -78,7 +78,7 @@ def add_folder() -> None:
 
 
 def _import(module_name: str, name: str) -> ModuleType:
-    add_folder()
+    add_cwd_to_path()
     try:
         return importlib.import_module(module_name)
     except ModuleNotFoundError as exc:

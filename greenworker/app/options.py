@@ -20,7 +20,7 @@ from greenworker.settings.model import Settings
 Value = TypeVar("Value")
 
 RETRY_TIMES = ("default_retry_delay", "retry_backoff", "retry_backoff_max")
-HIGHEST_PRIORITY = 255  # AMQP has one byte for it
+MAX_PRIORITY = 255  # AMQP has one byte for it
 
 
 class UnboundOptions(TypedDict, total=False):
@@ -229,8 +229,8 @@ def exception_classes(where: str, given: Any) -> tuple[type[BaseException], ...]
 
 def check_priority(where: str, priority: int | None) -> None:
     """Raise ValueError for a priority that does not fit in a message."""
-    if priority is not None and (type(priority) is not int or not 0 <= priority <= HIGHEST_PRIORITY):
-        raise ValueError(f"{where}, priority: expected a whole number from 0 to {HIGHEST_PRIORITY}, got {priority!r}")
+    if priority is not None and (type(priority) is not int or not 0 <= priority <= MAX_PRIORITY):
+        raise ValueError(f"{where}, priority: expected a whole number from 0 to {MAX_PRIORITY}, got {priority!r}")
 
 
 def check_number(where: str, value: Any, expected: str = "a number of seconds") -> None:

@@ -12,7 +12,7 @@ from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError
 from greenworker.schedules import Schedule, as_schedule
-from greenworker.settings.named import LONGEST_NAME_BYTES
+from greenworker.settings.named import MAX_NAME_BYTES
 
 _SET_BY_BEAT = ("countdown", "eta", "task_id")
 
@@ -27,7 +27,7 @@ class PeriodicTask:
     name: str
     call: Signature
     schedule: Schedule
-    place: str
+    location: str
     catch_up_limit: float | None = None
 
     def messages(self, app: Client, at: datetime) -> Sequence[Outgoing]:
@@ -51,13 +51,13 @@ def new_periodic_task(
     call: Callee | Signature | str,
     when: Schedule | str | float | timedelta,
     *,
-    place: str,
+    location: str,
     catch_up_limit: float | None = None,
 ) -> PeriodicTask:
     """See App.schedule."""
     where = f"periodic task {name!r}"
-    if not isinstance(name, str) or not 0 < len(name.encode()) <= LONGEST_NAME_BYTES:
-        raise ValueError(f"{where}: expected a name of 1 to {LONGEST_NAME_BYTES} bytes")
+    if not isinstance(name, str) or not 0 < len(name.encode()) <= MAX_NAME_BYTES:
+        raise ValueError(f"{where}: expected a name of 1 to {MAX_NAME_BYTES} bytes")
     signature = Signature(call, app=app)
     known = [option for option in SendOptions.__annotations__ if option not in _SET_BY_BEAT]
     check_names(where, signature.options, known)
@@ -65,4 +65,4 @@ def new_periodic_task(
         schedule = as_schedule(when)
     except ValueError as exc:
         raise ValueError(f"{where}: expected {exc}; got {when!r}") from None
-    return PeriodicTask(name, signature, schedule, place, catch_up_limit)
+    return PeriodicTask(name, signature, schedule, location, catch_up_limit)

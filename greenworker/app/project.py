@@ -16,7 +16,7 @@ from types import CodeType
 from typing import Any
 
 from greenworker.app.registry import Registry
-from greenworker.protocol.claims import NO_CODE, Claim
+from greenworker.protocol.claims import NO_CODE, ProjectClaim
 
 INSTALLED = {"site-packages", "dist-packages"}
 # Matches a release directory: shop-1.4.2, 20260314120000, v2, release-7. Any directory inside RELEASES is one too.
@@ -50,7 +50,7 @@ class Project:
         """
         if self.is_installed or task not in self.tasks:
             return None
-        return str(Claim(self.name, self.code_of(task)))
+        return str(ProjectClaim(self.name, self.code_of(task)))
 
 
 def project_name(path: str) -> str:
@@ -65,7 +65,7 @@ def project_name(path: str) -> str:
     return "/".join(parts)
 
 
-def file_of_maker(instance: object) -> str | None:
+def defining_file(instance: object) -> str | None:
     """Return the file of the code that is constructing ``instance``, or None if that code has no file."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_locals.get("self") is instance:

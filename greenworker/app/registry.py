@@ -17,7 +17,7 @@ class Named(Protocol):
     """The part of a task that the registry uses."""
 
     name: str
-    places: list[str]  # where its function is defined
+    locations: list[str]  # where its function is defined
 
 
 Task = TypeVar("Task", bound=Named)
@@ -36,8 +36,8 @@ class Registry(Generic[Task]):
         already has the name.
         """
         other = self._tasks.get(task.name)
-        if other is not None and other.places != task.places:
-            old, new = ", ".join(other.places), ", ".join(task.places)
+        if other is not None and other.locations != task.locations:
+            old, new = ", ".join(other.locations), ", ".join(task.locations)
             raise AppError(
                 f"two tasks are named {task.name!r}: one at {old}, one at {new}; "
                 f"give one of them another name: @app.task(name=...), or use functools.wraps in their decorator"

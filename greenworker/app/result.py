@@ -15,9 +15,9 @@ from greenworker.errors import ResultsAwayError, ResultTimeoutError, TaskFailedE
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta
 from greenworker.results.store import ResultStore
 
-ONE_WAIT = 5.0  # seconds; longer waits are split up, so that an interrupt or a time limit can end them
-AWAY_LIMIT = 30.0  # seconds to keep waiting while the store is unreachable, since it may be restarting
-AWAY_DELAY = 0.2
+MAX_SINGLE_WAIT = 5.0  # seconds; longer waits are split up, so that an interrupt or a time limit can end them
+OUTAGE_TIMEOUT = 30.0  # seconds to keep waiting while the store is unreachable, since it may be restarting
+OUTAGE_RETRY_DELAY = 0.2
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
 
 
@@ -119,7 +119,7 @@ class AsyncResult(Generic[Returned_co]):
         while True:
             left = max(0.0, deadline - time.monotonic())
             try:
-                meta: ResultMeta = self.app.results.wait(self.id, min(left, ONE_WAIT))
+                meta: ResultMeta = self.app.results.wait(self.id, min(left, MAX_SINGLE_WAIT))
                 return meta
             except ResultTimeoutError as exc:
                 unavailable_since = None
@@ -128,9 +128,9 @@ class AsyncResult(Generic[Returned_co]):
             except ResultsAwayError:
                 now = time.monotonic()
                 unavailable_since = now if unavailable_since is None else unavailable_since
-                if now >= min(deadline, unavailable_since + AWAY_LIMIT):
+                if now >= min(deadline, unavailable_since + OUTAGE_TIMEOUT):
                     raise
-                time.sleep(AWAY_DELAY)
+                time.sleep(OUTAGE_RETRY_DELAY)
 
     def _read(self) -> ResultMeta:
         if self._final is not None:

@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any, NoReturn, Protocol
 
 from greenworker.app.context import HasContext, TaskContext
-from greenworker.base.clock import due
+from greenworker.base.clock import to_datetime
 from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redelivery import RETURNED
@@ -61,12 +61,12 @@ def retry_message(message: TaskMessage, retry: Retry, now: datetime) -> tuple[Ta
     The message is a copy of ``message`` with the changes from ``retry``. ``now`` is an aware UTC datetime.
     """
     given = retry.signature
-    eta = due(retry.when, now)
+    eta = to_datetime(retry.when, now)
     changes: dict[str, Any] = {key: given[key] for key in INHERITED_OPTIONS if key in given}
     if given.get("priority") is not None:
         changes["priority"] = given["priority"]
     if "expires" in given:
-        changes["expires"] = due(given["expires"], now)
+        changes["expires"] = to_datetime(given["expires"], now)
     if given.get("headers") or RETURNED in message.headers:
         headers = {**message.headers, **(given.get("headers") or {})}
         headers.pop(RETURNED, None)  # the retry is a new message, which has never been redelivered

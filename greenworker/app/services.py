@@ -14,21 +14,21 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
 from greenworker.app.options import TaskDefaults
-from greenworker.app.send.publishers import EventfulPublisher, SignallingPublisher
+from greenworker.app.send.publishers import SentEventPublisher, SignallingPublisher
 from greenworker.base.clock import backoff
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.driver import Driver
-from greenworker.broker.drivers import driver_at, driver_of
+from greenworker.broker.drivers import driver_class_for, make_driver
 from greenworker.broker.publisher import Publisher, PublisherOptions
-from greenworker.broker.task_stores import ORDERS, RevokeStore, StartLog
+from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.results.store import NullResults, ResultsOptions, ResultStore
-from greenworker.settings.kinds import Kind
+from greenworker.settings.kinds import ValueKind
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
-from greenworker.settings.state import NO_FOLDER, STARTS_FILE, state_directory, with_urls
+from greenworker.settings.state import NO_DIRECTORY, STARTS_FILE, state_directory, with_urls
 from greenworker.settings.urls import BROKER_URLS, NO_RESULTS, RESULTS_URL, database_path, is_rpc
 
 Instance = TypeVar("Instance")
@@ -37,7 +37,7 @@ Value = TypeVar("Value")
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 
 
-class Shared(Generic[Instance]):
+class Lazy(Generic[Instance]):
     """An object that is created once, on the first ``get`` from any thread or greenlet.
 
     A forked child creates its own: the parent's object uses the parent's sockets, and its locks may be held forever.
@@ -85,7 +85,7 @@ class Shared(Generic[Instance]):
         return instance if self._owned and self._pid == os.getpid() else None
 
 
-class Reach(Protocol):
+class ThreadAccess(Protocol):
     """Returns the result of ``get`` in a form that the calling thread can use."""
 
     def __call__(self, get: Callable[[], Value], /) -> Value: ...
@@ -99,14 +99,14 @@ class Resources:
     """
 
     def __init__(self, load: Callable[[], Settings]) -> None:
-        self.settings = Shared(load, survives_fork=True)
+        self.settings = Lazy(load, survives_fork=True)
         self.task_defaults = TaskDefaults(self.settings.get)
-        self.publisher: Shared[Publisher] = Shared(lambda: open_publisher(self.settings.get()))
-        self.results: Shared[ResultStore] = Shared(lambda: open_results(self.settings.get(), self.publisher.get))
-        self.limits: Shared[LimitStore] = Shared(lambda: open_limits(self.settings.get()))
+        self.publisher: Lazy[Publisher] = Lazy(lambda: open_publisher(self.settings.get()))
+        self.results: Lazy[ResultStore] = Lazy(lambda: open_results(self.settings.get(), self.publisher.get))
+        self.limits: Lazy[LimitStore] = Lazy(lambda: open_limits(self.settings.get()))
         self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_on_new_loop
         self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
-        self.reach: Reach = _access_directly
+        self.reach: ThreadAccess = _access_directly
         self.worker_thread: int | None = None  # the thread or greenlet of the worker's own loop, if this is a worker
 
     def use_settings(self, settings: Settings) -> None:
@@ -158,7 +158,7 @@ def load_app_settings(config: Path | None, broker: str | None = None) -> Setting
     except SettingsError:
         if broker is None or os.environ.get("HOME"):
             raise
-        return load_settings(config_files=files, environ={**os.environ, "HOME": str(NO_FOLDER)})
+        return load_settings(config_files=files, environ={**os.environ, "HOME": str(NO_DIRECTORY)})
 
 
 def with_code_values(settings: Settings, broker: str | None, results: str | None) -> Settings:
@@ -182,7 +182,7 @@ def with_code_values(settings: Settings, broker: str | None, results: str | None
     return with_urls(given, os.environ)
 
 
-def _parsed(kind: Kind[Value], text: str, argument: str) -> Value:
+def _parsed(kind: ValueKind[Value], text: str, argument: str) -> Value:
     try:
         return kind.parse(text)
     except ValueError as exc:
@@ -208,21 +208,21 @@ def connection_options(settings: Settings) -> ConnectionOptions:
 
 def driver_for(settings: Settings) -> Driver:
     """Return the driver for ``[broker] url``."""
-    return driver_at(settings.broker.url, connection_options(settings))
+    return make_driver(settings.broker.url, connection_options(settings))
 
 
 def _servers(settings: Settings) -> Iterator[Driver]:
     """Yield the drivers that all workers can reach: the broker, and the result store if it is a server."""
     yield driver_for(settings)
     results = settings.results.url
-    if results and not driver_of(results).is_file:
-        yield driver_at((results,), replace(connection_options(settings), section="results"))
+    if results and not driver_class_for(results).is_file:
+        yield make_driver((results,), replace(connection_options(settings), section="results"))
 
 
 def open_publisher(settings: Settings) -> Publisher:
     """Open the publisher for ``[broker] url``."""
     publisher = _publisher(settings, settings.broker.publish_connections)
-    with_events = EventfulPublisher(publisher, settings.broker.url[0]) if settings.events.sent else publisher
+    with_events = SentEventPublisher(publisher, settings.broker.url[0]) if settings.events.sent else publisher
     return SignallingPublisher(with_events, settings.security.keys)
 
 
@@ -259,7 +259,7 @@ def start_log(settings: Settings) -> StartLog:
     from greenworker.broker.sqlite.task_stores import SqliteStarts
 
     url = settings.broker.url[0]
-    folder = database_path(url).parent if driver_of(url).is_file else state_directory(settings)
+    folder = database_path(url).parent if driver_class_for(url).is_file else state_directory(settings)
     return SqliteStarts(folder / STARTS_FILE, settings.broker.file_group)
 
 
@@ -268,9 +268,9 @@ def revoke_store(settings: Settings) -> RevokeStore:
     return driver_for(settings).revoke_store()
 
 
-def order_store(settings: Settings) -> RevokeStore:
+def control_state_store(settings: Settings) -> RevokeStore:
     """Return the broker's store of control state (protocol/control_state.py) for workers that start later."""
-    return driver_for(settings).revoke_store(ORDERS)
+    return driver_for(settings).revoke_store(CONTROL_STATE)
 
 
 def results_options(settings: Settings, *, create: bool = False) -> ResultsOptions:
@@ -304,7 +304,7 @@ def results_store(settings: Settings, publisher: Callable[[], Publisher], *, cre
         from greenworker.broker.rpc import RpcResults
 
         return RpcResults(broker, publisher, options)
-    return driver_at((url,), replace(connection_options(settings), section="results")).result_store(options)
+    return make_driver((url,), replace(connection_options(settings), section="results")).result_store(options)
 
 
 def open_results(settings: Settings, publisher: Callable[[], Publisher]) -> ResultStore:

@@ -44,7 +44,7 @@ from greenworker.app.options import (
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.retries import inherited_arguments, retry_message
 from greenworker.app.send import outages
-from greenworker.app.send.overrides import SendCall, calls_made, is_overridden, original
+from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
 from greenworker.app.signature import Signature
 from greenworker.errors import AppError, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
@@ -146,7 +146,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             # Don't copy its __dict__, which could shadow our methods
             functools.update_wrapper(self, function, updated=())
             self.run = types.MethodType(function, self) if self.bind else function
-        self.places = _locations(self.run)
+        self.locations = _locations(self.run)
         self.is_coroutine = inspect.iscoroutinefunction(self.run)
         self.typing: bool = options.get("typing", True)
         self._signature = inspect.signature(self.run) if self.typing else None
@@ -299,7 +299,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
             context.max_retries = max_retries
         if context.called_directly:
             _raise_chained(exc or Retry("Task can be retried", None))
-        original_call = context.as_it_came() or context
+        original_call = context.original_message() or context
         args, kwargs = inherited_arguments(self.run, original_call.args, original_call.kwargs, args, kwargs)
         limit = self.max_retries if max_retries is None else max_retries
         if limit is not None and context.retries >= limit:
@@ -326,13 +326,13 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """
         headers = {**context.headers, **(options.get("headers") or {})}
         given = {**options, "headers": headers, "task_id": context.id, "retries": context.retries + 1}
-        made = calls_made(self.app, self, SendCall(self.name, args, kwargs, given))
+        made = apply_overrides(self.app, self, SendCall(self.name, args, kwargs, given))
         return (made[-1].options.get("headers") if made else None) or headers
 
     def _send_retry(self, context: TaskContext, retry: Retry) -> None:
         if context.is_eager:
             return  # as in Celery, an eager run is retried only if the Retry is raised
-        received = context.as_it_came()
+        received = context.original_message()
         if received is None or context.queue is None:
             raise RuntimeError(f"task {self.name}: retry(throw=False) works only in a worker")
         message, _ = retry_message(received, retry, datetime.now(UTC))

@@ -19,7 +19,7 @@ def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:
                 yield int(limit)
 
 
-def processors(groups: Path = GROUPS, root: Path = ROOT) -> int:
+def cpu_count(groups: Path = GROUPS, root: Path = ROOT) -> int:
     """Return the number of CPUs this process can use, rounded up."""
     shares = [float(len(os.sched_getaffinity(0)))]
     for folder in _folders("cpu", groups, root):

@@ -45,12 +45,12 @@ def boot_id() -> str:
         return ""
 
 
-def aware(moment: datetime) -> datetime:
+def to_utc(moment: datetime) -> datetime:
     """Convert ``moment`` to UTC. As in Celery, a naive datetime is taken as UTC, whatever the local time zone."""
     return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
 
 
-def due(when: datetime | float | str | None, now: datetime) -> datetime | None:
+def to_datetime(when: datetime | float | str | None, now: datetime) -> datetime | None:
     """Convert ``when`` to an aware UTC datetime. A number is seconds after ``now``, a string is ISO 8601.
 
     Return None for None. Raise ValueError for an invalid date string, an out-of-range number or any other type.
@@ -64,7 +64,7 @@ def due(when: datetime | float | str | None, now: datetime) -> datetime | None:
             raise ValueError(f"expected an ISO 8601 date and time, got {when!r}") from None
     if isinstance(when, datetime):
         try:
-            return aware(when)
+            return to_utc(when)
         except OverflowError:
             raise ValueError(f"expected a date that is within range in UTC, got {when}") from None
     if type(when) in (int, float) and UNIX_TIMES[0] <= when < UNIX_TIMES[1]:
@@ -116,7 +116,7 @@ class Ticker:
             self._call()
 
 
-class Reminder:
+class LogThrottle:
     """Throttles logging of an ongoing failure: at once, then at doubling intervals of up to MAX_LOG_INTERVAL.
 
     The log shows that the failure persists, but does not fill up overnight.
@@ -137,12 +137,12 @@ class Reminder:
         return True
 
 
-def backoff(shortest: float, longest: float) -> Iterator[float]:
+def backoff(min_delay: float, max_delay: float) -> Iterator[float]:
     """Yield retry delays in seconds forever, doubling each time up to ``max_delay``.
 
     Jitter shortens each delay by up to half, so that the clients of a failed server do not all reconnect at once.
     """
-    delay = shortest
+    delay = min_delay
     while True:
         yield delay * random.uniform(0.5, 1.0)
-        delay = min(delay * 2, longest)
+        delay = min(delay * 2, max_delay)

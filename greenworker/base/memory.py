@@ -16,7 +16,7 @@ def resident_bytes() -> int:
     return _pages()[1] * _PAGE_BYTES
 
 
-def bytes_left() -> int:
+def available_bytes() -> int:
     """Return how many more bytes this process can allocate (at least 0), ignoring other processes."""
     total, resident, data = (_pages()[column] * _PAGE_BYTES for column in (0, 1, 5))
     left = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES - resident]

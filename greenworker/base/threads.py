@@ -44,7 +44,7 @@ IDLE_INTERVAL = 5.0
 YIELD_INTERVAL = 0.02  # seconds of work between a Pacer's yields
 
 
-def let_others_run() -> None:
+def yield_to_hub() -> None:
     """Yield to all other green threads, including those waiting on a timer or socket.
 
     Use it between chunks of work. ``sleep(0)`` is not enough: gevent then polls timers and sockets only every 50th
@@ -53,7 +53,7 @@ def let_others_run() -> None:
     time.sleep(1e-6)
 
 
-def keep_running(
+def run_with_restart(
     name: str,
     loop: Callable[[], object],
     pause: Callable[[float], object] | None = None,
@@ -103,7 +103,7 @@ class Pacer:
     def step(self) -> None:
         """Yield if YIELD_INTERVAL has passed since the last yield. Call this after each small unit of work."""
         if time.monotonic() >= self._yield_at:
-            let_others_run()
+            yield_to_hub()
             self._yield_at = time.monotonic() + YIELD_INTERVAL
 
 
@@ -155,7 +155,7 @@ class LoopThread:
         thread.join(timeout)
         return not thread.is_alive()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Interrupt the loop's current ``wait``, or its next one."""
         self._wakeup.set()
 
@@ -171,7 +171,7 @@ class LoopThread:
     def _run(self) -> None:
         again = True
         while again:
-            keep_running(self.name, self._loop, self.pause)
+            run_with_restart(self.name, self._loop, self.pause)
             with self._lock:
                 again, self._start_again = self._start_again, False
                 if not again:
@@ -189,13 +189,13 @@ class QueueThread(LoopThread, Generic[Job]):
         name: str,
         work: Callable[[Sequence[Job]], Sequence[Job]],
         *,
-        most: int,
+        max_batch: int,
         weigh: Callable[[Job], int] = lambda _: 0,
-        most_weight: int = 1,
+        max_weight: int = 1,
         retry_delays: tuple[float, float] = (0.1, 5.0),
-        failed_first: bool = True,
-        stays: bool = True,
-        upkeep: Callable[[], float] = lambda: IDLE_INTERVAL,
+        keep_order: bool = True,
+        persistent: bool = True,
+        maintenance: Callable[[], float] = lambda: IDLE_INTERVAL,
     ) -> None:
         """``work`` processes a batch and returns the jobs to retry.
 
@@ -210,13 +210,13 @@ class QueueThread(LoopThread, Generic[Job]):
         """
         super().__init__(name, self._serve)
         self._work = work
-        self._max_batch = most
+        self._max_batch = max_batch
         self._weigh = weigh
-        self._max_weight = most_weight
+        self._max_weight = max_weight
         self._retry_delays = retry_delays
-        self._keep_order = failed_first
-        self._persistent = stays
-        self._maintenance = upkeep
+        self._keep_order = keep_order
+        self._persistent = persistent
+        self._maintenance = maintenance
         self._jobs: deque[Job] = deque()
 
     def put(self, job: Job) -> None:

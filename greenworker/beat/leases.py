@@ -28,7 +28,7 @@ from greenworker.base.records import record
 from greenworker.broker.beat import BeatStore, Progress, Tick
 from greenworker.protocol.display import bounded_repr
 
-MOST_LEASES = 16  # per app name
+MAX_LEASES = 16  # per app name
 # Keys stored next to the periodic tasks: the holder's metadata, and orphaned tasks. No task name starts like these.
 METADATA_KEY = "\x1fabout"
 ORPHAN_PREFIX = "\x1fleft "
@@ -40,7 +40,7 @@ Metadata = Mapping[str, Progress]
 
 
 @record
-class Kind:
+class NodeProfile:
     """What all periodic tasks of a node share: the default queue and, if known, the project.
 
     The project is known when several projects share the embedded broker (app/project.py).
@@ -107,12 +107,12 @@ class TaskList:
         """Whether the list has never been written."""
         return not self.progress and self.calls is None
 
-    def has(self, task: PeriodicTask, profile: Kind) -> bool:
+    def has(self, task: PeriodicTask, profile: NodeProfile) -> bool:
         """Return whether the task is listed. Older versions store no digests, so their lists match by name alone."""
         return task.name in self.progress and (self.calls is None or profile.digest(task) in self.calls)
 
     def metadata(
-        self, taken: Sequence[PeriodicTask], sent: Sequence[PeriodicTask], profile: Kind, now: int
+        self, taken: Sequence[PeriodicTask], sent: Sequence[PeriodicTask], profile: NodeProfile, now: int
     ) -> Metadata:
         """Return the metadata to store next to the progress of the ``sent`` tasks, which this lease now covers.
 
@@ -143,13 +143,17 @@ class Leases:
     """
 
     def __init__(
-        self, first: BeatStore, make_store: Callable[[int], BeatStore], tasks: Sequence[PeriodicTask], profile: Kind
+        self,
+        first: BeatStore,
+        make_store: Callable[[int], BeatStore],
+        tasks: Sequence[PeriodicTask],
+        profile: NodeProfile,
     ) -> None:
         """``first`` is the store of lease 0 and ``make_store`` creates the others. ``tasks``: all of this node's."""
         self.tasks: Sequence[PeriodicTask] = ()
         self.unsent: Sequence[PeriodicTask] = ()
-        self.elsewhere: Sequence[PeriodicTask] = ()
-        self.otherwise: Sequence[PeriodicTask] = ()
+        self.sent_to_other_queue: Sequence[PeriodicTask] = ()
+        self.sent_differently: Sequence[PeriodicTask] = ()
         self.other_queue = ""
         self.lost = False
         self._stores = [first]
@@ -165,14 +169,14 @@ class Leases:
 
     def lead(self) -> bool:
         """Acquire or renew a lease if this node has anything to send. Return whether it holds one."""
-        self.unsent = self.elsewhere = self.otherwise = ()
+        self.unsent = self.sent_to_other_queue = self.sent_differently = ()
         missing, number = self._all, 0
-        while missing and number < MOST_LEASES:
+        while missing and number < MAX_LEASES:
             if self._acquire(number, missing):
                 return True
             missing = self._not_covered_by(number, missing)
             number += 1
-        if any(self._acquire(each, missing, force=True) for each in range(MOST_LEASES) if missing):
+        if any(self._acquire(each, missing, force=True) for each in range(MAX_LEASES) if missing):
             return True  # reusing a lease whose listed tasks are long gone
         self.unsent = missing
         self.lost = self.held is not None and self.held < number  # otherwise an earlier lease now lists its tasks
@@ -207,14 +211,14 @@ class Leases:
             self._release([number])
         found = {task.name for task in missing if listed.has(task, self._profile)}
         if found and listed.queue not in {None, self._profile.queue}:
-            self.elsewhere = [task for task in missing if task.name in found]
+            self.sent_to_other_queue = [task for task in missing if task.name in found]
             self.other_queue = str(listed.queue)
         if listed.variants is not None:
             differing = {name for name in found if self._variants[name] not in listed.variants}
-            self.otherwise = [*self.otherwise, *(task for task in missing if task.name in differing)]
+            self.sent_differently = [*self.sent_differently, *(task for task in missing if task.name in differing)]
         return [task for task in missing if task.name not in found]
 
-    def take_up(self, now: int) -> tuple[dict[str, Progress], bool]:
+    def load_progress(self, now: int) -> tuple[dict[str, Progress], bool]:
         """Return the progress of ``tasks`` by name, and whether it is final.
 
         It is not final if another node has been sending some of them. That node will see our list before it sends
@@ -224,7 +228,7 @@ class Leases:
         found: dict[str, Progress] = {}
         final = True
         self._to_clear = {}
-        for number in range(MOST_LEASES):
+        for number in range(MAX_LEASES):
             store = self._store(number)
             listed = TaskList.of(store)
             if number > self.held and listed.is_unused:
@@ -262,7 +266,7 @@ class Leases:
     def progress(self) -> dict[str, Progress]:
         """Return the progress of each of this node's periodic tasks, whichever node sends it."""
         found: dict[str, Progress] = {}
-        for number in range(MOST_LEASES):
+        for number in range(MAX_LEASES):
             listed = TaskList.of(self._store(number))
             if listed.is_unused:
                 break

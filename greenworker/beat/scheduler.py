@@ -13,11 +13,11 @@ from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask
 from greenworker.app.send.messages import id_of
 from greenworker.app.send.publishers import signal_after, signal_before
-from greenworker.app.send.unique import HasStores, claim_in, free_lock, publish_locked
+from greenworker.app.send.unique import HasStores, claim_in, publish_locked, release_lock
 from greenworker.app.services import driver_for
 from greenworker.base.clock import Clock
 from greenworker.base.threads import LoopThread, Pacer
-from greenworker.beat.leases import MOST_LEASES, Kind, Leases
+from greenworker.beat.leases import MAX_LEASES, Leases, NodeProfile
 from greenworker.beat.timetable import Due, Timetable, periodic_tasks
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
 from greenworker.broker.publisher import Outgoing, PublisherOptions
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 THREAD_NAME = "greenworker-beat"
 TAKEOVER_LEASES = 3  # lease timeouts within which another node takes over, even on a busy machine
 BATCH_SIZE = 100  # periodic tasks per batch; batches grow if there would be more than MAX_BATCHES
-MOST_BATCHES = 10  # because on RabbitMQ each batch also carries the progress of all periodic tasks
+MAX_BATCHES = 10  # because on RabbitMQ each batch also carries the progress of all periodic tasks
 MAX_LOGGED_NAMES = 20  # periodic tasks named in one log line
 STOP_TIMEOUT = 5.0
 
@@ -53,7 +53,7 @@ def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
 
 def leases(app: App, first: BeatStore, tasks: Sequence[PeriodicTask], *, create: bool = False) -> Leases:
     """Return the leases under which ``tasks`` are sent. ``first`` is the store of lease 0."""
-    profile = Kind(app.settings.task.default_queue, "" if app.project is None else app.project.name)
+    profile = NodeProfile(app.settings.task.default_queue, "" if app.project is None else app.project.name)
     return Leases(first, lambda lease: beat_store(app, create=create, lease=lease), tasks, profile)
 
 
@@ -107,7 +107,7 @@ class Scheduler:
     def _run(self) -> None:
         while not self._thread.stopping:
             try:
-                delay = self._turn()
+                delay = self._run_once()
                 self._recovered("")
             except (BrokerError, StateFolderError) as exc:
                 self._log_error("", f"Beat cannot send periodic tasks and will keep retrying: {exc}")
@@ -124,7 +124,7 @@ class Scheduler:
         self.leads = None
         self._leases.close()
 
-    def _turn(self) -> float:
+    def _run_once(self) -> float:
         """Send everything that is due and return the seconds until the next iteration."""
         pacer = Pacer()  # this may be a green thread with thousands of periodic tasks
         if not self._lead():
@@ -155,7 +155,7 @@ class Scheduler:
         healthy = sorted(
             (tick for tick in ticks if tick.name not in self._errors), key=lambda tick: bool(_unique([tick]))
         )
-        size = max(BATCH_SIZE, math.ceil(len(healthy) / MOST_BATCHES))
+        size = max(BATCH_SIZE, math.ceil(len(healthy) / MAX_BATCHES))
         yield from (healthy[start : start + size] for start in range(0, len(healthy), size))
         yield from ([tick] for tick in ticks if tick.name in self._errors)
 
@@ -191,12 +191,12 @@ class Scheduler:
 
     def _log_missing(self) -> None:
         """Warn about periodic tasks that no node sends as configured here, if that has changed."""
-        name, unsent, elsewhere = self._app.name, self._leases.unsent, self._leases.elsewhere
+        name, unsent, elsewhere = self._app.name, self._leases.unsent, self._leases.sent_to_other_queue
         missing = ""
         if unsent:
             missing = (
                 f"no node sends these periodic tasks of {name}: {_format_names(unsent)}. This app name is already used "
-                f"with {MOST_LEASES} different sets of periodic tasks; give each project its own app name"
+                f"with {MAX_LEASES} different sets of periodic tasks; give each project its own app name"
             )
         elif elsewhere:
             missing = (
@@ -204,10 +204,11 @@ class Scheduler:
                 f"{self._app.settings.task.default_queue}, this node's default queue: {_format_names(elsewhere)}. If "
                 "that node belongs to another project, give each project its own app name"
             )
-        elif self._leases.otherwise:
+        elif self._leases.sent_differently:
             missing = (
                 f"another node sends these periodic tasks of {name} with different arguments, options or schedules, "
-                f"so this node's versions are not sent: {_format_names(self._leases.otherwise)}. Unless one of the "
+                f"so this node's versions are not sent: {_format_names(self._leases.sent_differently)}. "
+                "Unless one of the "
                 "two nodes is about to be replaced, rename the tasks or give each project its own app name"
             )
         if missing and missing != self._missing:
@@ -217,7 +218,7 @@ class Scheduler:
     def _load_progress(self) -> None:
         """Load the progress from the store. Prefer newer progress in memory, which a broker restart may have lost."""
         self._timetable.tasks = self._leases.tasks
-        found, self._final = self._leases.take_up(int(self._clock.utcnow().timestamp()))
+        found, self._final = self._leases.load_progress(int(self._clock.utcnow().timestamp()))
         later = {
             name: ours for name, ours in self._progress.items() if name not in found or found[name].done < ours.done
         }
@@ -290,7 +291,7 @@ class Scheduler:
                 return self._send(refused[:half]) and self._send(refused[half:])
             for tick in refused:
                 for message in tick.messages:
-                    free_lock(self._app, message.envelope)
+                    release_lock(self._app, message.envelope)
                 self._log_error(tick.name, f"Periodic task {tick.name} cannot be published and will be retried: {exc}")
             return self._leases.lead()  # raises if the broker is at fault rather than the message
         for tick in ticks:
@@ -320,7 +321,7 @@ class _LockOnlyApp:
 
     def __init__(self, app: App) -> None:
         self.publisher = self
-        self.lost_work = app.lost_work
+        self.stale_locks = app.stale_locks
         self._app = app
 
     @property

@@ -42,17 +42,17 @@ def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[st
         first = found.setdefault(task.name, task)
         if first != task:  # they are equal if a module was imported twice
             problems.append(
-                f"Two periodic tasks are named {task.name!r}: the one at {first.place} is sent, the one at "
-                f"{task.place} is not; rename one of them"
+                f"Two periodic tasks are named {task.name!r}: the one at {first.location} is sent, the one at "
+                f"{task.location} is not; rename one of them"
             )
     for task in list(found.values()):
         if isinstance(task.schedule, Unusable):
-            problems.append(f"Periodic task {task.name!r} ({task.place}) is not sent: {task.schedule.reason}")
+            problems.append(f"Periodic task {task.name!r} ({task.location}) is not sent: {task.schedule.reason}")
             del found[task.name]
             continue
         if task.schedule.after(now, zone) is None:
             problems.append(
-                f"Periodic task {task.name!r} ({task.place}) will never be due: no day matches {task.schedule}; fix "
+                f"Periodic task {task.name!r} ({task.location}) will never be due: no day matches {task.schedule}; fix "
                 "its schedule"
             )
         called = task.call.task
@@ -61,8 +61,8 @@ def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[st
         )
         if suggestions:
             problems.append(
-                f"Periodic task {task.name!r} ({task.place}) calls {called!r}, which {app.name} does not have; did you "
-                f"mean {suggestions[0]!r}?"
+                f"Periodic task {task.name!r} ({task.location}) calls {called!r}, which {app.name} does "
+                f"not have; did you mean {suggestions[0]!r}?"
             )
     return list(found.values()), problems
 

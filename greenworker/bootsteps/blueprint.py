@@ -25,7 +25,7 @@ from typing import Any, Generic, TypeVar
 
 from kombu.utils import json
 
-from greenworker.bootsteps.order import Placement, described, in_order, placed
+from greenworker.bootsteps.order import Placement, describe_step, order_steps, placed
 from greenworker.bootsteps.steps import Step
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, BrokerError, GreenworkerError
 
@@ -105,7 +105,7 @@ class StepError(GreenworkerError):
         ]
         where = f" at line {lines[-1]}" if lines else ""
         advice = ". Fix or remove the step" if self.exit_code == EXIT_CONFIG else ""
-        super().__init__(f"{described(step)} could not {action}{where}: {type(cause).__name__}: {cause}{advice}")
+        super().__init__(f"{describe_step(step)} could not {action}{where}: {type(cause).__name__}: {cause}{advice}")
 
     @property
     def is_connection_error(self) -> bool:
@@ -141,7 +141,7 @@ class Blueprint(Generic[Parent]):
         self.state = State.NEW
         self.restart_count = -1
         self.starting: Step[Parent] | None = None
-        self._classes = in_order(name, steps, classes)
+        self._classes = order_steps(name, steps, classes)
         # Steps that the package itself adds, such as those for Celery projects, do not count as user-defined.
         self._users = frozenset(step for step in classes if not step.__module__.startswith("greenworker."))
         self._steps: tuple[Step[Parent], ...] = ()

@@ -64,7 +64,7 @@ def placed(steps: Sequence[StepClass], extra: Iterable[Placement]) -> tuple[Step
     return tuple(order)
 
 
-def user_steps(section: str, steps: Iterable[StepClass | str]) -> list[StepClass]:
+def load_user_steps(section: str, steps: Iterable[StepClass | str]) -> list[StepClass]:
     """Load the user-defined steps for the blueprint ``section``, plus any steps they require by class.
 
     Raise SettingsError listing every step that cannot be loaded or belongs in the other blueprint.
@@ -82,10 +82,10 @@ def user_steps(section: str, steps: Iterable[StepClass | str]) -> list[StepClass
         if step in found:
             continue
         found.append(step)
-        if section != "consumer" and issubclass(step, ConsumerStep) and step.takes_messages():
+        if section != "consumer" and issubclass(step, ConsumerStep) and step.has_consumers():
             problems.append(
-                f"[{section}] steps: {described(step)} defines get_consumers, but this blueprint has no connection: "
-                "list it in [consumer] steps"
+                f"[{section}] steps: {describe_step(step)} defines get_consumers, but this blueprint has "
+                "no connection: list it in [consumer] steps"
             )
         pending += [each for each in step.requires if _is_user_class(each)]
     if problems:
@@ -118,7 +118,7 @@ def _public_name(cls: type) -> str:
     return f"{module}.{cls.__qualname__}"
 
 
-def in_order(blueprint: str, builtin: Sequence[StepClass], users: Sequence[StepClass]) -> tuple[StepClass, ...]:
+def order_steps(blueprint: str, builtin: Sequence[StepClass], users: Sequence[StepClass]) -> tuple[StepClass, ...]:
     """Return all steps in start order. The relative order of ``builtin`` is preserved.
 
     Raise SettingsError for unknown names, duplicate names and dependency cycles.
@@ -159,7 +159,7 @@ def _add_constraints(
         if found is None:
             names = ", ".join(each.name for each in steps if each is not step)
             yield (
-                f"{blueprint} blueprint: {described(step)} refers to unknown step {_name_of(reference)!r} in its "
+                f"{blueprint} blueprint: {describe_step(step)} refers to unknown step {_name_of(reference)!r} in its "
                 f"requires, before or after. The steps are: {names}"
             )
         elif reference in later:
@@ -167,7 +167,7 @@ def _add_constraints(
         else:
             required.add(found)
     if step.before and step.after:
-        yield f"{blueprint} blueprint: {described(step)} has both before and after: set only one"
+        yield f"{blueprint} blueprint: {describe_step(step)} has both before and after: set only one"
 
 
 def _positions(builtin: Sequence[StepClass], steps: Sequence[StepClass]) -> dict[StepClass, _Position]:
@@ -225,7 +225,7 @@ def _name_of(reference: Any) -> str:
     return f"{reference.__module__}:{reference.__qualname__.removeprefix(f'{reference.__module__}.')}"
 
 
-def described(step: type) -> str:
+def describe_step(step: type) -> str:
     """Describe a step for error messages: its class and source location."""
     try:
         location = f" ({inspect.getsourcefile(step)}:{inspect.getsourcelines(step)[1]})"
@@ -239,8 +239,8 @@ def _duplicate_names(blueprint: str, steps: Sequence[StepClass]) -> Iterator[str
     for step in steps:
         if first.setdefault(step.name, step) is not step:
             yield (
-                f"{blueprint} blueprint: two steps are named {step.name!r}, {described(first[step.name])} and "
-                f"{described(step)}: names must be unique, so rename one of them"
+                f"{blueprint} blueprint: two steps are named {step.name!r}, {describe_step(first[step.name])} and "
+                f"{describe_step(step)}: names must be unique, so rename one of them"
             )
 
 
@@ -248,7 +248,7 @@ def _cycle_message(blueprint: str, cycle: Sequence[StepClass], builtin: Sequence
     """Format a dependency cycle. Each step in ``cycle`` must start before the next; the first is repeated at the
     end.
     """
-    user_defined = "; ".join(dict.fromkeys(described(step) for step in cycle if step not in builtin))
+    user_defined = "; ".join(dict.fromkeys(describe_step(step) for step in cycle if step not in builtin))
     return (
         f"{blueprint} blueprint: circular dependency between steps: "
         f"{' before '.join(step.name for step in cycle)}. Change requires, before or after of {user_defined}"

@@ -17,16 +17,16 @@ from celery.app.trace import setup_worker_optimizations
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base import units
 from greenworker.bridge.client import CeleryClient
-from greenworker.bridge.config.settings import tell_project, with_project
+from greenworker.bridge.config.settings import apply_overrides, with_project
 from greenworker.bridge.databases import share_connections
 from greenworker.bridge.execution import ENGINE
-from greenworker.bridge.results.backends import PATIENCE
+from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
 from greenworker.bridge.results.store import CeleryResults, share_backend
 from greenworker.bridge.schedules import as_section, periodic_tasks
-from greenworker.bridge.sending import send_through
-from greenworker.bridge.shortcuts import take_shortcuts
+from greenworker.bridge.sending import install_producers
+from greenworker.bridge.shortcuts import install_shortcuts
 from greenworker.bridge.signals import WorkerSignals
-from greenworker.bridge.tasks import task_of
+from greenworker.bridge.tasks import wrap_task
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
 from greenworker.worker.controller import node_name
@@ -52,7 +52,7 @@ class CeleryApp(CeleryClient):
 
     def use_settings(self, settings: Settings) -> Settings:
         """See App.use_settings. Tasks are registered here because their options depend on the settings."""
-        tell_project(settings, self.celery)
+        apply_overrides(settings, self.celery)
         settings = super().use_settings(with_project(settings, self.celery))
         share_backend(self.celery, settings.results.connections)
         self.use_results(CeleryResults(self.celery))
@@ -63,7 +63,7 @@ class CeleryApp(CeleryClient):
         """Register any tasks of the project that are not registered yet. Raises AppError."""
         for name, task in self.celery.tasks.items():
             if self.tasks.find(name) is None:
-                self.tasks.register(task_of(self, name, task))
+                self.tasks.register(wrap_task(self, name, task))
 
     def begin_worker(self, settings: Settings) -> Settings:
         """See App.begin_worker. Also start sending Celery's signals, in the same order as Celery's worker."""
@@ -73,10 +73,10 @@ class CeleryApp(CeleryClient):
         settings = self.use_settings(settings)
         setup_worker_optimizations(self.celery, self.hostname)
         share_connections(max(1, settings.worker.database_connections // (settings.worker.processes or 1)))
-        TaskContexts().connect()
+        FlaskTaskContexts().connect()
         worker_signals.connect(settings)
-        send_through(self)
-        take_shortcuts(self.celery)
+        install_producers(self)
+        install_shortcuts(self.celery)
         return settings
 
     def note_revoked(self, ids: Iterable[str]) -> None:
@@ -88,7 +88,7 @@ class CeleryApp(CeleryClient):
             self._revoke_writer.submit(copy_context().run, self._store_revoked, tuple(ids))
 
     def _store_revoked(self, ids: Sequence[str]) -> None:
-        PATIENCE.set(STORE_REVOKED_TIMEOUT)
+        OUTAGE_TIMEOUT.set(STORE_REVOKED_TIMEOUT)
         for task_id in ids:
             try:
                 if self.celery.backend.get_state(task_id) in UNSTARTED:
@@ -118,7 +118,7 @@ class CeleryApp(CeleryClient):
         return {name: section for name, section in sections.items() if section != from_project.get(name)}
 
 
-class TaskContexts:
+class FlaskTaskContexts:
     """Gives each task its own Flask application context if the project has pushed a process-wide one.
 
     Many projects call ``app.app_context().push()`` in the worker's entry module. That works with Celery's prefork pool,

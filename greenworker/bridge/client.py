@@ -47,7 +47,7 @@ class CeleryClient(App):
     def queue_spec(self, name: str) -> QueueSpec:
         return queue_spec(self.celery, self.settings, name)
 
-    def declared(self, queue: Queue) -> QueueSpec:
+    def declared_queue_spec(self, queue: Queue) -> QueueSpec:
         """Return the QueueSpec for a queue that Celery's client declares before publishing."""
         known, spec = self._declared.get(queue.name, (None, None))
         if spec is None or known is not queue:
@@ -71,13 +71,15 @@ class CeleryClient(App):
             return super().prepare_all(name, args, kwargs, options)
         options = route(self.celery, name, args, kwargs, options, self.settings.routes)
         ignored = options.get("ignore_result", getattr(task, "ignore_result", False))
-        return self.made_by(
+        return self.capture_messages(
             # Otherwise Celery's client would subscribe to a result that nothing waits for.
             lambda producer: send(args, kwargs, **{**options, "ignore_result": True, "producer": producer}),
             {"ignore_result": ignored},
         )
 
-    def made_by(self, send: Callable[[CapturingProducer], object], headers: Mapping[str, Any]) -> list[Outgoing]:
+    def capture_messages(
+        self, send: Callable[[CapturingProducer], object], headers: Mapping[str, Any]
+    ) -> list[Outgoing]:
         """Call ``send`` with a capturing producer and return the task messages instead of publishing them.
 
         There is usually one message, but a custom ``apply_async`` may send none. ``headers`` override the messages'
@@ -157,7 +159,7 @@ def outgoing_task(
         sign(envelope, app.settings.security.keys),
         routing_key or "",
         name,
-        app.declared(declare[0]) if declare else None,
+        app.declared_queue_spec(declare[0]) if declare else None,
         mandatory=kind != FANOUT,  # a broadcast may have no listeners
         exchange_type=kind,
     )
@@ -167,7 +169,7 @@ def _compress(data: bytes | str, compression: str) -> tuple[bytes, str]:
     """Compress like kombu's ``compress``, but let other tasks run meanwhile unless the compressor is a custom one."""
     body = data.encode() if isinstance(data, str) else data
     pack, content_type = get_encoder(compression)  # type: ignore[no-untyped-call]
-    if getattr(pack, "__module__", None) in KOMBU_COMPRESSOR_MODULES and compressions.can_pack(content_type):
+    if getattr(pack, "__module__", None) in KOMBU_COMPRESSOR_MODULES and compressions.can_compress(content_type):
         return compressions.compress(body, content_type)
     return compress(body, compression)  # type: ignore[no-untyped-call, no-any-return]
 

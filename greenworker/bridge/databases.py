@@ -372,7 +372,7 @@ class SharedConnection(DatabaseWrapper):  # type: ignore[misc]
 
 
 def _in_logging_handler() -> bool:
-    """Return whether ``Logger.handle`` or ``Handler.handle`` is anywhere on the call stack."""
+    """Return whether ``Logger.handle`` or ``LogHandler.handle`` is anywhere on the call stack."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return any(frame.f_code.co_name == "handle" and frame.f_globals is vars(logging) for frame in frames)
 

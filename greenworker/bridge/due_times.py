@@ -31,14 +31,14 @@ def schedule_of(given: Any, zone: tzinfo) -> Schedule:
     if type(given) is celery_schedules.schedule and not given.relative:
         return _interval(given.run_every)
     if type(given) is celery_schedules.crontab and given.nowfun is None:
-        return InZone(_crontab(given), zone)
-    return Asked(given)
+        return ZonedCrontab(_crontab(given), zone)
+    return PolledSchedule(given)
 
 
 def _interval(run_every: timedelta) -> Schedule:
     if run_every < MIN_INTERVAL:
         raise ValueError(f"expected an interval of a millisecond or more, got {run_every.total_seconds():g} s")
-    return Fractions(run_every) if run_every % SECOND else every(run_every)
+    return FractionalInterval(run_every) if run_every % SECOND else every(run_every)
 
 
 def _crontab(given: celery_schedules.crontab) -> Crontab:
@@ -67,7 +67,7 @@ def _field(chosen: Collection[int], possible: range) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class InZone:
+class ZonedCrontab:
     """A crontab evaluated in the project's time zone rather than beat's."""
 
     crontab: Crontab
@@ -86,7 +86,7 @@ class InZone:
 
 
 @dataclass(frozen=True, slots=True)
-class Fractions:
+class FractionalInterval:
     """A schedule whose ``interval`` is not a whole number of seconds, counted from 1970-01-01 00:00 UTC.
 
     Beat tracks progress in whole seconds, so all runs within a second are sent at its start, with their due times as
@@ -119,7 +119,7 @@ class Fractions:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class PolledSchedule:
     """A schedule computed by one of Celery's classes or a custom one.
 
     Such classes only report whether they are due now, and otherwise when to check again. So this polls them as Celery's

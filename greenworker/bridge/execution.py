@@ -28,23 +28,23 @@ from greenworker.app.context import CURRENT
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import PlainTracer, count, is_plain
 from greenworker.bridge.requests import CeleryRequest
-from greenworker.bridge.results.backends import PATIENCE
+from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
 from greenworker.bridge.results.batched import document_writer
 from greenworker.bridge.results.store import CeleryResults
-from greenworker.bridge.stacks import find_active
-from greenworker.bridge.tasks import let_interrupt
+from greenworker.bridge.stacks import patch_active_requests
+from greenworker.bridge.tasks import make_interruptible
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
-from greenworker.execution.executor import NOTHING, TaskExecutor, stopped
+from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped
 from greenworker.execution.interruption import TimedCalls
-from greenworker.execution.links import Link, Links
-from greenworker.execution.middleware import Moments
+from greenworker.execution.links import Link, LinkBuilder
+from greenworker.execution.middleware import HookLists
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -70,15 +70,15 @@ class CeleryExecutor(TaskExecutor):
 
     def __init__(self, **services: Any) -> None:
         super().__init__(**services)
-        find_active(self._ledger)
+        patch_active_requests(self._ledger)
 
-    def execute(self, request: Request, run: Run, companions: Moments) -> Outcome:
+    def execute(self, request: Request, run: Run, hooks: HookLists) -> Outcome:
         request.hostname = self._hostname
         CURRENT.set(request)
-        for began in companions.began:
+        for began in hooks.before_run:
             began(request)
         outcome = self._trace(cast(CeleryRequest, request), run)
-        for ended in companions.ended:
+        for ended in hooks.after_run:
             ended(request, outcome)
         return outcome
 
@@ -90,7 +90,7 @@ class CeleryExecutor(TaskExecutor):
         celery.on_accepted(os.getpid(), time.monotonic())
         request.start_limits = self._start_limits
         try:
-            value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.arguments())
+            value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.tracer_request())
         except BaseException as exc:
             return stopped(request, run) or _escaped_outcome(request, exc)
         request.reported = True
@@ -110,7 +110,7 @@ class CeleryExecutor(TaskExecutor):
             return stopped(request, run) or _escaped_outcome(request, exc)
         request.reported = True
         if info is None:
-            return NOTHING if value is None else Succeeded(value)
+            return RETURNED_NONE if value is None else Succeeded(value)
         if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
             request.celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
@@ -119,7 +119,7 @@ class CeleryExecutor(TaskExecutor):
         """Return the tracer of ``task``. It is built on the first run, when any instrumentation is already in place."""
         if task.__trace__ is None:
             calls = TimedCalls(self._timer, HOOK_TIMEOUT, limits=self._limits)
-            let_interrupt(task, calls, self._coroutines)
+            make_interruptible(task, calls, self._coroutines)
             task.__trace__ = trace.build_tracer(task.name, task, task.app.loader, self._hostname, app=task.app)
         return task.__trace__
 
@@ -220,8 +220,8 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
         case Revoked(reason):
             terminated = reason == "terminated"
             celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
-        case PutBack() if request.delivery.settled is not None:
-            PATIENCE.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
+        case Requeued() if request.delivery.settled is not None:
+            OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
             with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
                 celery.on_failure(_exception_info(celery_errors.WorkerLostError(lost)))
@@ -254,7 +254,7 @@ def _report_timeout(celery: Any, limit: float) -> None:
         )
 
 
-class CeleryLinks(Links):
+class CeleryLinks(LinkBuilder):
     """Builds no links, because Celery's code sends them. Only a task's retry or replacement is sent through here."""
 
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
@@ -275,13 +275,13 @@ class CeleryTaskLog(TaskLog):
     def observes_success(self) -> bool:
         return False
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         if not cast(CeleryRequest, request).announced:
-            super().received(request)
+            super().on_received(request)
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
-        if isinstance(outcome, PutBack | Revoked):
-            super().settling(request, outcome)
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
+        if isinstance(outcome, Requeued | Revoked):
+            super().on_outcome(request, outcome)
 
 
 def _results(app: CeleryClient) -> CeleryResults:

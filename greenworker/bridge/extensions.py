@@ -18,7 +18,7 @@ from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.remote.commands import NodeCommands
 from greenworker.bootsteps import Step
-from greenworker.bridge.senders import SentWorker
+from greenworker.bridge.senders import WorkerFacade
 from greenworker.control.command_table import COMMANDS
 from greenworker.control.node import Node
 
@@ -90,7 +90,7 @@ def project_steps(classes: Iterable[Any], facade_for: Callable[[Any], Any]) -> l
 # --- remote-control commands that the project has registered with ``celery.worker.control``
 
 
-def serve_commands(commands: NodeCommands, worker: SentWorker) -> None:
+def serve_commands(commands: NodeCommands, worker: WorkerFacade) -> None:
     """Add the project's commands to ``commands``. Warn about any that a built-in command shadows."""
     for command, meta in Panel.meta.items():
         function = Panel.data[command]
@@ -110,7 +110,7 @@ def serve_commands(commands: NodeCommands, worker: SentWorker) -> None:
 class _ProjectCommand:
     """Adapts a project's command to the signature that NodeCommands expects."""
 
-    def __init__(self, name: str, function: Any, worker: SentWorker) -> None:
+    def __init__(self, name: str, function: Any, worker: WorkerFacade) -> None:
         self.__name__ = name
         self._function = function
         self._worker = worker

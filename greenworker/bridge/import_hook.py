@@ -36,8 +36,8 @@ def _replace() -> None:
         tracer = original(name, task, *args, eager=eager, **options)
         if eager:
             return tracer
-        from greenworker.bridge.plain import tracer_of  # imported late because it imports Celery
+        from greenworker.bridge.plain import select_tracer  # imported late because it imports Celery
 
-        return tracer_of(task, tracer)
+        return select_tracer(task, tracer)
 
     trace.build_tracer = build_tracer

@@ -16,8 +16,8 @@ from celery.app import defaults
 from celery.app.log import TaskFormatter
 from celery.utils.log import ColorFormatter
 
-from greenworker.green.backends import library
-from greenworker.service.logs import Handler, colored, lock_handlers_of_the_app
+from greenworker.green.backends import get_backend
+from greenworker.service.logs import LogHandler, use_color, use_native_handler_locks
 from greenworker.settings.model import Settings
 
 TASK_LOGGER = "celery.task"
@@ -28,15 +28,15 @@ FORMATS = (
 )
 
 
-def begin_logging(celery: Any, settings: Settings) -> None:
+def set_up_project_logging(celery: Any, settings: Settings) -> None:
     """Set up logging and send the signals. As in Celery, exceptions from setup_logging receivers propagate."""
     own = logging.lastResort
-    if not isinstance(own, Handler):  # the worker is embedded in a program that configures logging itself
+    if not isinstance(own, LogHandler):  # the worker is embedded in a program that configures logging itself
         return
     root = logging.getLogger()
     root.removeHandler(own)  # it would duplicate the project's handlers, and as lastResort it still prints the rest
     level = logging.getLevelNamesMapping()[settings.log.level]
-    signal_args = {"loglevel": level, "logfile": settings.log.file, "colorize": colored(settings.log, own.stream)}
+    signal_args = {"loglevel": level, "logfile": settings.log.file, "colorize": use_color(settings.log, own.stream)}
     formats = celery.conf.worker_log_format, celery.conf.worker_task_log_format
     if signals.setup_logging.has_listeners(None):
         for _, response in signals.setup_logging.send(sender=None, format=formats[0], **signal_args):
@@ -48,13 +48,13 @@ def begin_logging(celery: Any, settings: Settings) -> None:
     else:
         _set_up_root(celery, settings, own)
         signals.after_setup_logger.send(sender=None, logger=root, format=formats[0], **signal_args)
-        tasks = _set_up_tasks(celery, settings, own.twin())
+        tasks = _set_up_tasks(celery, settings, own.clone())
         signals.after_setup_task_logger.send(sender=None, logger=tasks, format=formats[1], **signal_args)
     celery.log.already_setup = True  # otherwise a task that calls app.log.setup would add handlers
     logging.captureWarnings(True)
     if not logging.getLogger("greenworker.task").isEnabledFor(logging.getLevelNamesMapping()[settings.log.tasks]):
         logging.getLogger("celery.app.trace").setLevel(logging.WARNING)  # this logger reports task outcomes
-    lock_handlers_of_the_app(library(settings.worker.pool))
+    use_native_handler_locks(get_backend(settings.worker.pool))
 
 
 class UnhandledRecords(logging.Filter):
@@ -72,7 +72,7 @@ class UnhandledRecords(logging.Filter):
         return True
 
 
-def _set_up_root(celery: Any, settings: Settings, own: Handler) -> None:
+def _set_up_root(celery: Any, settings: Settings, own: LogHandler) -> None:
     root = logging.getLogger()
     if celery.conf.worker_hijack_root_logger:
         root.handlers.clear()
@@ -84,7 +84,7 @@ def _set_up_root(celery: Any, settings: Settings, own: Handler) -> None:
     root.setLevel(settings.log.level)
 
 
-def _set_up_tasks(celery: Any, settings: Settings, own: Handler) -> logging.Logger:
+def _set_up_tasks(celery: Any, settings: Settings, own: LogHandler) -> logging.Logger:
     tasks = logging.getLogger(TASK_LOGGER)
     if not _has_handlers(tasks):
         _apply_format(celery, settings, own, TaskFormatter, "worker_task_log")
@@ -98,9 +98,9 @@ def _has_handlers(logger: logging.Logger) -> bool:
     return any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
 
 
-def _apply_format(celery: Any, settings: Settings, handler: Handler, formatter: Any, prefix: str) -> None:
+def _apply_format(celery: Any, settings: Settings, handler: LogHandler, formatter: Any, prefix: str) -> None:
     """Use the project's log formats if it has customized either one, unless ``[log] format`` is set."""
     if settings.origin("log", "format").is_default and any(celery.conf[name] != default for name, default in FORMATS):
-        chosen = formatter(celery.conf[f"{prefix}_format"], use_color=colored(settings.log, handler.stream))
+        chosen = formatter(celery.conf[f"{prefix}_format"], use_color=use_color(settings.log, handler.stream))
         chosen.datefmt = celery.conf.get(f"{prefix}_datefmt")  # new in Celery 5.7
         handler.setFormatter(chosen)

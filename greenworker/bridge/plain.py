@@ -35,7 +35,7 @@ from greenworker.app.context import CURRENT
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.backends import NoBackend
 from greenworker.bridge.shortcuts import quick_repr
-from greenworker.bridge.stacks import find_runs
+from greenworker.bridge.stacks import patch_stacks
 from greenworker.protocol.message import TaskMessage
 
 logger = logging.getLogger(__name__)
@@ -55,14 +55,14 @@ RESULT_AGNOSTIC_RECEIVERS = frozenset(
 prerun, postrun, success = signals.task_prerun, signals.task_postrun, signals.task_success
 
 
-def tracer_of(task: Any, celery_tracer: Any) -> Any:
+def select_tracer(task: Any, celery_tracer: Any) -> Any:
     """Return the tracer to use for ``task``: a PlainTracer if possible, or else ``celery_tracer``."""
-    reason = why_celerys(task)
+    reason = reason_for_celery_tracer(task)
     logger.debug("Task %s uses %s", task.name, f"Celery's tracer: {reason}" if reason else "the fast path")
     return celery_tracer if reason else PlainTracer(task, celery_tracer)
 
 
-def why_celerys(task: Any) -> str:
+def reason_for_celery_tracer(task: Any) -> str:
     """Return why a Celery task needs Celery's tracer, or "" if it is plain."""
     conf, loader, backend = task.app.conf, type(task.app.loader), task.backend
     request_class = symbol_by_name(task.Request)  # type: ignore[no-untyped-call]
@@ -81,7 +81,7 @@ def why_celerys(task: Any) -> str:
             loader.on_task_init is not BaseLoader.on_task_init
             or loader.on_process_cleanup is not BaseLoader.on_process_cleanup
         ),
-        "Celery runs with USE_FAST_LOCALS": not find_runs(task),
+        "Celery runs with USE_FAST_LOCALS": not patch_stacks(task),
     }
     return next((reason for reason, applies in reasons.items() if applies), "")
 
@@ -104,7 +104,7 @@ class PlainTracer:
     def __call__(self, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         """Trace with Celery's signature. Called by wrappers of the tracer, and for messages that are not plain."""
         run = CURRENT.get()
-        if isinstance(run, CeleryRequest) and run.awaits(self._task) and is_plain(run.message):
+        if isinstance(run, CeleryRequest) and run.is_about_to_run(self._task) and is_plain(run.message):
             return self.run(run)
         return self._celery_tracer(task_id, args, kwargs, request)
 
@@ -119,7 +119,7 @@ class PlainTracer:
         except (MemoryError, Reject):
             raise
         except Exception as exc:  # not raised by the task body; for example, storing the result failed
-            trace._signal_internal_error(task, request.id, message.args, message.kwargs, request.arguments(), exc)
+            trace._signal_internal_error(task, request.id, message.args, message.kwargs, request.tracer_request(), exc)
             exc_info = trace.report_internal_error(task, exc)
             info, _ = _handle_exception(request, exc)
             return exc_info, info, None, None
@@ -166,13 +166,13 @@ class PlainTracer:
     def _store(self, request: CeleryRequest, value: Any) -> None:
         """Store the result now if signal receivers may read it. Otherwise leave it to the settler, which batches."""
         writer = request.task.app.results_writer
-        if writer is not None and not may_look(success) and not may_look(postrun):
+        if writer is not None and not may_read_result(success) and not may_read_result(postrun):
             request.record = writer.record(request, value)
         if request.record is None:
-            self._task.backend.mark_as_done(request.id, value, request.seen, True)
+            self._task.backend.mark_as_done(request.id, value, request.celery_context, True)
 
 
-def may_look(signal: Any) -> bool:
+def may_read_result(signal: Any) -> bool:
     """Return whether a receiver of ``signal`` may read the task's result, which must then be stored first."""
     for _, receiver in signal.receivers:
         function = receiver() if isinstance(receiver, ReferenceType) else receiver
@@ -183,7 +183,7 @@ def may_look(signal: Any) -> bool:
 
 def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:
     """Let Celery's code store, log and signal ``exc``, the exception being handled, in its tracer's order."""
-    task, context = request.task.celery, request.seen
+    task, context = request.task.celery, request.celery_context
     if isinstance(exc, Reject | Ignore):
         info, exc_info = (
             trace.TraceInfo(REJECTED if isinstance(exc, Reject) else IGNORED, exc),

@@ -23,7 +23,7 @@ from greenworker.app.task import Task
 from greenworker.bridge.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
-from greenworker.execution.request import RUNNING, Request, look_up
+from greenworker.execution.request import RUNNING, Request, cache_run_options
 from greenworker.protocol.message import Envelope, TaskMessage, embed, encode_task
 
 if TYPE_CHECKING:
@@ -88,12 +88,14 @@ class CeleryRequest(Request):
     @property
     def soft_time_limit(self) -> float | None:
         """See Request. In Celery, 0 means unset: in the message it defers to the task, and there it means no limit."""
-        return self.message.soft_time_limit or (self.task.for_runs or look_up(self.task)).soft_time_limit or None
+        return (
+            self.message.soft_time_limit or (self.task.for_runs or cache_run_options(self.task)).soft_time_limit or None
+        )
 
     @property
     def time_limit(self) -> float | None:
         """See ``soft_time_limit``."""
-        return self.message.time_limit or (self.task.for_runs or look_up(self.task)).time_limit or None
+        return self.message.time_limit or (self.task.for_runs or cache_run_options(self.task)).time_limit or None
 
     @property
     def celery(self) -> Any:
@@ -124,19 +126,19 @@ class CeleryRequest(Request):
             decoded=True,
         )
 
-    def arguments(self) -> dict[str, Any]:
+    def tracer_request(self) -> dict[str, Any]:
         """Return the dict from which Celery's tracer builds ``self.request``."""
         request: dict[str, Any] = self.celery.request_dict
         request.update(embed(self.message), is_eager=False)
         return request
 
     @property
-    def seen(self) -> Any:
+    def celery_context(self) -> Any:
         """A plain task's ``self.request``. Created on first use."""
         if self._celery_context is None:
             message = self.message
             self._celery_context = Context(
-                self.arguments(), args=message.args, kwargs=message.kwargs, called_directly=False
+                self.tracer_request(), args=message.args, kwargs=message.kwargs, called_directly=False
             )
         return self._celery_context
 
@@ -147,7 +149,7 @@ class CeleryRequest(Request):
 
     # --- in the slot, around the body ---------------------------------------------------------------------------
 
-    def awaits(self, task: Any) -> bool:
+    def is_about_to_run(self, task: Any) -> bool:
         """Return whether the imminent call to the body of the Celery task ``task`` is this request's run."""
         return self.start_limits is not None and task is self.task.celery
 

@@ -18,11 +18,11 @@ from dateutil.tz import tzlocal  # type: ignore[import-untyped]
 
 from greenworker.app.client import Client
 from greenworker.app.periodic import OtherSchedulerError, PeriodicTask, task_id
-from greenworker.app.send.routes import over, said_by_operator
+from greenworker.app.send.routes import configured_route, merge_options
 from greenworker.app.signature import Signature
 from greenworker.base.records import record
 from greenworker.bridge.client import CeleryClient
-from greenworker.bridge.due_times import Fractions, InZone, schedule_of
+from greenworker.bridge.due_times import FractionalInterval, ZonedCrontab, schedule_of
 from greenworker.broker.publisher import Outgoing
 from greenworker.schedules import Unusable, time_zone
 from greenworker.settings.named import PeriodicSettings
@@ -98,7 +98,7 @@ def _zone(app: CeleryClient) -> tzinfo:
 def as_section(task: PeriodicTask, timezone: str) -> PeriodicSettings | None:
     """Return the equivalent [beat NAME] section, or None if there is none. ``timezone`` is that of [beat]."""
     schedule = task.schedule
-    if isinstance(schedule, InZone) and str(schedule.zone) == timezone:
+    if isinstance(schedule, ZonedCrontab) and str(schedule.zone) == timezone:
         schedule = schedule.crontab
     options = dict(task.entry.options) if isinstance(task, CeleryPeriodicTask) else {}
     supported = {name: options.pop(name) for name in ("queue", "priority", "expires") if name in options}
@@ -106,7 +106,7 @@ def as_section(task: PeriodicTask, timezone: str) -> PeriodicSettings | None:
     section = PeriodicSettings(
         call.task, schedule, call.args, call.kwargs, catch_up_limit=task.catch_up_limit, **supported
     )
-    can_be_written = all(row.can_be_written(row.value_in(section)) for row in PERIODIC.rows)
+    can_be_written = all(row.is_representable(row.value_in(section)) for row in PERIODIC.rows)
     return section if can_be_written and not options else None
 
 
@@ -118,7 +118,7 @@ class CeleryPeriodicTask(PeriodicTask):
 
     def messages(self, app: Client, at: datetime) -> Sequence[Outgoing]:
         """See PeriodicTask.messages."""
-        moments = self.schedule.within(at) if isinstance(self.schedule, Fractions) else [at]
+        moments = self.schedule.within(at) if isinstance(self.schedule, FractionalInterval) else [at]
         messages = [message for moment in moments for message in self._build_messages(cast(CeleryClient, app), moment)]
         if not messages:
             logger.info("Beat: %s is due, but its apply_async sent no message", self.name)
@@ -135,7 +135,7 @@ class CeleryPeriodicTask(PeriodicTask):
         ignored = options.get("ignore_result", getattr(task, "ignore_result", False))
         entry = beat.ScheduleEntry(**{**dict(self.entry), "options": {**options, "ignore_result": True}})
         scheduler = beat.Scheduler(app.celery, lazy=True)
-        return app.made_by(
+        return app.capture_messages(
             lambda producer: scheduler.apply_async(entry, producer=producer, advance=False),
             {"ignore_result": ignored},
         )
@@ -146,8 +146,8 @@ class CeleryPeriodicTask(PeriodicTask):
         The task id is the same on all nodes, so that duplicates are detected.
         """
         text = f"{app.name} {task_id(self.name, at)} {at.microsecond}"
-        routed = said_by_operator(app.settings.routes, self.entry.task)
-        options = {"task_id": str(uuid.uuid5(uuid.NAMESPACE_OID, text)), **over(routed, self.entry.options)}
+        routed = configured_route(app.settings.routes, self.entry.task)
+        options = {"task_id": str(uuid.uuid5(uuid.NAMESPACE_OID, text)), **merge_options(routed, self.entry.options)}
         options["headers"] = dict(options.get("headers") or {})  # copied because Celery adds its own
         if at.microsecond and "countdown" not in options:
             options.setdefault("eta", at)

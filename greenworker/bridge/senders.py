@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class StandIn:
+class Facade:
     """Base class for partial imitations of the objects in Celery's worker."""
 
     def __getattr__(self, name: str) -> Any:
@@ -39,7 +39,7 @@ class StandIn:
         )
 
 
-class PoolFacade(StandIn):
+class PoolFacade(Facade):
     """A facade for Celery's TaskPool."""
 
     is_green = True
@@ -63,7 +63,7 @@ class PoolFacade(StandIn):
         self._controller.pool_size.shrink(n)
 
 
-class HubFacade(StandIn):
+class HubFacade(Facade):
     """A facade for the timer methods of kombu's Hub."""
 
     def __init__(self, timer: UserTimer) -> None:
@@ -78,7 +78,7 @@ class HubFacade(StandIn):
         return self.timer.call_repeatedly(delay, callback, args)
 
 
-class SentWorker(StandIn):
+class WorkerFacade(Facade):
     """A facade for Celery's Worker. As in Celery, ``pool`` is None until the worker has started."""
 
     pool: PoolFacade | None = None
@@ -113,11 +113,11 @@ class SentWorker(StandIn):
         self.pool = PoolFacade(controller)
 
     @functools.cached_property
-    def consumer(self) -> SentConsumer:
+    def consumer(self) -> ConsumerFacade:
         """The consumer. As in Celery, this raises AttributeError until the worker has one."""
-        return SentConsumer(self, self._controller.consumer, self._app)
+        return ConsumerFacade(self, self._controller.consumer, self._app)
 
-    def consumer_for_steps(self, consumer: Consumer) -> SentConsumer:
+    def consumer_for_steps(self, consumer: Consumer) -> ConsumerFacade:
         """Return the facade for ``consumer`` that the project's boot steps see."""
         if self._step_consumer is None:
             self._step_consumer = StepConsumerFacade(self, consumer, self._app)
@@ -147,7 +147,7 @@ class SentWorker(StandIn):
         return f"<Worker: {self.hostname} (greenworker)>"
 
 
-class EventDispatcherFacade(StandIn):
+class EventDispatcherFacade(Facade):
     """A facade for Celery's EventDispatcher."""
 
     enabled = True
@@ -161,7 +161,7 @@ class EventDispatcherFacade(StandIn):
         self._events.send(type, fields)
 
 
-class TaskConsumerFacade(StandIn):
+class TaskConsumerFacade(Facade):
     """A facade for the kombu.Consumer that receives tasks."""
 
     def __init__(self, consumer: Consumer, celery: Any) -> None:
@@ -181,12 +181,12 @@ class TaskConsumerFacade(StandIn):
         return getattr(queue, "name", queue) in self._consumer.queues.names
 
 
-class SentConsumer(StandIn):
+class ConsumerFacade(Facade):
     """A facade for Celery's Consumer."""
 
     hub = None
 
-    def __init__(self, worker: SentWorker, consumer: Consumer, app: CeleryClient) -> None:
+    def __init__(self, worker: WorkerFacade, consumer: Consumer, app: CeleryClient) -> None:
         self.controller = worker
         self.steps: list[Any] = []  # the project's boot steps add themselves
         self.app, self.hostname, self.pid = worker.app, worker.hostname, worker.pid
@@ -233,7 +233,7 @@ class SentConsumer(StandIn):
         return f"<Consumer: {self.hostname} (greenworker)>"
 
 
-class StepConsumerFacade(SentConsumer):
+class StepConsumerFacade(ConsumerFacade):
     """The consumer facade that boot steps see."""
 
     @property
@@ -247,9 +247,9 @@ def _log_add_failure(queue: str, added: Future[None]) -> None:
         logger.error("Cannot consume queue %s, which the project added: %s", queue, exc)
 
 
-class Heart(StandIn):
+class HeartFacade(Facade):
     """The sender of heartbeat_sent."""
 
-    def __init__(self, consumer: SentConsumer, interval: float) -> None:
+    def __init__(self, consumer: ConsumerFacade, interval: float) -> None:
         self.timer, self.eventer = consumer.timer, consumer.event_dispatcher
         self.interval = interval

@@ -34,7 +34,7 @@ from greenworker.settings.urls import broker_of
 _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
 
 
-def send_through(app: CeleryClient) -> None:
+def install_producers(app: CeleryClient) -> None:
     """Replace the project's producers with ProducerProxy objects."""
     producers = ProducerFactory(app)
     app.celery.producer_or_acquire = producers.producer_or_acquire

@@ -19,7 +19,7 @@ MAX_ARGUMENTS = 20
 _SCALARS = frozenset({int, float, bool, type(None)})
 
 
-def take_shortcuts(celery: Any) -> None:
+def install_shortcuts(celery: Any) -> None:
     """Install the shortcuts in the project's client, except where Celery's code has already been customized."""
     conf = celery.conf.finalize()
     if type(conf) is Settings and conf.key_t is None:

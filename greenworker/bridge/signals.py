@@ -18,9 +18,9 @@ from greenworker import signals
 from greenworker.bootsteps import ConsumerStep
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.extensions import project_steps, serve_commands
-from greenworker.bridge.logs import begin_logging
+from greenworker.bridge.logs import set_up_project_logging
 from greenworker.bridge.requests import CeleryRequest
-from greenworker.bridge.senders import Heart, SentWorker
+from greenworker.bridge.senders import HeartFacade, WorkerFacade
 from greenworker.protocol.message import Envelope
 from greenworker.settings.model import Settings
 from greenworker.worker.timer import UserCall
@@ -44,7 +44,7 @@ class WorkerSignals:
     def begin(self, settings: Settings) -> None:
         """Send celeryd_init. The project is imported but its settings are not applied, so receivers may change them."""
         celery, hostname = self._celery, self._hostname
-        self._worker = worker = SentWorker(self._app, hostname, settings)
+        self._worker = worker = WorkerFacade(self._app, hostname, settings)
         self._app.consumer_for_steps = worker.consumer_for_steps
         celery_signals.celeryd_init.send(sender=hostname, instance=worker, conf=celery.conf, options=worker.options)
 
@@ -53,7 +53,7 @@ class WorkerSignals:
         celery, hostname, worker = self._celery, self._hostname, self._worker
         worker.use(settings)
         celery_signals.worker_init.send(sender=worker)
-        begin_logging(celery, settings)
+        set_up_project_logging(celery, settings)
         queues = set(celery.amqp.queues.consume_from)
         celery_signals.celeryd_after_setup.send(sender=hostname, instance=worker, conf=celery.conf)
         self._added_queues = set(celery.amqp.queues.consume_from) - queues
@@ -94,7 +94,7 @@ class WorkerSignals:
         """Start sending heartbeat_sent periodically. Return the timer entry, or None if heartbeats are disabled."""
         if self._heartbeat_interval <= 0:
             return None
-        heart = Heart(self._worker.consumer, self._heartbeat_interval)
+        heart = HeartFacade(self._worker.consumer, self._heartbeat_interval)
         return self._worker.timer.call_repeatedly(heart.interval, celery_signals.heartbeat_sent.send, (heart,))
 
     def _received(self, request: CeleryRequest, **kwargs: Any) -> None:

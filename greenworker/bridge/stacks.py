@@ -72,10 +72,10 @@ class VirtualRequestStack(VirtualStack):
     @property
     def bottom(self) -> Any:
         request = plain_run()
-        return request.seen if request is not None and request.task.celery.request_stack is self else None
+        return request.celery_context if request is not None and request.task.celery.request_stack is self else None
 
 
-def find_runs(task: Any) -> bool:
+def patch_stacks(task: Any) -> bool:
     """Make the stacks for ``task`` include its plain runs. Return False if their type does not allow it.
 
     The stacks are patched in place, because many modules hold references to them and their bound methods.
@@ -106,7 +106,7 @@ class ActiveRequests(WeakSet[Any]):
         return any(each is item for each in self)
 
 
-def find_active(ledger: Ledger) -> None:
+def patch_active_requests(ledger: Ledger) -> None:
     """Make Celery's active requests include the plain runs in ``ledger``. Patched in place: it is already imported."""
     state.active_requests.__class__ = ActiveRequests
     state.active_requests.ledger = ledger

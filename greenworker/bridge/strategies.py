@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from greenworker.bridge.requests import CeleryRequest, headers_of
-from greenworker.bridge.senders import SentConsumer, StandIn
+from greenworker.bridge.senders import ConsumerFacade, Facade
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.consumer.strategy import DefaultStrategy
@@ -43,7 +43,7 @@ class PrebuiltRequestStrategy(DefaultStrategy):
         self(celery.message.task_message, celery.message.delivery)
 
 
-class StrategyConsumerFacade(StandIn):
+class StrategyConsumerFacade(Facade):
     """The consumer interface that Celery's default strategy uses. Other attributes are delegated to ``facade``."""
 
     disable_rate_limits = True
@@ -52,7 +52,7 @@ class StrategyConsumerFacade(StandIn):
     task_buckets: dict[str, None] = {}  # noqa: RUF012 - never written
     _limit_task = _limit_post_eta = None
 
-    def __init__(self, facade: SentConsumer, dispatch: Callable[[Any], None]) -> None:
+    def __init__(self, facade: ConsumerFacade, dispatch: Callable[[Any], None]) -> None:
         self._facade = facade
         self.on_task_request = self.apply_eta_task = dispatch
         self.timer = self.qos = self.pool = self

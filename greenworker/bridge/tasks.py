@@ -20,7 +20,7 @@ from greenworker.bridge.requests import CeleryRequest, CeleryTask
 from greenworker.bridge.strategies import project_strategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
+from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.middleware.hooks import before_start_timed_out
 
 logger = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 NEVER_CALLED = ("execute_using_pool", "execute", "revoked", "maybe_expire", "terminate", "cancel")
 
 
-def task_of(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
+def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
     """Return a registry task that wraps the Celery task ``celery`` and copies its options.
 
     ``name`` is its key in Celery's registry; a task can have several. Raises AppError if the task overrides something
@@ -77,7 +77,7 @@ def _request_class(name: str, celery: Any) -> Any:
     return found
 
 
-def let_interrupt(task: Any, calls: TimedCalls, coroutines: CoroutineRunner) -> None:
+def make_interruptible(task: Any, calls: TimedCalls, coroutines: CoroutineRunner) -> None:
     """Allow the worker to raise exceptions inside the task's body and hooks, but nowhere else.
 
     The surrounding Celery tracer stores results and sends messages, which must not be interrupted. ``calls`` enforces
@@ -97,7 +97,7 @@ def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRun
     def interruptible(*args: Any, **kwargs: Any) -> Any:
         request = CURRENT.get()
         # A direct call, perhaps from another task
-        if not isinstance(request, CeleryRequest) or not request.awaits(task):
+        if not isinstance(request, CeleryRequest) or not request.is_about_to_run(task):
             return body(*args, **kwargs)
         try:
             request.begin_body()
@@ -117,7 +117,7 @@ def _with_timeout(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Cal
         run = request.run if isinstance(request, CeleryRequest) else None
         if run is None or run.interruptible:  # called by the project's own code
             return hook(*args, **kwargs)
-        let_throws_pass()  # a time limit may have fired just as the body returned
+        discard_pending_throws()  # a time limit may have fired just as the body returned
         try:
             return calls.call(lambda: hook(*args, **kwargs), run)
         except OvertimeError as exc:

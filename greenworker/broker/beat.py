@@ -79,7 +79,7 @@ class BeatStore(Protocol):
         """Release the lease so that another node can take over immediately. Idempotent; never raises."""
 
 
-class LeaseOverError(BrokerError):
+class LeaseExpiredError(BrokerError):
     """This node held the lease but did not renew it in time."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from greenworker.settings.urls import PARAMETERS, parameters_of
 # URL prefix that selects kombu's transport even though greenworker has a native driver for the scheme. Celery projects
 # need it if they use options that only kombu understands.
 KOMBU_PREFIX = "kombu+"
-SHORTEST_TRY = 0.1  # minimum seconds shared by the remaining brokers, even after the deadline
+MIN_CONNECT_TIMEOUT = 0.1  # minimum seconds shared by the remaining brokers, even after the deadline
 
 _NOT_VERIFIED = frozenset({"none", "cert_none", "verify_none", "false", "no", "0"})
 _REFUSALS = (AccessRefused, NotAllowed, ssl.SSLCertVerificationError)
@@ -64,7 +64,7 @@ class ConnectionOptions:
     priority_steps: Sequence[int] = ()
 
 
-def with_parameters(options: ConnectionOptions, url: str) -> ConnectionOptions:
+def with_url_parameters(options: ConnectionOptions, url: str) -> ConnectionOptions:
     """Return ``options`` updated with the query parameters of ``url``. Raise BrokerError for a non-numeric duration."""
     changes: dict[str, Any] = {}
     for name, value in parameters_of(url).items():
@@ -114,7 +114,7 @@ def open_kombu(url: str, make: Callable[[], Any]) -> Any:
     except Exception as exc:  # transports raise many exception types; callers get one, with advice
         connection.collect()
         kind = LoginRefusedError if isinstance(exc, _REFUSALS) else BrokerError
-        reason = _describe_url_error(exc) if isinstance(exc, ImportError) else reason_of(exc)
+        reason = _describe_url_error(exc) if isinstance(exc, ImportError) else describe_connect_error(exc)
         raise kind(f"broker {mask_url(url)}: {reason}") from exc
     return connection
 
@@ -132,7 +132,7 @@ def open_first(
     """
     errors: list[BrokerError] = []
     for index, url in enumerate(urls):
-        share = max(SHORTEST_TRY, deadline - time.monotonic()) / (len(urls) - index)
+        share = max(MIN_CONNECT_TIMEOUT, deadline - time.monotonic()) / (len(urls) - index)
         try:
             return opener(url, replace(options, connect_timeout=min(options.connect_timeout, share)))
         except BrokerError as exc:
@@ -150,7 +150,7 @@ def _describe_url_error(exc: Exception) -> str:
     return "kombu has no such transport; greenworker is built for amqp://, amqps:// and sqlite://"
 
 
-def reason_of(exc: Exception, section: str = "broker") -> str:
+def describe_connect_error(exc: Exception, section: str = "broker") -> str:
     """Explain why a connection could not be opened, and how to fix it if that is known."""
     text = f"{type(exc).__name__}: {exc}" if str(exc) else type(exc).__name__
     server = "broker" if section == "broker" else "server"

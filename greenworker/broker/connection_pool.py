@@ -40,15 +40,15 @@ class PooledConnection(Protocol):
 ConnectionT = TypeVar("ConnectionT", bound=PooledConnection)
 
 
-class Links(Generic[ConnectionT]):
+class ConnectionPool(Generic[ConnectionT]):
     """A bounded pool of connections. Any greenlet or thread may acquire one for its exclusive use."""
 
     def __init__(
         self,
-        places: int,
+        size: int,
         *,
         error: Callable[[str], Exception] = PublishError,
-        refusal: str = "not published",
+        error_prefix: str = "not published",
         setting: str = "[broker] publish_connections",
     ) -> None:
         """Create a pool of at most ``size`` connections.
@@ -56,15 +56,15 @@ class Links(Generic[ConnectionT]):
         ``error`` is raised if no connection becomes free in time. Its message starts with ``error_prefix`` and names
         ``setting``, the setting for the pool size.
         """
-        self._size = places
-        self._error, self._error_prefix, self._setting = error, refusal, setting
+        self._size = size
+        self._error, self._error_prefix, self._setting = error, error_prefix, setting
         # One entry per unused permit: the connection and its last use (monotonic), or None if none is open.
         self._idle: queue.LifoQueue[tuple[ConnectionT, float] | None] = queue.LifoQueue()
         self._closed = False
-        for _ in range(places):
+        for _ in range(size):
             self._idle.put(None)
 
-    def take(self, deadline: float) -> ConnectionT | None:
+    def acquire(self, deadline: float) -> ConnectionT | None:
         """Acquire a permit and return its connection, or None if the caller has to open one.
 
         Either way the caller must call ``release``. Raise ``error`` if no permit is free by the monotonic ``deadline``,
@@ -89,7 +89,7 @@ class Links(Generic[ConnectionT]):
             return None
         return connection
 
-    def give_back(self, connection: ConnectionT | None, *, usable: bool) -> None:
+    def release(self, connection: ConnectionT | None, *, usable: bool) -> None:
         """Release the permit, with its connection if there is one. ``usable`` says whether the last use succeeded."""
         if connection is not None and usable and not self._closed:
             self._idle.put((connection, time.monotonic()))
@@ -113,7 +113,7 @@ class Links(Generic[ConnectionT]):
                 entry[0].drop()
 
 
-class Blockade:
+class BlockedState:
     """Tracks whether the broker currently accepts messages, and logs each change.
 
     ``reason`` says why publishing is blocked, or is None.
@@ -122,13 +122,13 @@ class Blockade:
     def __init__(self) -> None:
         self.reason: str | None = None
 
-    def begin(self, reason: str) -> None:
+    def block(self, reason: str) -> None:
         """Record that the broker does not accept messages."""
         if self.reason is None:
             logger.warning("The broker is not accepting messages (%s): publishing is blocked", reason)
         self.reason = reason
 
-    def end(self) -> None:
+    def unblock(self) -> None:
         """Record that the broker has accepted a message."""
         if self.reason is not None:
             logger.warning("The broker accepts messages again")

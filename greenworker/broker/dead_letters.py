@@ -32,13 +32,13 @@ from greenworker.protocol.message import Envelope
 logger = logging.getLogger(__name__)
 
 
-class Burials(Protocol):
+class DeadLetterLedger(Protocol):
     """The part of the worker's ledger that tracks pending dead letters. Shutdown waits for all of them."""
 
-    def bury(self, delivery: Delivery) -> None:
+    def begin_dead_letter(self, delivery: Delivery) -> None:
         """Record that a message is being moved to a dead-letter queue."""
 
-    def end_burial(self, delivery: Delivery) -> None:
+    def end_dead_letter(self, delivery: Delivery) -> None:
         """Record that the message has been moved, or that the attempt was abandoned."""
 
 
@@ -49,7 +49,7 @@ class DeadLetters:
     """
 
     def __init__(
-        self, replacer: Replacer, ledger: Burials, queues: Mapping[str, QueueSpec], clock: Clock, hostname: str
+        self, replacer: Replacer, ledger: DeadLetterLedger, queues: Mapping[str, QueueSpec], clock: Clock, hostname: str
     ) -> None:
         self._replacer = replacer
         self._ledger = ledger
@@ -57,23 +57,23 @@ class DeadLetters:
         self._clock = clock
         self._hostname = hostname
 
-    def bury(self, delivery: Delivery, kind: str, reason: str) -> None:
+    def dead_letter(self, delivery: Delivery, kind: str, reason: str) -> None:
         """Move ``delivery`` to its dead-letter queue. ``kind`` is one word: malformed, unknown or rejected."""
-        if self.is_for_broker(delivery, kind, reason):
+        if self.is_left_to_broker(delivery, kind, reason):
             delivery.settle(Settlement.DISCARD)
             return
-        letter = self.letter(delivery, kind, reason)
+        letter = self.make_dead_letter(delivery, kind, reason)
         if letter is None:
             delivery.ack()
         else:
-            self._ledger.bury(delivery)
+            self._ledger.begin_dead_letter(delivery)
             self._replacer.put(Replacement(delivery, letter), functools.partial(self._on_replaced, delivery))
 
-    def is_for_broker(self, delivery: Delivery, kind: str, reason: str) -> bool:
+    def is_left_to_broker(self, delivery: Delivery, kind: str, reason: str) -> bool:
         """Return whether the broker dead-letters ``delivery`` itself when it is discarded. If so, log the reason."""
         queue = self._queues.get(delivery.queue)
         # Side queues, where messages wait for a limit, have no dead-letter exchange.
-        if queue is None or not queue.broker_buries or delivery.is_from_side_queue:
+        if queue is None or not queue.broker_dead_letters or delivery.is_from_side_queue:
             return False
         logger.error(
             "Rejecting message from queue %s (%s), for the broker to dead-letter as the project has configured: %s%s",
@@ -81,7 +81,7 @@ class DeadLetters:
         )
         return True
 
-    def letter(self, delivery: Delivery, kind: str, reason: str, tries: int = 0) -> Outgoing | None:
+    def make_dead_letter(self, delivery: Delivery, kind: str, reason: str, tries: int = 0) -> Outgoing | None:
         """Build the dead letter for ``delivery`` and log the reason. Return None if the queue's ``dead_letter`` is off.
 
         ``tries`` is the number of times the task was started.
@@ -107,7 +107,10 @@ class DeadLetters:
         )
         target = dead_letter_spec(queue)
         return Outgoing(
-            letter, target.name, queue=target, instead=lambda: Outgoing(without_body(letter), target.name, queue=target)
+            letter,
+            target.name,
+            queue=target,
+            fallback=lambda: Outgoing(without_body(letter), target.name, queue=target),
         )
 
     def _on_replaced(self, delivery: Delivery, fate: Fate) -> None:
@@ -116,7 +119,7 @@ class DeadLetters:
         If the dead letter was dropped, the broker redelivers the message. If it was unsendable, that has been logged
         and the message stays unacked.
         """
-        self._ledger.end_burial(delivery)
+        self._ledger.end_dead_letter(delivery)
 
 
 def _show_command(envelope: Envelope) -> str:
@@ -138,11 +141,11 @@ def _safe_task_id(envelope: Envelope) -> str | None:
 
 def dead_letter_spec(queue: QueueSpec) -> QueueSpec:
     """Return the spec of the dead-letter queue for ``queue``."""
-    return dataclasses.replace(queue.beside(queue.dead_letter_queue), max_priority=None)
+    return dataclasses.replace(queue.auxiliary_queue(queue.dead_letter_queue), max_priority=None)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Letter:
+class DeadLetter:
     """A message in a dead-letter queue. Its DeadQueue identifies it by ``handle``."""
 
     envelope: Envelope
@@ -152,28 +155,28 @@ class Letter:
 class DeadQueue(Protocol):
     """One dead-letter queue. Not thread-safe. Every method may raise BrokerError or StateFolderError."""
 
-    def letters(self) -> Iterator[Letter]:
+    def browse(self) -> Iterator[DeadLetter]:
         """Yield the dead letters currently in the queue without removing them. A missing queue counts as empty.
 
         The oldest come first, except in a quorum queue that has been read before.
         """
 
-    def put_back(self) -> None:
+    def release(self) -> None:
         """Release the dead letters that were read. On RabbitMQ they are invisible to other clients until then.
 
         After this, they must be reacquired before they can be moved or dropped.
         """
 
-    def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
+    def reacquire(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         """Return those of ``letters`` that are still in the queue, ready to be moved or dropped."""
 
-    def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
+    def move(self, letters: Sequence[DeadLetter], successors: Sequence[Outgoing]) -> int:
         """Publish a successor for each dead letter, and remove the dead letter once that is confirmed.
 
         Return how many were removed. The others had already been removed by another client.
         """
 
-    def drop(self, letters: Sequence[Letter]) -> int:
+    def drop(self, letters: Sequence[DeadLetter]) -> int:
         """Delete dead letters, and return how many of them were still in the queue."""
 
     def close(self) -> None:

@@ -14,7 +14,17 @@ from typing import Any, Protocol
 from greenworker.base.records import record
 from greenworker.protocol.message import Envelope
 
-__all__ = ["ACK", "Binding", "Channel", "Delivery", "Envelope", "QueueSpec", "ReadBefore", "Settlement", "Unread"]
+__all__ = [
+    "ACK",
+    "Binding",
+    "Channel",
+    "Delivery",
+    "Envelope",
+    "PredecodedMessage",
+    "QueueSpec",
+    "RawMessage",
+    "Settlement",
+]
 
 
 class Settlement(enum.Enum):
@@ -47,7 +57,7 @@ class Channel(Protocol):
         """
 
 
-class Unread(Protocol):
+class RawMessage(Protocol):
     """A message in its wire format. It is decoded on demand, because the raw form takes less memory."""
 
     @property
@@ -62,7 +72,7 @@ class Unread(Protocol):
         """Decode the message. Never raises: if decoding fails, the envelope contains only the body."""
 
 
-class ReadBefore:
+class PredecodedMessage:
     """Base class for a RawMessage that already had to be decoded to build its delivery.
 
     The first ``read`` returns that envelope and drops the reference to it. Later calls decode the message again.
@@ -76,9 +86,9 @@ class ReadBefore:
     def read(self) -> Envelope:
         """See RawMessage.read."""
         envelope, self._envelope = self._envelope, None
-        return envelope or self.read_anew()
+        return envelope or self.decode_again()
 
-    def read_anew(self) -> Envelope:
+    def decode_again(self) -> Envelope:
         """Decode the message from its raw form."""
         raise NotImplementedError
 
@@ -93,7 +103,7 @@ class Delivery:
 
     tag: int | str
     queue: str
-    content: Envelope | Unread
+    content: Envelope | RawMessage
     exchange: str
     routing_key: str
     redelivered: bool
@@ -174,23 +184,23 @@ class QueueSpec:
     dead_letter: bool = True
     declare: bool = True
     entity: Any = None
-    broker_buries: bool = False
-    own: bool = False
+    broker_dead_letters: bool = False
+    internal: bool = False
 
     @property
-    def declared_as(self) -> Any:
+    def kombu_queue(self) -> Any:
         """``entity``, or None if this spec was derived with ``replace`` and describes a different queue."""
         return self.entity if self.entity is not None and self.entity.name == self.name else None
 
     @property
     def auto_delete(self) -> bool:
         """Whether the broker deletes the queue and its messages when the last consumer is cancelled."""
-        return self.declared_as is not None and bool(self.entity.auto_delete)
+        return self.kombu_queue is not None and bool(self.entity.auto_delete)
 
     @property
     def exclusive(self) -> bool:
         """Whether the queue belongs to a single connection and is deleted with it."""
-        return self.declared_as is not None and bool(self.entity.exclusive)
+        return self.kombu_queue is not None and bool(self.entity.exclusive)
 
     @property
     def temporary(self) -> bool:
@@ -205,12 +215,12 @@ class QueueSpec:
     @property
     def consumer_arguments(self) -> dict[str, Any] | None:
         """The arguments for consuming the queue, such as ``x-priority``."""
-        return None if self.declared_as is None else self.entity.consumer_arguments
+        return None if self.kombu_queue is None else self.entity.consumer_arguments
 
     @property
     def bindings(self) -> Sequence[Binding]:
         """All bindings of the queue, except the implicit one to the default exchange."""
-        entity = self.declared_as
+        entity = self.kombu_queue
         if entity is None:
             key = self.routing_key or self.name
             return [Binding(self.exchange, self.exchange_type, key)] if self.exchange else []
@@ -221,7 +231,7 @@ class QueueSpec:
             if each.exchange is not None and each.exchange.name
         ]
 
-    def beside(self, name: str) -> QueueSpec:
+    def auxiliary_queue(self, name: str) -> QueueSpec:
         """Return the spec of an internal queue for messages that greenworker moves out of this one.
 
         It has the same durability and uses the default exchange. It inherits no arguments, because those could drop or
@@ -236,8 +246,8 @@ class QueueSpec:
             arguments={},
             declare=True,
             entity=None,
-            broker_buries=False,
-            own=True,
+            broker_dead_letters=False,
+            internal=True,
         )
 
     @property

@@ -51,7 +51,7 @@ class Driver:
     """
 
     has_hub: ClassVar[bool] = False  # whether it works with kombu's Hub
-    takes_login: ClassVar[bool] = False  # whether login uses the URL and [broker] tls_*, not kombu options
+    uses_url_login: ClassVar[bool] = False  # whether login uses the URL and [broker] tls_*, not kombu options
     has_dead_letter_exchanges: ClassVar[bool] = False
     has_delay_exchanges: ClassVar[bool] = False  # whether Celery's clients use them for tasks with an ETA
     is_file: ClassVar[bool] = False  # whether it is a file, and so reachable from one machine only
@@ -136,9 +136,9 @@ class Driver:
 
         With another ``topic``, the store holds that topic's entries in the same way as task ids.
         """
-        from greenworker.broker.task_stores import NoStore
+        from greenworker.broker.task_stores import NullRevokeStore
 
-        return NoStore()
+        return NullRevokeStore()
 
     def start_log(self) -> StartLog | None:
         """Return the cluster-wide log of started redelivered tasks, or None if this broker cannot store it."""

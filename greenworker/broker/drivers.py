@@ -15,35 +15,35 @@ from greenworker.green.base import LoopWaiter
 from greenworker.settings.urls import BROKERS, KOMBU, broker_of
 
 
-def driver_of(url: str) -> type[Driver]:
+def driver_class_for(url: str) -> type[Driver]:
     """Return the driver class for a broker or result store URL, importing it on first use."""
     return _import_driver(broker_of(url).driver)
 
 
-def driver_behind(url: str) -> type[Driver]:
+def native_driver_class(url: str) -> type[Driver]:
     """Return the native driver class for this kind of broker, even if the URL selects kombu's transport."""
-    return driver_of(url.removeprefix(KOMBU_PREFIX))
+    return driver_class_for(url.removeprefix(KOMBU_PREFIX))
 
 
-def driver_over(connection: Any) -> type[Driver]:
+def connection_driver_class(connection: Any) -> type[Driver]:
     """Return the driver class for the broker behind an open kombu connection, including one that we did not open."""
     name = connection.transport.driver_type
     return _import_driver(name if any(kind.driver == name for kind in BROKERS) else KOMBU.driver)
 
 
-def driver_at(urls: Sequence[str], connecting: ConnectionOptions) -> Driver:
+def make_driver(urls: Sequence[str], connecting: ConnectionOptions) -> Driver:
     """Return a driver for a failover list of URLs, which must all be for the same kind of broker."""
-    return driver_of(urls[0])(urls, connecting)
+    return driver_class_for(urls[0])(urls, connecting)
 
 
 def open_connection(url: str, connecting: ConnectionOptions) -> Any:
     """See Driver.open."""
-    return driver_of(url).open(url, connecting)
+    return driver_class_for(url).open(url, connecting)
 
 
 def open_any(urls: Sequence[str], connecting: ConnectionOptions, deadline: float = math.inf) -> Any:
     """See Driver.connect."""
-    return driver_at(urls, connecting).connect(deadline)
+    return make_driver(urls, connecting).connect(deadline)
 
 
 def make_source(
@@ -55,7 +55,7 @@ def make_source(
 ) -> Source:
     """See Driver.source. Closes ``waiter`` on failure."""
     try:
-        return driver_at([url], connecting).source(on_delivery, waiter, options)
+        return make_driver([url], connecting).source(on_delivery, waiter, options)
     except BaseException:
         waiter.close()
         raise

@@ -20,10 +20,10 @@ from kombu.clocks import LamportClock
 
 from greenworker.base import units
 from greenworker.base.threads import IDLE_INTERVAL, LoopThread
-from greenworker.broker.drivers import driver_behind
+from greenworker.broker.drivers import native_driver_class
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import BrokerError, PublishError, RefusedError, StateFolderError
-from greenworker.protocol.events import EXCHANGE, EncodedEvent, encode_event, encode_events, is_of_task
+from greenworker.protocol.events import EXCHANGE, EncodedEvent, encode_event, encode_events, is_task_event
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ BATCH = 500  # events per message
 # Maximum number and size of the events confirmed in one round. A confirm takes several loop iterations, so if each
 # message waited for its own, a busy worker would produce events faster than it publishes them.
 ROUND, ROUND_BYTES = 20 * BATCH, 4 * units.MIB
-GATHER_TIME = 0.05  # seconds to wait for more events to share a message
+BATCH_DELAY = 0.05  # seconds to wait for more events to share a message
 PUBLISH_TIMEOUT = 5.0  # seconds to wait for the confirms of one round
 RETRY_DELAY = 1.0
 STOP_TIMEOUT = 0.5  # seconds to publish the last events, including worker-offline
@@ -101,7 +101,7 @@ class EventDispatcher:
         self.on_switch: Callable[[], None] = lambda: None
         self._task_events = task_events
         self._publisher = publisher
-        self._exchange_type = driver_behind(broker_url).events_exchange
+        self._exchange_type = native_driver_class(broker_url).events_exchange
         self._hostname = hostname
         self._clock = clock
         self._buffer = buffer
@@ -145,14 +145,14 @@ class EventDispatcher:
         except (TypeError, ValueError, RecursionError) as exc:
             logger.warning("Event %s not sent: expected JSON-serializable fields: %s", kind, exc)
             return
-        self.tell(event)
+        self.send_encoded(event)
         if at_once:
             self._skip_delay.set()
 
-    def tell(self, event: EncodedEvent) -> None:
+    def send_encoded(self, event: EncodedEvent) -> None:
         """Send an already encoded event (see protocol/events.py) without blocking."""
         if self._buffer.put(event):
-            self._thread.ring()
+            self._thread.notify()
 
     def message(self, kind: str, fields: Mapping[str, Any]) -> Outgoing:
         """Return the message for an event, for callers that publish it themselves along with other messages."""
@@ -173,7 +173,7 @@ class EventDispatcher:
         while not self._thread.stopping:
             self._thread.wait(IDLE_INTERVAL)
             if len(self._buffer):
-                self._skip_delay.wait(GATHER_TIME)
+                self._skip_delay.wait(BATCH_DELAY)
             self._skip_delay.clear()
             while not self._flush(PUBLISH_TIMEOUT) and not self._thread.pause(RETRY_DELAY):
                 pass
@@ -235,7 +235,7 @@ class EventDispatcher:
         The order is preserved, so worker-offline is always a node's last event.
         """
         messages: list[Outgoing] = []
-        for are_task_events, run in itertools.groupby(events, is_of_task):
+        for are_task_events, run in itertools.groupby(events, is_task_event):
             group, size = list(run), BATCH if are_task_events else 1
             messages += [self._message(group[at : at + size]) for at in range(0, len(group), size)]
         return messages

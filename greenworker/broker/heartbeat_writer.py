@@ -17,7 +17,7 @@ from typing import Any
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-class Lifeline:
+class HeartbeatWriter:
     """Writes heartbeats to one non-blocking socket. Call ``attach`` after connecting and ``detach`` before closing.
 
     The lock is a native RLock, which treats all greenlets of a thread as the same owner, so a greenlet never waits here
@@ -34,7 +34,7 @@ class Lifeline:
         """Send heartbeats to ``sock`` from now on."""
         with self.lock:
             self._socket, self.tail = sock, b""
-            self._identity = identity_of(sock)
+            self._identity = socket_identity(sock)
             if getattr(sock, "_sslobj", None) is not None:
                 sock._sslobj = LockedTls(sock._sslobj, self.lock)
 
@@ -52,7 +52,7 @@ class Lifeline:
         The file descriptor may have been reused since, so the socket is then forgotten without being used or closed.
         """
         sock = self._socket
-        if sock is None or identity_of(sock) == self._identity:
+        if sock is None or socket_identity(sock) == self._identity:
             return False
         self.detach()
         with contextlib.suppress(OSError):
@@ -102,7 +102,7 @@ class Lifeline:
             return 0
 
 
-def identity_of(sock: Any) -> tuple[int, int] | None:
+def socket_identity(sock: Any) -> tuple[int, int] | None:
     """Return an identity that distinguishes ``sock`` from a later user of its descriptor, or None if that is closed."""
     try:
         status = os.fstat(sock.fileno())

@@ -24,8 +24,8 @@ from kombu.messaging import Consumer
 from greenworker.base.clock import backoff
 from greenworker.base.records import record
 from greenworker.base.threads import LoopThread
-from greenworker.broker.drivers import driver_over
-from greenworker.broker.listening import TURN, ListeningConnection
+from greenworker.broker.drivers import connection_driver_class
+from greenworker.broker.listening import POLL_TIMEOUT, ListeningConnection
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Subscription:
 
     queue: Callable[[Any], Any]
     on_message: Callable[[Any], None]
-    on_taken: Callable[[Any], None] | None = None
+    on_conflict: Callable[[Any], None] | None = None
 
 
 class Listener:
@@ -63,9 +63,9 @@ class Listener:
     by the listener's thread and read by ``stop``.
     """
 
-    def __init__(self, connect: Callable[[], Any], on_back: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, connect: Callable[[], Any], on_reconnect: Callable[[], None] = lambda: None) -> None:
         self._connect = connect
-        self._on_reconnect = on_back
+        self._on_reconnect = on_reconnect
         self._subscriptions: list[Subscription] = []
         self._mailbox: Any = None
         self._on_open: Callable[[int | None], None] = lambda others: None
@@ -118,15 +118,15 @@ class Listener:
         self._thread.stop(0.0)  # first, or the thread would reconnect
         connection = self._connection
         if connection is not None:
-            connection.hang_up()
+            connection.interrupt()
         if not self._thread.stop(STOP_TIMEOUT):
             logger.warning("A remote command is still running after %g s; no longer waiting for it", STOP_TIMEOUT)
 
-    def hurry(self, timeout: float) -> None:
+    def reconnect_now(self, timeout: float) -> None:
         """If the connection is lost, reconnect now and wait until the attempt has succeeded or failed."""
         if self._thread.running and self._connection is None:
             self._attempted.clear()
-            self._thread.ring()
+            self._thread.notify()
             self._attempted.wait(timeout)
 
     def keep_alive(self) -> None:
@@ -186,7 +186,7 @@ class Listener:
     def _open(self) -> None:
         """Connect and consume all queues. Raise BrokerError on failure."""
         others, kombu = self._count(self._connect())
-        connection = driver_over(kombu).listening(kombu)
+        connection = connection_driver_class(kombu).listening(kombu)
         try:
             channel = kombu.default_channel
             if not can_broadcast(channel):
@@ -212,7 +212,7 @@ class Listener:
         """Return the number of other listeners and the connection to continue with. Raise BrokerError on failure."""
         if self._mailbox is None:
             return 0, kombu
-        connection = driver_over(kombu).listening(kombu)
+        connection = connection_driver_class(kombu).listening(kombu)
         try:
             return connection.count_others(self._mailbox) if can_broadcast(kombu.default_channel) else 0, kombu
         except connection.errors as exc:
@@ -225,16 +225,20 @@ class Listener:
 
     def _consume(self, connection: ListeningConnection, channel: Any, subscription: Subscription) -> None:
         queue = subscription.queue(connection.kombu)
-        taken = subscription.on_taken is not None and not connection.claim(channel, queue)
+        taken = subscription.on_conflict is not None and not connection.claim(channel, queue)
         # If two nodes with the same name both receive the Mingle step's next broadcast, their replies reveal the
         # conflict, so there is no need to wait here.
-        if taken and subscription.on_taken is not None and not (self._has_listened and connection.copies_by_consumer):
-            self._report_conflict(subscription.on_taken)
+        if (
+            taken
+            and subscription.on_conflict is not None
+            and not (self._has_listened and connection.copies_per_consumer)
+        ):
+            self._report_conflict(subscription.on_conflict)
         try:
             Consumer(channel, [queue], on_message=_guarded(subscription.on_message), no_ack=True).consume()  # type: ignore[no-untyped-call]
         except ResourceLocked:  # only RabbitMQ has exclusive queues
-            if subscription.on_taken is not None:
-                self._report_conflict(subscription.on_taken)
+            if subscription.on_conflict is not None:
+                self._report_conflict(subscription.on_conflict)
             raise
 
     def _report_conflict(self, on_taken: Callable[[Any], None]) -> None:
@@ -253,7 +257,7 @@ class Listener:
         connection = self._connection
         assert connection is not None
         known_sockets: list[Any] = []
-        timeout, pause = TURN, min(connection.pause, TURN)
+        timeout, pause = POLL_TIMEOUT, min(connection.polling_interval, POLL_TIMEOUT)
         try:
             while not self._thread.stopping:
                 try:
@@ -261,7 +265,7 @@ class Listener:
                 except TimeoutError:  # no messages
                     if pause:
                         self._thread.wait(pause)  # wait here, because ``stop`` could not interrupt a sleep in kombu
-                timeout = connection.check_life()
+                timeout = connection.check_alive()
                 sockets = connection.sockets()
                 if (
                     known_sockets and sockets and sockets != known_sockets

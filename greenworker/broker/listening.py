@@ -7,19 +7,19 @@ from typing import Any
 
 from greenworker.errors import BrokerError, StateFolderError
 
-TURN = 1.0  # seconds per wait for messages
+POLL_TIMEOUT = 1.0  # seconds per wait for messages
 
 
 class ListeningConnection:
     """Wraps ``kombu``, an open connection used by one thread or greenlet. Any other may call ``interrupt``."""
 
-    copies_by_consumer = False  # whether consumers of the same queue each get a copy of a broadcast
+    copies_per_consumer = False  # whether consumers of the same queue each get a copy of a broadcast
 
     def __init__(self, kombu: Any) -> None:
         self.kombu = kombu
 
     @property
-    def pause(self) -> float:
+    def polling_interval(self) -> float:
         """Seconds between polls, if the transport polls the broker.
 
         0 if the transport blocks instead, in a wait that ``interrupt`` can end.
@@ -58,7 +58,7 @@ class ListeningConnection:
             return None
         return len({queue for _, _, queue in channel.get_table(mailbox.exchange.name)} - {mailbox.name})
 
-    def check_life(self) -> float:
+    def check_alive(self) -> float:
         """Check that the broker is still alive, and return the seconds until the next check.
 
         Raise one of ``errors`` if it is not.
@@ -66,7 +66,7 @@ class ListeningConnection:
         if self.kombu.supports_heartbeats and self.kombu.heartbeat:
             self.kombu.heartbeat_check()
             return float(self.kombu.heartbeat) / 4
-        return TURN
+        return POLL_TIMEOUT
 
     def keep_alive(self) -> None:
         """See Source.keep_alive. Only greenworker's own transports need it."""
@@ -74,7 +74,7 @@ class ListeningConnection:
         if hasattr(opened, "keep_alive"):
             opened.keep_alive()
 
-    def hang_up(self) -> None:
+    def interrupt(self) -> None:
         """Shut down the connection, so that any wait on it fails immediately."""
         if not self.kombu.connected:
             return  # the code below would make kombu reconnect

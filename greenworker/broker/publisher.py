@@ -34,7 +34,7 @@ class Outgoing:
     delay: float = 0.0  # seconds that the broker parks (holds back) the message; requires Publisher.can_park
     mandatory: bool = True  # whether it is an error if the message is routed to no queue
     exchange_type: str = ""
-    instead: Callable[[], Outgoing] | None = None
+    fallback: Callable[[], Outgoing] | None = None
 
     def later(self, seconds: float) -> Outgoing:
         """Return this message for publishing ``seconds`` from now.

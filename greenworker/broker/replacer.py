@@ -95,10 +95,10 @@ class Replacer:
         self._thread = QueueThread(
             "replacer",
             self._work,
-            most=BATCH,
+            max_batch=BATCH,
             retry_delays=(retry_delay, RETRY_DELAY_MAX),
-            failed_first=False,
-            upkeep=self._retry_refused,
+            keep_order=False,
+            maintenance=self._retry_refused,
         )
         self._refused: dict[Route, _Refused] = {}  # used only by the thread
         self._acked: set[_Entry] = set()  # pending entries whose delivery was acked early
@@ -116,7 +116,7 @@ class Replacer:
             self._acked.add(entry)
         self._thread.put(entry)
 
-    def wait_for_room(self) -> None:
+    def wait_for_capacity(self) -> None:
         """Wait, for up to BACKPRESSURE_TIMEOUT, while too many replacements of early-acked deliveries are pending.
 
         Otherwise a broker that delivers messages but accepts none would drain a queue of retrying tasks into memory.
@@ -207,14 +207,14 @@ class Replacer:
         logger.error(
             "The follow-up to a message from queue %s %s, because the broker will never accept it: %s",
             delivery.queue,
-            "is not published" if outgoing.instead is None else "is published without its body",
+            "is not published" if outgoing.fallback is None else "is published without its body",
             refusal,
         )
-        if outgoing.instead is None:
+        if outgoing.fallback is None:
             self._finish(entry, Fate.UNSENDABLE)
         else:
             self._acked.discard(entry)
-            self.put(dataclasses.replace(entry.replacement, outgoing=outgoing.instead()), entry.done)
+            self.put(dataclasses.replace(entry.replacement, outgoing=outgoing.fallback()), entry.done)
 
     def _retry_later(self, route: Route, entries: Sequence[_Entry], refusal: RefusedError) -> None:
         if route not in self._refused:

@@ -33,7 +33,7 @@ from greenworker.errors import PublishError, RefusedError
 from greenworker.green.backends import is_patched
 
 MAX_BATCH = 500  # messages per shared batch; more would save nothing and delay the leader
-CROWD = 20  # callers; fewer are not worth a second batch
+SPLIT_THRESHOLD = 20  # callers; fewer are not worth a second batch
 OUTCOME_TIMEOUT = 1.0  # seconds that a timed-out caller still waits for its batch's outcome, to get the real error
 
 
@@ -55,17 +55,17 @@ class _PublishCall:
         self.woken: threading.Event
 
 
-class RoundTrips:
+class PublishBatcher:
     """Runs at most ``connections`` batches at a time. Any greenlet or thread may publish."""
 
-    def __init__(self, places: int, trip: Callable[[Sequence[Outgoing], float], None]) -> None:
+    def __init__(self, connections: int, trip: Callable[[Sequence[Outgoing], float], None]) -> None:
         """``trip(messages, deadline)`` performs one round trip: it publishes the messages by the monotonic deadline, or
         raises a PublishError that lists the unpublished ones.
         """
-        self._connections = self._free = places
+        self._connections = self._free_connections = connections
         self._trip = trip
         self._collecting = False  # whether a leader is about to start a batch and will take queued callers
-        self._line: deque[_PublishCall] = deque()
+        self._waiting: deque[_PublishCall] = deque()
         self._in_flight = 0  # callers whose messages are in flight
         self._lock = threading.Lock()  # guards the four fields above
         self._confirmed = 0  # batches confirmed so far; callers only check whether it changed
@@ -83,13 +83,13 @@ class RoundTrips:
     def _submit(self, call: _PublishCall) -> None:
         """Wait until a batch has carried the call's messages. ``call.pending`` then holds the unconfirmed ones."""
         with self._lock:
-            leads = self._free > 0 and not self._collecting
+            leads = self._free_connections > 0 and not self._collecting
             if leads:
-                self._free -= 1
+                self._free_connections -= 1
                 self._collecting = True
             else:
                 call.leads, call.woken = False, threading.Event()
-                self._line.append(call)
+                self._waiting.append(call)
         if leads or self._wait_in_queue(call):
             self._lead(call)
 
@@ -125,9 +125,9 @@ class RoundTrips:
         If the call was granted a permit in the meantime, pass it on.
         """
         with self._lock:
-            was_queued = call in self._line
+            was_queued = call in self._waiting
             if was_queued:
-                self._line.remove(call)
+                self._waiting.remove(call)
             if call.leads:
                 self._collecting = False
         if call.leads:
@@ -197,13 +197,13 @@ class RoundTrips:
             if not call.alone:
                 _let_others_join()
                 with self._lock:
-                    callers = self._in_flight + 1 + len(self._line)
-                    max_followers = callers if callers < CROWD else callers // 2
-                    while self._line and not self._line[0].alone and len(followers) < max_followers:
-                        count += len(self._line[0].pending)
+                    callers = self._in_flight + 1 + len(self._waiting)
+                    max_followers = callers if callers < SPLIT_THRESHOLD else callers // 2
+                    while self._waiting and not self._waiting[0].alone and len(followers) < max_followers:
+                        count += len(self._waiting[0].pending)
                         if count > MAX_BATCH:
                             break
-                        followers.append(self._line.popleft())
+                        followers.append(self._waiting.popleft())
         finally:
             with self._lock:
                 self._in_flight += 1 + len(followers)
@@ -213,17 +213,17 @@ class RoundTrips:
 
     def _release_permit(self) -> None:
         with self._lock:
-            self._free += 1
+            self._free_connections += 1
         self._start_next()
 
     def _start_next(self) -> None:
         """Wake the first queued caller to lead a batch, if a permit is free and no other leader is collecting."""
         with self._lock:
-            if not self._line or not self._free or self._collecting:
+            if not self._waiting or not self._free_connections or self._collecting:
                 return
-            self._free -= 1
+            self._free_connections -= 1
             self._collecting = True
-            leader = self._line.popleft()
+            leader = self._waiting.popleft()
             leader.leads = True
         leader.woken.set()
 

@@ -30,15 +30,15 @@ from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import BrokerError, PublishError, ResultsError
 from greenworker.protocol.results import READY_STATES, SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import ResultsOptions, WrittenResults, final, is_final
+from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
 from greenworker.settings.secrets import mask
 
 logger = logging.getLogger(__name__)
 
 TRANSIENT, PERSISTENT = 1, 2
 
-KEPT_LIMIT = 10_000  # states
-KEPT_BYTES = 64 * 1024 * 1024  # total size of their documents
+MAX_CACHED_REPLIES = 10_000  # states
+MAX_CACHED_BYTES = 64 * 1024 * 1024  # total size of their documents
 MAX_EVICTED_IDS = 100_000  # ids, at 0.2 KB each
 
 POLL_TIMEOUT = 0.5  # seconds per wait for messages
@@ -49,7 +49,7 @@ JOIN_TIMEOUT = 3.0
 OnReply = Callable[[str, bytes | str, str, str], None]  # task id, document, content type, content encoding
 
 
-class RpcResults(WrittenResults):
+class RpcResults(BufferedResults):
     """The ResultStore (results/store.py) for ``rpc://``."""
 
     def __init__(self, broker: Driver, publisher: Callable[[], Publisher], options: ResultsOptions) -> None:
@@ -60,7 +60,7 @@ class RpcResults(WrittenResults):
         self._delivery_mode = PERSISTENT if options.persistent else TRANSIENT
         self._replies = ReplyQueue(str(uuid.uuid4()), broker.connect, self._on_reply, expires=options.expires)
         self._lock = threading.Lock()  # guards the two fields below
-        self._kept = ReplyCache()
+        self._cache = ReplyCache()
         self._waits: dict[str, list[_Wait]] = {}
 
     def start(self) -> None:
@@ -112,13 +112,13 @@ class RpcResults(WrittenResults):
 
     def get(self, task_id: str) -> ResultMeta | None:
         with self._lock:
-            reply = self._kept.read(task_id)
+            reply = self._cache.read(task_id)
         return self._read(task_id, reply)
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
         wait = _Wait()
         with self._lock:
-            wait.meta = self._read(task_id, self._kept.read(task_id))
+            wait.meta = self._read(task_id, self._cache.read(task_id))
             if wait.meta is not None and is_final(wait.meta):
                 return wait.meta
             self._waits.setdefault(task_id, []).append(wait)
@@ -129,25 +129,25 @@ class RpcResults(WrittenResults):
                 self._waits[task_id].remove(wait)
                 if not self._waits[task_id]:
                     del self._waits[task_id]
-        return final(wait.meta, task_id, timeout)
+        return require_final(wait.meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
         with self._lock:
-            self._kept.forget(task_id)
+            self._cache.forget(task_id)
 
     def _read(self, task_id: str, reply: Reply | None) -> ResultMeta | None:
         if reply is None:
             return None
-        return self.decoded(task_id, reply.document, reply.content_type, reply.content_encoding)
+        return self.decode_document(task_id, reply.document, reply.content_type, reply.content_encoding)
 
     def _on_reply(self, task_id: str, document: bytes | str, content_type: str, content_encoding: str) -> None:
         """Handle a reply, in the reply queue's thread. Raise ResultsError if the message is not a result."""
-        meta = self.decoded(task_id, document, content_type, content_encoding)
+        meta = self.decode_document(task_id, document, content_type, content_encoding)
         with self._lock:
-            known = self._kept.get(meta.task_id)
+            known = self._cache.get(meta.task_id)
             if known is not None and (known.status == SUCCESS or (known.status in READY_STATES and not is_final(meta))):
                 return  # an older state that arrived late
-            self._kept.put(meta.task_id, Reply(meta.status, document, content_type, content_encoding))
+            self._cache.put(meta.task_id, Reply(meta.status, document, content_type, content_encoding))
             for wait in self._waits.get(meta.task_id, ()):
                 wait.meta = meta  # pass it directly, because it may be evicted before the waiter wakes up
                 if is_final(meta):
@@ -194,7 +194,8 @@ class ReplyCache:
         if task_id in self._evicted:
             raise ResultsError(
                 f"the result of task {task_id} arrived but was evicted: with [results] url = rpc:// the sender caches "
-                f"the latest {KEPT_LIMIT:,} results, up to {KEPT_BYTES >> 20} MiB. Read results sooner, send tasks "
+                f"the latest {MAX_CACHED_REPLIES:,} results, up to {MAX_CACHED_BYTES >> 20} MiB. Read "
+                "results sooner, send tasks "
                 "whose result is never read with ignore_result, or use a result store such as Redis"
             )
         return self._replies.get(task_id)
@@ -204,7 +205,7 @@ class ReplyCache:
         self.forget(task_id)
         self._replies[task_id] = reply
         self._bytes += len(reply.document)
-        while len(self._replies) > KEPT_LIMIT or (self._bytes > KEPT_BYTES and len(self._replies) > 1):
+        while len(self._replies) > MAX_CACHED_REPLIES or (self._bytes > MAX_CACHED_BYTES and len(self._replies) > 1):
             self._evict_oldest()
 
     def forget(self, task_id: str) -> None:

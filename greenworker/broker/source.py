@@ -28,7 +28,7 @@ from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec
 AMPLE_BYTES = 512 * 1024 * 1024
 
 
-class Project(Protocol):
+class ProjectInfo(Protocol):
     """The project whose tasks a worker runs.
 
     ``name`` is the same in all its processes, and ``tasks`` holds the task names. ``is_installed`` means that the
@@ -52,16 +52,16 @@ class SourceOptions:
     # Each queue may use the whole prefetch. If they shared it, messages from later queues could starve the first.
     strict_order: bool = False
     prefetch_bytes: int = sys.maxsize  # see Source.set_prefetch_bytes
-    alternatives: bool = False  # whether there are other brokers to fail over to
+    has_failover: bool = False  # whether there are other brokers to fail over to
 
     # RabbitMQ only
     waits_for_queues: bool = False  # wait for a missing queue that we may not declare, instead of raising
     # Called in the consumer loop when the broker requeues all unsettled messages while the connection stays open,
     # before it redelivers them.
-    on_taken_back: Callable[[], None] = lambda: None
+    on_deliveries_requeued: Callable[[], None] = lambda: None
 
     # Redis only: called in the consumer loop after the source has reconnected by itself, before it fetches again.
-    on_back: Callable[[], None] = lambda: None
+    on_reconnect: Callable[[], None] = lambda: None
     visibility_timeout: float = 3_600.0
 
     lease_timeout: float = 60.0  # Redis and the embedded broker
@@ -69,7 +69,7 @@ class SourceOptions:
     # Embedded broker only
     synchronous: str = "normal"
     file_group: str | None = None
-    project: Project | None = None  # set if other projects, each with their own workers, may share the file
+    project: ProjectInfo | None = None  # set if other projects, each with their own workers, may share the file
 
 
 class Source(Channel, Protocol):
@@ -82,7 +82,7 @@ class Source(Channel, Protocol):
         """The number of delivered messages that are not settled yet."""
 
     @property
-    def away(self) -> bool:
+    def unavailable(self) -> bool:
         """Whether the broker is currently unreachable; some sources reconnect by themselves. Thread-safe."""
 
     @property
@@ -158,7 +158,7 @@ class Source(Channel, Protocol):
         """Flush the outbox, requeue unsettled messages and disconnect. Never raises, even if the connection is lost."""
 
 
-def room_by_queue(
+def capacity_by_queue(
     queues: Sequence[str], prefetch: int, unsettled: Counter[str], settling: Counter[str], *, strict: bool
 ) -> dict[str, int]:
     """Return how many more messages may be fetched from each of ``queues``.

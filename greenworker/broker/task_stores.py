@@ -24,8 +24,8 @@ from greenworker.base.clock import boot_id
 from greenworker.base.records import record
 
 # RevokeStore topics: revoked tasks, and the control commands that were sent to all nodes (protocol/control_state.py).
-REVOKED, ORDERS = "revoked", "orders"
-LIMIT = 50_000  # ids per store, and as many stamps; beyond that the oldest are dropped
+REVOKED, CONTROL_STATE = "revoked", "orders"
+MAX_REVOKES = 50_000  # ids per store, and as many stamps; beyond that the oldest are dropped
 
 
 @record
@@ -50,7 +50,7 @@ class RevokeStore(Protocol):
         """Return all stored revokes."""
 
 
-class NoStore:
+class NullRevokeStore:
     """For brokers that cannot store revokes. Only workers that are connected at the time learn of a revoke."""
 
     def add(self, revokes: RevokedTasks, timeout: float) -> None:
@@ -60,11 +60,11 @@ class NoStore:
         return RevokedTasks()
 
 
-KEPT = 7 * units.DAY  # a record that is neither deleted nor read expires after this long
+START_RECORD_TTL = 7 * units.DAY  # a record that is neither deleted nor read expires after this long
 
 
 @record
-class Start:
+class StartRecord:
     """The record that a task was started in ``process``.
 
     * ``deaths``: how many earlier processes died while the task was running. It is one less if the death of ``process``
@@ -83,13 +83,13 @@ class StartLog(Protocol):
     Safe to call from any greenlet or thread. Every method may raise BrokerError or StateFolderError.
     """
 
-    def find(self, key: str) -> Start | None:
+    def find(self, key: str) -> StartRecord | None:
         """Return the record for ``key``, or None."""
 
-    def write(self, key: str, start: Start) -> None:
+    def write(self, key: str, start: StartRecord) -> None:
         """Write a record. It is on disk or in Redis when this returns."""
 
-    def strike(self, key: str) -> None:
+    def delete(self, key: str) -> None:
         """Delete the record, because the task has finished (with any outcome) and its process survived."""
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.serialization import faster
+from greenworker.protocol.serialization import fast_decoder
 
 # Properties that kombu's virtual transports add for their own use: a message's origin and its body encoding.
 TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "body_encoding")
@@ -26,7 +26,7 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 _scan = json.JSONDecoder().raw_decode
 # decode() would also scan for surrounding whitespace, which neither kombu nor greenworker writes.
-_decode = faster(lambda text: _scan(text)[0])
+_decode = fast_decoder(lambda text: _scan(text)[0])
 _decode_typed = json.JSONDecoder(object_hook=object_hook).decode
 _TYPED = '"__type__"'  # kombu's JSON marker for datetimes and similar types, which are rare in headers
 
@@ -55,7 +55,7 @@ def decode_message(text: str) -> dict[str, Any]:
     return message
 
 
-def own_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
+def message_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``properties`` without TRANSPORT_PROPERTIES."""
     return {key: value for key, value in properties.items() if key not in TRANSPORT_PROPERTIES}
 

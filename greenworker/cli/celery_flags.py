@@ -9,8 +9,8 @@ import argparse
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
-from greenworker.settings.early import is_celerys_pool
-from greenworker.settings.worker import NO_PROCESSES
+from greenworker.settings.early import is_prefork_pool
+from greenworker.settings.worker import NO_PREFORK_POOL
 
 _NO_CHILDREN = "tasks do not run in child processes"
 # Ignored flags that take a value, and why each has no effect.
@@ -56,12 +56,12 @@ def add_celery_flags(parser: argparse.ArgumentParser, *, shown: bool = True) -> 
         group.add_argument(*names, action=_Ignored, nargs=0, help=argparse.SUPPRESS)
 
 
-def without_effect(namespace: argparse.Namespace) -> Mapping[str, str]:
+def ignored_flags(namespace: argparse.Namespace) -> Mapping[str, str]:
     """Return the given flags that have no effect, each with the reason."""
     reasons = {name: reason for names, reason in (_IGNORED_OPTIONS | _IGNORED_SWITCHES).items() for name in names}
     ignored = {option: reasons[option] for option in getattr(namespace, "ignored", ())}
     pool = getattr(namespace, "worker.pool", None)
-    return {**ignored, f"-P {pool}": NO_PROCESSES} if is_celerys_pool(pool) else ignored
+    return {**ignored, f"-P {pool}": NO_PREFORK_POOL} if is_prefork_pool(pool) else ignored
 
 
 class _Ignored(argparse.Action):

@@ -10,11 +10,11 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from greenworker.base.records import record
-from greenworker.service.early_signals import END_SIGNALS, hold_signals
-from greenworker.settings.early import has_place, place_descriptor
+from greenworker.service.early_signals import SHUTDOWN_SIGNALS, block_signals
+from greenworker.settings.early import is_supervised, supervisor_descriptor
 
 REEXEC_VARIABLE = "_GREENWORKER_REPEATED"  # set in the environment of a re-executed process
-BEGUN = "_GREENWORKER_BEGUN"  # set for every process of a command except the first
+STARTED_VARIABLE = "_GREENWORKER_BEGUN"  # set for every process of a command except the first
 TRIAL_VARIABLE = "_GREENWORKER_TRIAL"  # set for a process that only checks whether a restart would succeed
 
 
@@ -23,16 +23,16 @@ class Invocation:
     """How this process was started. Create it before importing the app, which may change the environment or the cwd."""
 
     command: tuple[str, ...]
-    folder: str
+    cwd: str
     environ: dict[str, str]
 
     @classmethod
-    def of_this_process(cls) -> Invocation:
+    def current(cls) -> Invocation:
         """Record the current command line, working directory and environment."""
         return cls((sys.executable, *sys.orig_argv[1:]), _working_directory(), dict(os.environ))
 
     @property
-    def repeated(self) -> bool:
+    def is_reexec(self) -> bool:
         """Whether this process was started by ``reexec``."""
         return REEXEC_VARIABLE in self.environ
 
@@ -41,56 +41,56 @@ class Invocation:
         """Whether this process was started by ``spawn_trial``."""
         return TRIAL_VARIABLE in self.environ
 
-    def try_out(self) -> subprocess.Popen[str]:
+    def spawn_trial(self) -> subprocess.Popen[str]:
         """Spawn a copy of this process with ``is_trial`` set. It reports errors on its stderr.
 
         Raise OSError if it cannot be started.
         """
         return subprocess.Popen(
             self.command,
-            cwd=self.folder,
+            cwd=self.cwd,
             env={**self.environ, TRIAL_VARIABLE: "yes"},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             # Without the descriptor, the trial would act as a supervisor
-            pass_fds=[place_descriptor(self.environ)] if has_place(self.environ) else (),
+            pass_fds=[supervisor_descriptor(self.environ)] if is_supervised(self.environ) else (),
             text=True,
             errors="replace",
         )
 
-    def start_another(self, environ: Mapping[str, str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+    def spawn(self, environ: Mapping[str, str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
         """Spawn a copy of this process in a new session, with ``environ`` added to its environment.
 
         It inherits ``descriptors``. Raise OSError if it cannot be started.
         """
         return subprocess.Popen(
             self.command,
-            cwd=self.folder,
+            cwd=self.cwd,
             env={**self.environ, **environ},
             stdin=subprocess.DEVNULL,
             pass_fds=descriptors,
             start_new_session=True,
         )
 
-    def repeat(self, environ: Mapping[str, str]) -> None:
+    def reexec(self, environ: Mapping[str, str]) -> None:
         """Replace this process with a fresh copy, with ``environ`` added to its environment.
 
         All threads are terminated and open files are closed. Return only if a termination signal arrived in the
         meantime, which the new process would miss.
         """
         received: list[int] = []
-        for signum in END_SIGNALS:
+        for signum in SHUTDOWN_SIGNALS:
             signal.signal(signum, lambda signum, frame: received.append(signum))
         atexit._run_exitfuncs()  # exec skips them, but they may have to stop child processes or flush buffers
         sys.stdout.flush()
         sys.stderr.flush()
-        for signum in END_SIGNALS:
+        for signum in SHUTDOWN_SIGNALS:
             signal.signal(signum, signal.SIG_DFL)
         if received:
             return
-        os.chdir(self.folder)
-        hold_signals()
+        os.chdir(self.cwd)
+        block_signals()
         os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
 
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import greenworker
 from greenworker.cli.order import command_first
-from greenworker.cli.output import tell, written
+from greenworker.cli.output import print_stderr, run_and_flush
 from greenworker.errors import EXIT_OK, EXIT_USAGE, GreenworkerError, SettingsError
 from greenworker.settings.command_line import parse_arguments
 
 if TYPE_CHECKING:
-    from greenworker.green.patching import Audit
+    from greenworker.green.patching import PatchReport
 
 COMMANDS = {
     "worker": "greenworker.cli.commands.worker",
@@ -42,16 +42,16 @@ class Parser(argparse.ArgumentParser):
         print(self.format_help(), end="", file=file, flush=True)  # argparse's own method ignores write errors
 
     def error(self, message: str) -> NoReturn:
-        tell(f"{self.format_usage()}{self.prog}: {message}")
+        print_stderr(f"{self.format_usage()}{self.prog}: {message}")
         raise SystemExit(EXIT_USAGE)
 
 
-def run(arguments: Sequence[str], audit: Audit | None = None) -> int:
+def run(arguments: Sequence[str], audit: PatchReport | None = None) -> int:
     """Run ``greenworker ARGUMENTS`` and return the exit code. ``audit`` is the worker's report from monkey-patching."""
-    return written(lambda: _run(command_first(arguments), audit))
+    return run_and_flush(lambda: _run(command_first(arguments), audit))
 
 
-def _run(arguments: Sequence[str], audit: Audit | None) -> int:
+def _run(arguments: Sequence[str], audit: PatchReport | None) -> int:
     name = arguments[0] if arguments else ""
     if name in COMMANDS:
         return _run_command(name, arguments[1:], audit)
@@ -61,7 +61,7 @@ def _run(arguments: Sequence[str], audit: Audit | None) -> int:
     if name in {"", "-h", "--help", "help"}:
         print(overview())
         return EXIT_OK if name else EXIT_USAGE
-    tell(f"greenworker: {_unknown_command(name)}")
+    print_stderr(f"greenworker: {_unknown_command(name)}")
     return EXIT_USAGE
 
 
@@ -73,17 +73,17 @@ def _unknown_command(name: str) -> str:
     return f"unknown command {name!r}; {hint}"
 
 
-def _run_command(name: str, arguments: Sequence[str], audit: Audit | None) -> int:
+def _run_command(name: str, arguments: Sequence[str], audit: PatchReport | None) -> int:
     command = importlib.import_module(COMMANDS[name])
     namespace = parse(name, command, arguments)
     namespace.audit = audit
     try:
         return int(command.run(namespace))
     except SettingsError as exc:
-        tell("\n".join(exc.problems))  # each starts with its own FILE:LINE
+        print_stderr("\n".join(exc.problems))  # each starts with its own FILE:LINE
         return exc.exit_code
     except GreenworkerError as exc:
-        tell(f"greenworker {name}: {exc}")
+        print_stderr(f"greenworker {name}: {exc}")
         return exc.exit_code
 
 

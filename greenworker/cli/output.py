@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, TextIO
 
 from greenworker.errors import EXIT_OK, EXIT_OUTPUT, UsageError
-from greenworker.settings.command_line import warnings_of
+from greenworker.settings.command_line import settings_warnings
 from greenworker.settings.model import Settings
 
 # Write errors caused by the disk. They can only come from a command's output, because brokers, stores and state files
@@ -22,7 +22,7 @@ _DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 CONFIRMATION = "yes"
 
 
-def tell(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Print to stderr. Write errors are ignored, because there is nowhere else to report them."""
     try:
         print(text, file=sys.stderr, flush=True)
@@ -38,7 +38,7 @@ def announce(text: str) -> None:
         _discard_output(sys.stdout)
 
 
-def harmless(value: Any) -> Any:
+def escape_control_chars(value: Any) -> Any:
     """Return a JSON-like ``value`` with control characters escaped, except for newlines and tabs.
 
     Anyone who can write to the broker can send such text, and a terminal would interpret the control characters.
@@ -46,15 +46,15 @@ def harmless(value: Any) -> Any:
     if isinstance(value, str):
         return value if value.isprintable() else "".join(map(_escape, value))
     if isinstance(value, dict):
-        return {harmless(name): harmless(item) for name, item in value.items()}
-    return [harmless(item) for item in value] if isinstance(value, (list, tuple)) else value
+        return {escape_control_chars(name): escape_control_chars(item) for name, item in value.items()}
+    return [escape_control_chars(item) for item in value] if isinstance(value, (list, tuple)) else value
 
 
 def _escape(character: str) -> str:
     return character if character.isprintable() or character in "\n\t" else repr(character)[1:-1]
 
 
-def written(command: Callable[[], int]) -> int:
+def run_and_flush(command: Callable[[], int]) -> int:
     """Run ``command`` and flush its output. Return its exit code, or EXIT_OUTPUT if writing fails.
 
     Characters that the terminal's encoding lacks are escaped, as on stderr.
@@ -72,7 +72,7 @@ def written(command: Callable[[], int]) -> int:
         if exc.errno not in _DISK_ERRORS:
             raise
         _discard_output(sys.stdout)
-        tell(f"greenworker: cannot write the output: {exc.strerror}")
+        print_stderr(f"greenworker: cannot write the output: {exc.strerror}")
         return EXIT_OUTPUT
 
 
@@ -83,16 +83,16 @@ def _discard_output(stream: TextIO) -> None:
 
 def warn(command: str, text: str) -> None:
     """Print a warning from ``greenworker COMMAND``."""
-    tell(f"greenworker {command}: warning: {text}")
+    print_stderr(f"greenworker {command}: warning: {text}")
 
 
-def warn_of_settings(command: str, settings: Settings) -> None:
+def warn_about_settings(command: str, settings: Settings) -> None:
     """Warn about secrets on the command line and about settings that have no effect."""
-    for text in warnings_of(settings):
+    for text in settings_warnings(settings):
         warn(command, text)
 
 
-def may_delete(what: str) -> bool:
+def confirm_delete(what: str) -> bool:
     """Ask on the terminal whether to delete ``what``. Raise UsageError if there is no terminal."""
     if not sys.stdin.isatty():
         raise UsageError(f"this would delete {what}, but there is no terminal to confirm on: add --force")

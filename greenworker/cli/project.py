@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from greenworker.app.app import App
 from greenworker.app.loader import load_app
-from greenworker.cli.output import warn, warn_of_settings
+from greenworker.cli.output import warn, warn_about_settings
 from greenworker.errors import AppError, SettingsError
 from greenworker.settings.command_line import BROKER_SETTINGS, config_files, settings_from
 from greenworker.settings.ini import CONFIG_VARIABLE
@@ -41,11 +41,11 @@ def import_project(settings: Settings, namespace: argparse.Namespace) -> App:
     if settings.worker.app is None:
         raise SettingsError(["--import: expected the name of an app, such as -A shop.tasks:app, got none"])
     app = load_project(settings.worker.app)
-    app.use_settings(with_missed_file(settings, app, namespace))
+    app.use_settings(with_app_config_file(settings, app, namespace))
     return app
 
 
-def ini_of_project(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
+def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
     """Return the app's settings that an INI file can express (those with an origin), and remarks on the others."""
     if _celery(app) is None:
         return app.settings, ()
@@ -54,7 +54,7 @@ def ini_of_project(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
     return ini.for_ini(cast(Any, app))
 
 
-def own_tasks(app: App) -> int:
+def task_count(app: App) -> int:
     """Return the number of tasks in the app, excluding Celery's built-in ones."""
     return sum(not name.startswith("celery.") for name in app.tasks)
 
@@ -66,7 +66,7 @@ def start_notes(app: App, settings: Settings) -> Iterable[str]:
         return ()
     from greenworker.bridge.config import report as setting_report  # imports Celery
 
-    return setting_report.start_notes(settings, celery)
+    return setting_report.startup_notes(settings, celery)
 
 
 def project_lines(app: App, settings: Settings) -> Iterable[str]:
@@ -94,16 +94,16 @@ def _celery(app: App) -> Any:
     return getattr(app, "celery", None)
 
 
-def missed_file(app: App, namespace: argparse.Namespace) -> str | None:
+def app_config_file(app: App, namespace: argparse.Namespace) -> str | None:
     """Return the INI file that the app's code names (``App(config=...)``), unless the user specified one."""
     if app.config_file is None or config_files(namespace) or os.environ.get(CONFIG_VARIABLE):
         return None
     return str(app.config_file.absolute())
 
 
-def with_missed_file(settings: Settings, app: App, namespace: argparse.Namespace) -> Settings:
+def with_app_config_file(settings: Settings, app: App, namespace: argparse.Namespace) -> Settings:
     """Return ``settings``, reloaded with the app's own INI file if that applies. Raise SettingsError if invalid."""
-    file = missed_file(app, namespace)
+    file = app_config_file(app, namespace)
     return settings if file is None else settings_from(namespace, {**os.environ, CONFIG_VARIABLE: file})
 
 
@@ -114,12 +114,12 @@ def client_app(command: str, namespace: argparse.Namespace) -> App:
     for invalid settings, and AppError if an app given with ``-A`` cannot be imported.
     """
     settings = settings_from(namespace)
-    warn_of_settings(command, settings)
+    warn_about_settings(command, settings)
     app = App(f"greenworker {command}", set_as_current=False)
     if settings.worker.app is not None and settings.origin("broker", "url").is_default:
         try:
             app = load_project(settings.worker.app)
-            settings = with_missed_file(settings, app, namespace)
+            settings = with_app_config_file(settings, app, namespace)
         except AppError as exc:
             if settings.origin("worker", "app").kind == "override":
                 raise

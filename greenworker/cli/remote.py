@@ -14,9 +14,9 @@ from greenworker.app.remote.commands import DEFAULT_TIMEOUT, Group, NodeCommand
 from greenworker.app.remote.control import Control, revoked_by
 from greenworker.base import units
 from greenworker.cli.main import COMMANDS
-from greenworker.cli.output import tell, warn
+from greenworker.cli.output import print_stderr, warn
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import error_of, is_unknown, make_console, show_answers
+from greenworker.cli.replies import error_of, is_unknown, make_console, show_replies
 from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, UsageError
@@ -39,7 +39,7 @@ _HELP_COLUMN = 24
 _HELP_WIDTH = 78
 
 
-def add_reach(parser: argparse.ArgumentParser) -> None:
+def add_destination_flags(parser: argparse.ArgumentParser) -> None:
     """Add the flags that select the nodes, the timeout and the output format."""
     parser.add_argument(
         "-d", "--destination", metavar="NODE,...", type=_nodes, help="send only to these nodes, and wait only for them"
@@ -59,7 +59,7 @@ def configure(parser: argparse.ArgumentParser, group: Group, description: str, e
     parser.epilog = "\n".join([command_list(group), EXIT_CODES + examples])
     parser.usage = "%(prog)s [OPTIONS] COMMAND [ARG ...]"
     parser.add_argument(WORDS, metavar="COMMAND [ARG ...]", nargs="*", help="see the list below")
-    add_reach(parser)
+    add_destination_flags(parser)
     parser.add_argument(
         CUSTOM_FLAG,
         action="store_true",
@@ -93,10 +93,10 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         raise UsageError(f"expected a command, such as: greenworker {group} {_example(group)}; see --help")
     name, *words = namespace.words
     if namespace.custom:
-        command, arguments = NodeCommand(name, group, _custom_placeholder), own_arguments(words)
+        command, arguments = NodeCommand(name, group, _custom_placeholder), parse_custom_arguments(words)
     else:
         command = find_command(group, name)
-        arguments = arguments_of(command, words)
+        arguments = parse_command_arguments(command, words)
     app = client_app(group, namespace)
     timeout = command.timeout if namespace.timeout is None else namespace.timeout
     with app.control.connected() as control:
@@ -111,7 +111,7 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
     if namespace.json:
         print_json(answers)
     elif answers:
-        show_answers(make_console(), name, answers if command.answered else dict.fromkeys(answers, "sent"))
+        show_replies(make_console(), name, answers if command.answered else dict.fromkeys(answers, "sent"))
     code = exit_code(group, name, answers, namespace.destination, timeout)
     if not (answers or namespace.destination) and revoked_by(name, arguments) is not None:
         warn(
@@ -137,14 +137,16 @@ def exit_code(command: str, asked: str, answers: Mapping[str, Any], nodes: Seque
     missing = [node for node in nodes or () if node not in answers]
     if missing or not answers:
         who = ", ".join(missing) or "any node"
-        tell(
+        print_stderr(
             f"greenworker {command}: no reply from {who} within {units.format_duration(timeout)}. "
             "Check that workers are running on this broker, or raise --timeout if they are busy."
         )
     unsupported = [node for node, answer in answers.items() if is_unknown(asked, answer)]
     if unsupported:
         nodes_text = ", ".join(unsupported)
-        tell(f"greenworker {command}: {asked!r} is not supported by {nodes_text}; Celery nodes lack some commands")
+        print_stderr(
+            f"greenworker {command}: {asked!r} is not supported by {nodes_text}; Celery nodes lack some commands"
+        )
     if any(error_of(answer) for node, answer in answers.items() if node not in unsupported):
         return EXIT_SOFTWARE
     return EXIT_UNAVAILABLE if missing or len(unsupported) == len(answers) or (nodes and unsupported) else EXIT_OK
@@ -189,7 +191,7 @@ def find_command(group: Group, name: str) -> NodeCommand:
     raise UsageError(f"unknown command {name!r}; {hint} To call a custom command of your nodes, add {CUSTOM_FLAG}")
 
 
-def arguments_of(command: NodeCommand, words: Sequence[str]) -> dict[str, Any]:
+def parse_command_arguments(command: NodeCommand, words: Sequence[str]) -> dict[str, Any]:
     """Return the arguments to send, by name. Each word is NAME=VALUE or the next positional argument.
 
     Raise UsageError if they do not match the command.
@@ -222,7 +224,7 @@ def arguments_of(command: NodeCommand, words: Sequence[str]) -> dict[str, Any]:
     return values
 
 
-def own_arguments(words: Sequence[str]) -> dict[str, Any]:
+def parse_custom_arguments(words: Sequence[str]) -> dict[str, Any]:
     """Return a custom command's arguments from NAME=VALUE words with JSON or text values, or raise UsageError."""
     pairs = [word.partition("=") for word in words]
     for word, (name, equals, _) in zip(words, pairs, strict=True):

@@ -20,7 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from greenworker.app.remote.commands import NO_COMMAND
-from greenworker.cli.output import harmless
+from greenworker.cli.output import escape_control_chars
 
 PIPED_WIDTH = 160  # columns if the output is not a terminal
 MAX_LINE_CHARS = 100  # longest reply that fits in the table of all nodes
@@ -54,9 +54,9 @@ def is_unknown(command: str, reply: Any) -> bool:
     return error_of(reply) in {f"KeyError({command!r})", NO_COMMAND.format(command)}
 
 
-def show_answers(console: Console, command: str, replies: Mapping[str, Any]) -> None:
+def show_replies(console: Console, command: str, replies: Mapping[str, Any]) -> None:
     """Print the replies by node."""
-    replies = harmless(replies)
+    replies = escape_control_chars(replies)
     lines = {node: _line(command, reply) for node, reply in sorted(replies.items())}
     if all(line is not None for line in lines.values()):
         table = make_table("Node", "Reply")
@@ -203,7 +203,7 @@ def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], wid
 
 def _cell(name: str, value: Any) -> str:
     if name == "age" and isinstance(value, (int, float)):
-        return span(value)
+        return format_elapsed(value)
     return "" if value is None else text_of(value)
 
 
@@ -228,17 +228,17 @@ def _is_task(item: Any) -> bool:
 
 def _since(task: Mapping[str, Any]) -> str:
     started = task.get("time_start")
-    return f"for {span(time.time() - started)}" if isinstance(started, (int, float)) else "waiting"
+    return f"for {format_elapsed(time.time() - started)}" if isinstance(started, (int, float)) else "waiting"
 
 
 def _until(eta: Any) -> str:
     try:
-        return f"in {span(datetime.fromisoformat(eta).timestamp() - time.time())}"
+        return f"in {format_elapsed(datetime.fromisoformat(eta).timestamp() - time.time())}"
     except (TypeError, ValueError):  # missing, or in another format
         return str(eta or "")
 
 
-def span(seconds: float) -> str:
+def format_elapsed(seconds: float) -> str:
     """Format seconds in one or two units: ``3.2s``, ``12m 30s``, ``2h 05m``, ``3d 4h``."""
     if seconds < 60:
         return f"{max(0.0, seconds):.1f}s"

@@ -13,14 +13,14 @@ from typing import Any, cast
 from urllib.parse import quote
 
 import greenworker
-from greenworker.cli.celery_flags import without_effect
-from greenworker.cli.invocation import BEGUN, Invocation
+from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.invocation import STARTED_VARIABLE, Invocation
 from greenworker.cli.output import announce
 from greenworker.cli.process import log_stream, node_path, pid_file, prepare
 from greenworker.errors import EXIT_OK, StateFolderError, UsageError
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.service.logs import set_up
-from greenworker.service.systemd import Service
+from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings, settings_from
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose, create_files
@@ -33,7 +33,7 @@ LOCK_FILE = Purpose("supervisor lock", "[worker] state_directory")
 
 def run(namespace: argparse.Namespace) -> int:
     """Run the workers until a signal stops them, and return the exit code."""
-    invocation = Invocation.of_this_process()
+    invocation = Invocation.current()
     settings = settings_from(namespace)
     if invocation.is_trial:
         return EXIT_OK
@@ -41,20 +41,20 @@ def run(namespace: argparse.Namespace) -> int:
     name = settings.worker.name.replace("%h", socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_lock(settings, name):
         stream = log_stream(settings.log.file and node_path(settings.log.file, name))
-        set_up(settings.log, library("threads"), cast(Any, stream))  # nothing is patched here
+        set_up(settings.log, get_backend("threads"), cast(Any, stream))  # nothing is patched here
         count = settings.worker.processes  # None: a single worker, which prints all this itself
         if count is not None:
-            for flag, reason in without_effect(namespace).items():
+            for flag, reason in ignored_flags(namespace).items():
                 logger.warning("%s has no effect here: %s", flag, reason)
             if not namespace.quiet:
                 announce(f"greenworker {greenworker.__version__} supervisor of {count} worker processes")
         supervisor = Supervisor(
             settings,
-            invocation.start_another,
+            invocation.spawn,
             lambda: settings_from(namespace),
             lambda: None if count is None else announce(f"all {count} worker processes are ready"),
-            {BEGUN: "yes"},
-            Service.of_this_process(invocation.environ),
+            {STARTED_VARIABLE: "yes"},
+            SystemdNotifier.from_environ(invocation.environ),
         )
         with http_server(settings, supervisor, invocation.environ):
             return supervisor.run()

@@ -17,32 +17,32 @@ from greenworker.app.app import App
 from greenworker.app.remote.purge import Purge
 from greenworker.bridge.import_hook import replace_build_tracer
 from greenworker.broker.delivery import QueueSpec
-from greenworker.cli.celery_flags import without_effect
-from greenworker.cli.invocation import BEGUN, Invocation
+from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.invocation import STARTED_VARIABLE, Invocation
 from greenworker.cli.output import announce
 from greenworker.cli.process import log_stream, node_path, pid_file, prepare
 from greenworker.cli.project import (
+    app_config_file,
     load_project,
-    missed_file,
-    own_tasks,
     project_steps,
     start_notes,
-    with_missed_file,
+    task_count,
+    with_app_config_file,
 )
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, SettingsError, StateFolderError
-from greenworker.green.backends import library
-from greenworker.green.patching import Audit, blocking_drivers, check
-from greenworker.service.ipc import FAMILY, Place
-from greenworker.service.logs import lock_handlers_of_the_app, set_up
-from greenworker.service.systemd import Service
+from greenworker.green.backends import get_backend
+from greenworker.green.patching import PatchReport, blocking_drivers, check
+from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
+from greenworker.service.logs import set_up, use_native_handler_locks
+from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings, mask, mask_url, settings_from
-from greenworker.settings.command_line import warnings_of
+from greenworker.settings.command_line import settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
-from greenworker.worker.autoreload import LOOK_INTERVAL, changes_below
+from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.controller import WorkController
-from greenworker.worker.hub import why_no_hub
-from greenworker.worker.process.node_name import OwnName
+from greenworker.worker.hub import reason_for_no_hub
+from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import STEPS, check_steps
 
 logger = logging.getLogger(__name__)
@@ -55,62 +55,68 @@ FILES_PER_SLOT = 2  # for tasks that hold a connection or two
 
 def run(namespace: argparse.Namespace) -> int:
     """Run the worker until it is stopped, and return the exit code."""
-    invocation = Invocation.of_this_process()
+    invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
     if invocation.is_trial:
         _run_trial(namespace, settings)
         return EXIT_OK
-    identity = Place.of_this_process(os.environ)
-    node_name = OwnName.choose(settings, os.environ, numbered=identity is not None and not identity.alone)
+    identity = WorkerIdentity.from_environ(os.environ)
+    node_name = NodeName.choose(settings, os.environ, numbered=identity is not None and not identity.alone)
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
     try:
         with pid_file(pid_path and node_path(pid_path, node_name.name)):
             return _run(namespace, node_name, invocation, identity)
     except NameTakenError as exc:
-        other = node_name.after(exc, os.environ)
+        other = node_name.after_conflict(exc, os.environ)
     # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
-    invocation.repeat(other.handed_on())
+    invocation.reexec(other.exec_environ())
     return EXIT_OK
 
 
-def _run(namespace: argparse.Namespace, node_name: OwnName, invocation: Invocation, identity: Place | None) -> int:
+def _run(
+    namespace: argparse.Namespace, node_name: NodeName, invocation: Invocation, identity: WorkerIdentity | None
+) -> int:
     settings = node_name.settings
-    backend = library(settings.worker.pool)
+    backend = get_backend(settings.worker.pool)
     set_up(
         settings.log, backend, cast(Any, log_stream(settings.log.file and node_path(settings.log.file, node_name.name)))
     )
-    for flag, reason in without_effect(namespace).items():
+    for flag, reason in ignored_flags(namespace).items():
         logger.warning("%s has no effect here: %s", flag, reason)
     if settings.worker.app is None:
         raise _no_app()
     try:
         app = _load(settings.worker.app, settings.worker.include)
     except AppError as exc:
-        if not (settings.worker.reload and invocation.repeated):  # on the first start, the app name itself may be wrong
+        if not (
+            settings.worker.reload and invocation.is_reexec
+        ):  # on the first start, the app name itself may be wrong
             raise
-        _wait_for_change(invocation.folder, exc)
-        invocation.repeat(node_name.handed_on())
+        _wait_for_change(invocation.cwd, exc)
+        invocation.reexec(node_name.exec_environ())
         return EXIT_OK
-    if (file := missed_file(app, namespace)) is not None:
+    if (file := app_config_file(app, namespace)) is not None:
         # The file may set the pool, logging and other things that must be known before the app is imported.
-        invocation.repeat({**node_name.handed_on(), CONFIG_VARIABLE: file})
+        invocation.reexec({**node_name.exec_environ(), CONFIG_VARIABLE: file})
         return EXIT_OK
-    lock_handlers_of_the_app(backend)
+    use_native_handler_locks(backend)
     settings = app.begin_worker(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
-        settings = identity.shared_out(settings)
+        settings = identity.apportion(settings)
     _report_unpatched(namespace.audit, settings)
     _raise_open_file_limit(settings.worker.slots.maximum)
-    family = None if identity is None else os.environ.get(FAMILY)
-    controller = WorkController(app, settings, STEPS, on_ready=_print_ready, try_anew=invocation.try_out, family=family)
+    family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
+    controller = WorkController(
+        app, settings, STEPS, on_ready=_print_ready, spawn_preflight=invocation.spawn_trial, family=family
+    )
     finish = _start_reporting(controller, identity, invocation.environ)
-    if not (namespace.quiet or (settings.worker.processes is not None and BEGUN in invocation.environ)):
+    if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
         announce(banner(controller))
-    if namespace.purge and BEGUN not in invocation.environ:
+    if namespace.purge and STARTED_VARIABLE not in invocation.environ:
         _purge(settings, controller.queues.values())
-    invocation.environ[BEGUN] = "yes"
-    for text in (*start_notes(app, app.settings), *warnings_of(settings)):
+    invocation.environ[STARTED_VARIABLE] = "yes"
+    for text in (*start_notes(app, app.settings), *settings_warnings(settings)):
         logger.warning("%s", text)
     try:
         exit_code = controller.run()
@@ -119,17 +125,17 @@ def _run(namespace: argparse.Namespace, node_name: OwnName, invocation: Invocati
         return EXIT_SOFTWARE
     finish()
     if controller.restart_wanted:
-        invocation.repeat(node_name.handed_on())
+        invocation.reexec(node_name.exec_environ())
     return exit_code
 
 
 def _start_reporting(
-    controller: WorkController, identity: Place | None, environ: Mapping[str, str]
+    controller: WorkController, identity: WorkerIdentity | None, environ: Mapping[str, str]
 ) -> Callable[[], None]:
     """Start reporting the worker's status to the supervisor or systemd. Return a function to call after it stops."""
     if identity is None:
-        service = Service.of_this_process(environ)
-        service.follow(controller.report, lambda: controller.loop_watch.looks, controller.library)
+        service = SystemdNotifier.from_environ(environ)
+        service.start(controller.report, lambda: controller.loop_watch.responsive, controller.backend)
         return lambda: None
     inspector = None
     if controller.measures is not None:
@@ -137,9 +143,9 @@ def _start_reporting(
         from greenworker.worker.process.inspector import WorkerInspector
 
         inspector = WorkerInspector(controller, controller.measures)
-    channel = identity.report(controller.report, controller.end, inspector)
+    channel = identity.start_reporting(controller.report, controller.request_shutdown, inspector)
     channel.on_worker_exit = lambda: controller.call_soon(controller.recover)
-    controller.on_block = channel.on_look
+    controller.on_block = channel.on_sample
     controller.report_now = channel.report_now
     return channel.report_now
 
@@ -149,7 +155,7 @@ def _run_trial(namespace: argparse.Namespace, settings: Settings) -> None:
     if settings.worker.app is None:
         raise _no_app()
     app = _load(settings.worker.app, settings.worker.include)
-    settings = app.use_settings(with_missed_file(settings, app, namespace))
+    settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
     check((*namespace.audit.findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
@@ -193,10 +199,10 @@ def _wait_for_change(directory: str, error: AppError) -> None:
     directory cannot be watched.
     """
     try:
-        changes = changes_below(directory)
+        changes = watch_tree(directory)
         logger.error("%s\nThe worker will start when a Python file under %s changes.", error, directory)
         while not next(changes):
-            time.sleep(LOOK_INTERVAL)
+            time.sleep(RELOAD_POLL_INTERVAL)
     except (OSError, RuntimeError):
         raise error from None
 
@@ -219,7 +225,7 @@ def _raise_open_file_limit(slots: int) -> None:
         )
 
 
-def _report_unpatched(audit: Audit, settings: Settings) -> None:
+def _report_unpatched(audit: PatchReport, settings: Settings) -> None:
     """Log anything that may block the event loop. With ``[worker] strict``, raise PatchError instead."""
     findings = (*audit.findings, *blocking_drivers(settings.worker.pool))
     check(findings, settings.worker.strict)
@@ -234,12 +240,12 @@ def banner(controller: WorkController) -> str:
     settings, app = controller.settings, controller.app
     span = settings.worker.autoscale
     slots = f"{span.minimum} to {span.maximum}" if span else str(controller.pool.size)
-    reason = why_no_hub(controller.capabilities.green, settings.broker.url[0])
+    reason = reason_for_no_hub(controller.capabilities.green, settings.broker.url[0])
     loop = (
         f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"
     )
     rows = {
-        "app": f"{app.name}, {own_tasks(app)} tasks",
+        "app": f"{app.name}, {task_count(app)} tasks",
         "pool": f"{settings.worker.pool}, {slots} slots",
         "broker": ", ".join(mask_url(url) for url in settings.broker.url),
         "results": mask(settings.results.url) or "none",

@@ -41,7 +41,7 @@ def duration(text: str) -> float:
         raise argparse.ArgumentTypeError(f"{exc}, got {text!r}") from None
 
 
-def whole_number(maximum: int) -> Callable[[str], int]:
+def positive_int(maximum: int) -> Callable[[str], int]:
     """Return an argparse converter that accepts 1 to ``maximum``."""
 
     def convert(text: str) -> int:

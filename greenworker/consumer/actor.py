@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-SHIPPED = {
+BUILTIN_AGENTS = {
     "backlog": "greenworker.consumer.backlog:Backlog",
     "throttle": "greenworker.consumer.throttle:Throttle",
 }
@@ -121,4 +121,4 @@ class Agent(ConsumerStep["Consumer"]):
 
 def find_agent(name: str) -> type[Actor]:
     """Return the class for an ``[agent] class`` entry. Raises SettingsError."""
-    return load_class("[agent] class", SHIPPED.get(name, name), Actor)
+    return load_class("[agent] class", BUILTIN_AGENTS.get(name, name), Actor)

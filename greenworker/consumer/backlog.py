@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 from greenworker.app.services import connection_options
 from greenworker.base.records import record
-from greenworker.base.threads import let_others_run
+from greenworker.base.threads import yield_to_hub
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.drivers import open_any
 from greenworker.consumer.actor import Actor
@@ -87,7 +87,7 @@ class Backlog(Actor):
         ages: dict[str, float | None] = dict.fromkeys(queues)
         for number, request in enumerate(self._recent(), 1):
             if number % CHUNK == 0:
-                let_others_run()  # each message is decoded again, at 20 us apiece
+                yield_to_hub()  # each message is decoded again, at 20 us apiece
             sent_at = request.delivery.envelope.properties.get("timestamp")
             if isinstance(sent_at, (int, float)) and request.message.eta is None:
                 until = now if request.stage is Stage.WAITING else request.started_at

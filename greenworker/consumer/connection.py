@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING, ClassVar
 
 from greenworker.app.services import connection_options
-from greenworker.base.clock import Reminder, backoff
+from greenworker.base.clock import LogThrottle, backoff
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_source
@@ -26,7 +26,7 @@ class ClosedWhileConnectingError(BrokerError):
     """The worker was stopped before it could connect."""
 
 
-class Connection(ConsumerStep["Consumer"]):
+class ConnectionStep(ConsumerStep["Consumer"]):
     """Connects to the first reachable broker and sets ``consumer.source``."""
 
     name: ClassVar[str] = "connection"
@@ -50,7 +50,7 @@ class Connection(ConsumerStep["Consumer"]):
         broker = consumer.parts.settings.broker
         delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
         first = consumer.blueprint.restart_count == 0
-        reminder = Reminder(consumer.parts.services.clock)
+        reminder = LogThrottle(consumer.parts.services.clock)
         logged: dict[str, str] = {}  # URL -> last error logged
         while True:
             delay = next(delays)
@@ -82,10 +82,10 @@ class Connection(ConsumerStep["Consumer"]):
             SourceOptions(
                 strict_order=settings.worker.queue_order == "strict",
                 prefetch_bytes=consumer.prefetch.begin_bytes(),
-                alternatives=len(settings.broker.url) > 1,
+                has_failover=len(settings.broker.url) > 1,
                 waits_for_queues=consumer.blueprint.restart_count > 0,
-                on_taken_back=consumer.forget_deliveries,
-                on_back=consumer.learn_revokes,
+                on_deliveries_requeued=consumer.forget_deliveries,
+                on_reconnect=consumer.on_source_reconnected,
                 synchronous=settings.broker.synchronous,
                 file_group=settings.broker.file_group,
                 project=parts.app.project,

@@ -23,7 +23,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.services import connection_options, order_store, revoke_store
+from greenworker.app.services import connection_options, control_state_store, revoke_store
 from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.blueprint import StepError
@@ -33,21 +33,21 @@ from greenworker.broker.drivers import open_any
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
-from greenworker.consumer.control_state import Orders
-from greenworker.consumer.custom_consumers import Visitors
+from greenworker.consumer.control_state import ControlState
+from greenworker.consumer.custom_consumers import CustomConsumers
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, needs_delays
 from greenworker.consumer.strategy import Intake
 from greenworker.control.cluster import Cluster
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, StateFolderError
-from greenworker.execution.ledger import COME_AGAIN_TIMEOUT
+from greenworker.execution.ledger import REDELIVERY_TIMEOUT
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import STORE_TIMEOUT, SharedRevokes
 from greenworker.pool.base import Pool
-from greenworker.protocol.control_state import Order, last_orders
+from greenworker.protocol.control_state import PersistedCommand, latest_commands
 from greenworker.protocol.display import bounded_repr
-from greenworker.settings.checks import LONGEST_QUEUE_NAME_BYTES
+from greenworker.settings.checks import MAX_QUEUE_NAME_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -93,9 +93,9 @@ class Consumer:
         self.node = make_node(self)
         self.listener = Listener(
             connect,
-            on_back=self.learn_orders,  # the listener may have missed a broadcast
+            on_reconnect=self.sync_control_state,  # the listener may have missed a broadcast
         )
-        self.custom_consumers = Visitors(connect, parts.timer, self)
+        self.custom_consumers = CustomConsumers(connect, parts.timer, self)
         self.loop: Callable[[], None] | None = None
         self.agents: Mapping[str, Any] = {}  # by name; see consumer/actor
         self.prefetch = Prefetch(
@@ -109,9 +109,9 @@ class Consumer:
             lambda: parts.results.full,
             parts.paused_queues,
             strict_order=parts.settings.worker.queue_order == "strict",
-            told=parts.told,
+            changed_at=parts.changed_at,
         )
-        self.orders = Orders(parts.told, self._apply_command)
+        self.control_state = ControlState(parts.changed_at, self._apply_command)
         self.shared_revokes = SharedRevokes(revoke_store(parts.settings))
         self.closing = threading.Event()
         self.closed = threading.Event()
@@ -180,19 +180,19 @@ class Consumer:
     def revoke(self, ids: Collection[str], stamps: Collection[str] = ()) -> None:
         """Revoke the tasks with these ids or stamps, on this worker and on workers that start later."""
         self.parts.services.dispatcher.revoke(ids, stamps)
-        self.shared_revokes.tell(ids, stamps)
+        self.shared_revokes.publish(ids, stamps)
 
-    def learn_orders(self) -> None:
+    def sync_control_state(self) -> None:
         """Load the revokes, paused queues and limit changes that were broadcast while this node was offline."""
-        self.shared_revokes.learn(self.parts.revocations)
+        self.shared_revokes.load_into(self.parts.revocations)
         try:
-            self.orders.follow(last_orders(order_store(self.parts.settings).read(STORE_TIMEOUT).ids))
+            self.control_state.apply(latest_commands(control_state_store(self.parts.settings).read(STORE_TIMEOUT).ids))
         except (BrokerError, StateFolderError, ValueError) as exc:
             logger.warning("Cannot load control commands issued while this node was offline (except revokes): %s", exc)
         else:
             self.wake()
 
-    def _apply_command(self, order: Order) -> None:
+    def _apply_command(self, order: PersistedCommand) -> None:
         """Apply a persisted control command to this node (see ControlState)."""
         arguments, limits = order.arguments, self.parts.task_limits
         if order.command == "pause":
@@ -210,9 +210,9 @@ class Consumer:
         The future raises BrokerError if the broker refuses. Wait for it with a timeout, and never from the loop itself.
         Raises ValueError for an invalid queue name.
         """
-        if not 0 < len(queue.name.encode()) <= LONGEST_QUEUE_NAME_BYTES:
+        if not 0 < len(queue.name.encode()) <= MAX_QUEUE_NAME_BYTES:
             raise ValueError(
-                f"expected a queue name of 1 to {LONGEST_QUEUE_NAME_BYTES} bytes, got {bounded_repr(queue.name)}"
+                f"expected a queue name of 1 to {MAX_QUEUE_NAME_BYTES} bytes, got {bounded_repr(queue.name)}"
             )
         added: Future[None] = Future()
         self.call_soon(functools.partial(self._add_queue, queue, added))
@@ -248,7 +248,7 @@ class Consumer:
         self.queues.quiet = True
         self.call_soon(self._requeue_waiting)
 
-    def go_on(self) -> None:
+    def resume_consuming(self) -> None:
         """Undo ``quiet``. Does nothing if the consumer is not quiet."""
         if self.queues.quiet:
             self.queues.quiet = False
@@ -299,7 +299,7 @@ class Consumer:
                     self.loop()
             except ConnectionLostError as exc:
                 # Do this first: the broker is redelivering these messages, and pool threads would keep starting them.
-                self.parts.services.dispatcher.give_back()
+                self.parts.services.dispatcher.requeue_pending()
                 logger.warning("Connection to the broker lost: %s. Running tasks continue.", exc)
             except StepError as exc:
                 if not self._has_consumed and not self.closing.is_set() and not exc.is_connection_error:
@@ -339,11 +339,11 @@ class Consumer:
 
     def forget_deliveries(self) -> None:
         """Discard unstarted requests after the broker has reclaimed all unacked messages for redelivery."""
-        self.parts.services.dispatcher.give_back()
+        self.parts.services.dispatcher.requeue_pending()
         self.parts.services.ledger.connection_lost(self.parts.services.clock.monotonic())
         self._expect_redeliveries()
 
-    def learn_revokes(self) -> None:
+    def on_source_reconnected(self) -> None:
         """Catch up on revokes after the source has reconnected internally, as after any other connect."""
         self._source_reconnects += 1
         for step in self.blueprint.steps:
@@ -365,7 +365,7 @@ class Consumer:
             services = self.parts.services
             self.prefetch.apply(self.source, services.dispatcher.deferred, services.ledger.moving)
             if services.dispatcher.started:
-                self.prefetch.apply_bytes(self.source, services.deaths())
+                self.prefetch.apply_bytes(self.source, services.crash_count())
             self.queues.apply(self.source)
 
     def _add_queue(self, queue: QueueSpec, added: Future[None]) -> None:
@@ -398,13 +398,13 @@ class Consumer:
     def _requeue_waiting(self) -> None:
         if self.source is not None and self.queues.quiet and not self.closing.is_set():
             self.queues.apply(self.source)  # cancel the consumers first, or the requeued messages would come back here
-            self.parts.services.dispatcher.give_back()
+            self.parts.services.dispatcher.requeue_pending()
             running = self.parts.pool.busy
             logger.warning("Quiet: accepting no new work until SIGCONT; %d running task(s) continue", running)
 
     def _close(self) -> None:
         self.blueprint.close(self)
-        self.parts.services.dispatcher.give_back()
+        self.parts.services.dispatcher.requeue_pending()
         self.closed.set()
 
     def _ready(self) -> None:
@@ -416,11 +416,11 @@ class Consumer:
 
     def _expect_redeliveries(self) -> None:
         """Start the timeout during which redeliveries of messages from the lost connection are recognized."""
-        self._forget_lost = self.parts.services.ledger.connection_back()
+        self._forget_lost = self.parts.services.ledger.connection_restored()
         self._forget_later(self._forget_lost)
 
     def _forget_later(self, forget: Callable[[], None]) -> None:
-        self.parts.timer.call_later(COME_AGAIN_TIMEOUT, functools.partial(self._forget, forget))
+        self.parts.timer.call_later(REDELIVERY_TIMEOUT, functools.partial(self._forget, forget))
 
     def _forget(self, forget: Callable[[], None]) -> None:
         """Call ``forget``, or postpone it while a queue is paused: its messages are only redelivered on resume."""
@@ -430,7 +430,7 @@ class Consumer:
             self._forget_later(forget)
 
     def _tear_down_connection(self) -> None:
-        self.parts.services.dispatcher.give_back()
+        self.parts.services.dispatcher.requeue_pending()
         self.custom_consumers.end()
         self.blueprint.stop(self)
         self.custom_consumers.close()

@@ -31,7 +31,7 @@ STATS_TIMEOUT = 1.0
 MAX_MEMORY_SAMPLES = 1_000  # memory samples kept
 
 
-class Control(ConsumerStep[Consumer]):
+class ControlStep(ConsumerStep[Consumer]):
     """Runs ``consumer.listener``, which has its own connection and keeps running when the task connection is lost."""
 
     name: ClassVar[str] = "control"

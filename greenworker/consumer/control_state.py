@@ -7,43 +7,43 @@ from collections.abc import Callable, Iterable
 
 from greenworker.errors import GreenworkerError
 from greenworker.execution.state_table import StateTable
-from greenworker.protocol.control_state import Order
+from greenworker.protocol.control_state import PersistedCommand
 
 logger = logging.getLogger(__name__)
 
-MOST_ORDERS = 1_000
+MAX_COMMANDS = 1_000
 
 
-class Orders:
+class ControlState:
     """The latest persisted control command for each subject. Safe to use from any greenlet or thread."""
 
-    def __init__(self, told: StateTable, obey: Callable[[Order], None]) -> None:
+    def __init__(self, changed_at: StateTable, apply_command: Callable[[PersistedCommand], None]) -> None:
         """``changed_at`` maps each subject to the time it was last changed on this node, by any command.
 
         ``apply_command`` raises GreenworkerError or ValueError for a command that does not apply to this node.
         """
-        self._changed_at = told
-        self._apply_command = obey
-        self._known: dict[str, Order] = {}  # by subject, oldest first
+        self._changed_at = changed_at
+        self._apply_command = apply_command
+        self._known: dict[str, PersistedCommand] = {}  # by subject, oldest first
 
     @property
-    def known(self) -> list[Order]:
+    def known(self) -> list[PersistedCommand]:
         """The latest command for each subject. Other nodes may ask, so this includes those that do not apply here."""
         return [*self._known.values()]
 
-    def note(self, order: Order) -> None:
+    def remember(self, order: PersistedCommand) -> None:
         """Record a command so that it can be passed on to other nodes."""
         last = self._known.get(order.subject)
         if last is None or order.at > last.at:
             self._known.pop(order.subject, None)
             self._known[order.subject] = order
-        if len(self._known) > MOST_ORDERS:
+        if len(self._known) > MAX_COMMANDS:
             self._known.pop(next(iter(self._known)), None)
 
-    def follow(self, orders: Iterable[Order]) -> None:
+    def apply(self, orders: Iterable[PersistedCommand]) -> None:
         """Apply commands that this node may have missed, unless a later command has superseded them."""
         for order in orders:
-            self.note(order)
+            self.remember(order)
             if order.at <= self._changed_at.entries.get(order.subject, ""):
                 continue
             try:

@@ -19,7 +19,7 @@ from typing import Any
 from greenworker.base.clock import Timer, TimerEntry, backoff
 from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import Step
-from greenworker.broker.drivers import driver_over
+from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.listening import ListeningConnection
 
 logger = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ STOP_TIMEOUT = 5.0  # for a message handler to return, and for the steps to stop
 RESTART_DELAYS = 1.0, 30.0
 
 
-class Visitors:
+class CustomConsumers:
     """Runs the steps that use ``consumer.connection``. Called from the consumer's loop.
 
     The thread owns ``_connection`` and ``_steps`` between ``begin`` and ``end``. At all other times the loop owns them.
@@ -51,7 +51,7 @@ class Visitors:
         """Return the kombu connection and register ``step``, the step now starting, as a user. Raises BrokerError."""
         if self._connection is None:
             opened = self._connect()
-            self._connection = driver_over(opened).listening(opened)
+            self._connection = connection_driver_class(opened).listening(opened)
             self._abort_after(START_TIMEOUT)
         if step is not None and step not in self._steps:
             self._steps.append(step)
@@ -88,7 +88,7 @@ class Visitors:
         if timer_entry is not None:
             timer_entry.cancel()
         if seconds is not None and self._connection is not None:
-            self._abort_timer = self._timer.call_later(seconds, self._connection.hang_up)
+            self._abort_timer = self._timer.call_later(seconds, self._connection.interrupt)
 
     def _close(self) -> None:
         if self._connection is not None:
@@ -136,7 +136,7 @@ class Visitors:
                 connection.kombu.drain_events(timeout=POLL_TIMEOUT)
             except TimeoutError:
                 pass  # no message arrived
-            connection.check_life()
+            connection.check_alive()
 
     def _restart_steps(self) -> None:
         for step in tuple(self._steps):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from greenworker.consumer.consumer import Consumer
 
-LONGEST_WAIT = 5.0  # seconds per wait; only a safety net, because the socket or ``wake`` interrupts it
+MAX_WAIT = 5.0  # seconds per wait; only a safety net, because the socket or ``wake`` interrupts it
 
 
 class Evloop(ConsumerStep["Consumer"]):
@@ -49,5 +49,5 @@ def receive(consumer: Consumer) -> None:
             seen = state
             consumer.run_calls()
         busy = pool.run_waiting()
-        source.pump(0.0 if busy else LONGEST_WAIT)
+        source.pump(0.0 if busy else MAX_WAIT)
     source.flush()

@@ -99,7 +99,7 @@ def _properties_of(envelope: Envelope) -> dict[str, Any]:
     }
 
 
-def prepare(task: Task, services: TaskServices, consumer: Consumer | None = None) -> Strategy:
+def make_strategy(task: Task, services: TaskServices, consumer: Consumer | None = None) -> Strategy:
     """Return the strategy for ``task``. Raises AppError if its custom strategy cannot be found."""
     if not task.Strategy:
         return DefaultStrategy(task, services)
@@ -139,7 +139,7 @@ def _wrap_handler(handler: Handler, services: TaskServices) -> Strategy:
             else:
                 reason = f"the strategy of task {message.task} rejected it"
                 refuse = functools.partial(services.settler.refuse, message, delivery, Reject(reason), REJECTED, reason)
-                services.dispatcher.in_slot(delivery, refuse)
+                services.dispatcher.run_in_slot(delivery, refuse)
 
         handler(ReceivedMessage(message, delivery), None, ack, reject, [])
 

@@ -14,7 +14,7 @@ from greenworker.signals import heartbeat_sent
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer
 
-ASKED_INTERVAL = 60.0  # the ``freq`` reported, in seconds, when heartbeats are only sent on request
+ON_DEMAND_INTERVAL = 60.0  # the ``freq`` reported, in seconds, when heartbeats are only sent on request
 
 
 class Heart(ConsumerStep["Consumer"]):
@@ -46,7 +46,7 @@ class Heart(ConsumerStep["Consumer"]):
         if heartbeat_sent.receivers:
             heartbeat_sent.send(self)
         fields = {
-            "freq": parts.settings.cluster.heartbeat_interval or ASKED_INTERVAL,
+            "freq": parts.settings.cluster.heartbeat_interval or ON_DEMAND_INTERVAL,
             "active": parts.pool.busy,
             "processed": sum(parts.services.dispatcher.started.values()),
             "loadavg": _load_average(),

@@ -20,15 +20,15 @@ from greenworker.app.remote.broadcast import Broadcast, asking, node_queue
 from greenworker.app.services import connection_options
 from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import ConsumerStep
-from greenworker.broker.drivers import driver_over, open_any
+from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import BrokerError, StateFolderError
-from greenworker.protocol.control_state import last_orders
+from greenworker.protocol.control_state import latest_commands
 from greenworker.protocol.fields import MAX_CLOCK
 
 logger = logging.getLogger(__name__)
 
-PATIENCE = 1.0  # seconds that tasks wait for replies; the same as in Celery
+SYNC_TIMEOUT = 1.0  # seconds that tasks wait for replies; the same as in Celery
 REPLY_TIMEOUT = 5.0  # seconds to keep listening, because late replies are still useful
 # Seconds that tasks wait for further replies after the first, if the broker cannot count the nodes. Every node receives
 # all revokes and has synced at its own startup, so the first reply is almost always complete.
@@ -57,9 +57,9 @@ class Mingle(ConsumerStep[Consumer]):
         consumer.listener.count_others(mailbox, self._begin)
 
     def start(self, consumer: Consumer) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + SYNC_TIMEOUT
         consumer.listener.start()  # no-op if ControlStep has already started it
-        consumer.listener.hurry(PATIENCE)
+        consumer.listener.reconnect_now(SYNC_TIMEOUT)
         while self._thread.running and not self._synced.wait(CLOSING_INTERVAL) and not consumer.closing.is_set():
             if time.monotonic() > deadline:
                 logger.info("Some nodes have not reported their revoked tasks yet; those tasks may run until they do")
@@ -73,7 +73,7 @@ class Mingle(ConsumerStep[Consumer]):
         while not self._thread.stop(HANG_UP_INTERVAL) and time.monotonic() < deadline:
             connection = self._connection
             if connection is not None:  # repeat the hang-up, because the thread may not be blocked yet
-                driver_over(connection).listening(connection).hang_up()
+                connection_driver_class(connection).listening(connection).interrupt()
 
     def _begin(self, others: int | None) -> None:
         """Start a sync when the listener has connected. ``others`` is the number of other nodes, or None if unknown."""
@@ -137,13 +137,13 @@ class Mingle(ConsumerStep[Consumer]):
 
 def _merge_reply(consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
     if consumer.parts.settings.cluster.gossip:
-        consumer.cluster.met(name)
+        consumer.cluster.mark_alive(name)
     clock, ids = answer.get("clock"), _strings(answer.get("revoked"))
     if isinstance(clock, int) and clock <= MAX_CLOCK:
         consumer.parts.logical_clock.adjust(clock)
     consumer.parts.revocations.merge(ids)
     try:
-        consumer.orders.follow(last_orders(_strings(answer.get("orders"))))
+        consumer.control_state.apply(latest_commands(_strings(answer.get("orders"))))
     except ValueError as exc:
         logger.warning("Cannot parse the control state sent by node %s: %s", name, exc)
     consumer.wake()

@@ -35,7 +35,7 @@ from datetime import UTC, datetime
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_of
+from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.source import AMPLE_BYTES, Source
 from greenworker.errors import BrokerError, GreenworkerError
 from greenworker.execution.state_table import StateTable
@@ -44,7 +44,7 @@ from greenworker.protocol.control_state import QUEUE, now
 
 logger = logging.getLogger(__name__)
 
-SMALLEST_ROOM = 16
+MIN_HEADROOM = 16
 HEADROOM_FACTOR = 4
 CAUTION_FACTOR = 8  # divides the byte limit at startup, and again for each crash
 MOVING_LIMIT = 4_000  # a few replacer batches, so that messages keep arriving while others are being moved
@@ -67,7 +67,7 @@ class ConsumedQueues:
         paused: StateTable,
         *,
         strict_order: bool,
-        told: StateTable | None = None,
+        changed_at: StateTable | None = None,
     ) -> None:
         """``known`` holds the initial queues. Added queues are inserted, but none is ever removed, because tasks from a
         canceled queue may still be running.
@@ -78,7 +78,7 @@ class ConsumedQueues:
         self._known = known
         self._results_full = results_full
         self._paused = paused
-        self._changed_at = told or StateTable("told")
+        self._changed_at = changed_at or StateTable("told")
         self._strict_order = strict_order
         self._lock = threading.Lock()  # held while replacing _names and _unpaused
         self._names = tuple(known)
@@ -209,10 +209,10 @@ class Prefetch:
         self._bytes = max(1, self._max_bytes // CAUTION_FACTOR) if cautious else self._max_bytes
         return self._bytes
 
-    def apply_bytes(self, source: Source, deaths: int) -> None:
+    def apply_bytes(self, source: Source, crash_count: int) -> None:
         """Update the byte limit once tasks have started. For ``crash_count``, see middleware/poison."""
         self._tasks_started = True
-        size = max(1, self._max_bytes // CAUTION_FACTOR ** min(deaths, 8))
+        size = max(1, self._max_bytes // CAUTION_FACTOR ** min(crash_count, 8))
         if size != self._bytes:
             self._bytes = size
             source.set_prefetch_bytes(size)
@@ -225,15 +225,15 @@ class Prefetch:
 
     def apply(self, source: Source, deferred: int, moving: int = 0) -> None:
         """Update the prefetch of ``source`` if needed. ``moving`` counts messages being moved to other queues."""
-        self._deferred_headroom = room_for(deferred, self._deferred_headroom, self._deferred_limit)
-        self._moving_headroom = room_for(moving, self._moving_headroom, MOVING_LIMIT)
+        self._deferred_headroom = headroom_for(deferred, self._deferred_headroom, self._deferred_limit)
+        self._moving_headroom = headroom_for(moving, self._moving_headroom, MOVING_LIMIT)
         target = self.target()
         if target != self._applied:
             self._applied = target
             source.set_prefetch(target)
 
 
-def room_for(deferred: int, room: int, limit: int) -> int:
+def headroom_for(deferred: int, room: int, limit: int) -> int:
     """Return the headroom for ``deferred`` requests: grow ``room`` if it is full, shrink it if it is mostly empty.
 
     The result may slightly exceed ``limit``, so that messages beyond the limit still arrive and can be parked on the
@@ -241,10 +241,10 @@ def room_for(deferred: int, room: int, limit: int) -> int:
     """
     if deferred == 0:
         return 0
-    while room <= deferred and room < limit + SMALLEST_ROOM:
-        room = min(max(SMALLEST_ROOM, room * HEADROOM_FACTOR), limit + SMALLEST_ROOM)
-    while room > SMALLEST_ROOM and deferred * HEADROOM_FACTOR * 2 < room:
-        room = max(SMALLEST_ROOM, room // HEADROOM_FACTOR)
+    while room <= deferred and room < limit + MIN_HEADROOM:
+        room = min(max(MIN_HEADROOM, room * HEADROOM_FACTOR), limit + MIN_HEADROOM)
+    while room > MIN_HEADROOM and deferred * HEADROOM_FACTOR * 2 < room:
+        room = max(MIN_HEADROOM, room // HEADROOM_FACTOR)
     return room
 
 
@@ -254,7 +254,7 @@ def needs_delays(broker_url: str, queues: Iterable[QueueSpec]) -> bool:
     On RabbitMQ, Celery 5.5 and later send such tasks to a set of delay exchanges (``broker/amqp/delays``) and rely on
     the worker to declare them and bind its quorum queues.
     """
-    return driver_of(broker_url).has_delay_exchanges and any(queue.type == "quorum" for queue in queues)
+    return driver_class_for(broker_url).has_delay_exchanges and any(queue.type == "quorum" for queue in queues)
 
 
 def bind_delays(source: Source | None) -> None:

@@ -13,11 +13,11 @@ from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.listener import Subscription
 from greenworker.consumer.actor import Agent
-from greenworker.consumer.connection import Connection
+from greenworker.consumer.connection import ConnectionStep
 from greenworker.consumer.consumer import Consumer
-from greenworker.consumer.control import Control
+from greenworker.consumer.control import ControlStep
 from greenworker.consumer.evloop import Evloop
-from greenworker.consumer.handlers import prepare
+from greenworker.consumer.handlers import make_strategy
 from greenworker.consumer.heart import Heart
 from greenworker.consumer.mingle import Mingle
 from greenworker.consumer.queues import bind_delays, needs_delays
@@ -32,10 +32,10 @@ class Revokes(ConsumerStep[Consumer]):
     requires: ClassVar[tuple[str, ...]] = ("control",)
 
     def start(self, consumer: Consumer) -> None:
-        consumer.learn_orders()
+        consumer.sync_control_state()
 
 
-class Events(ConsumerStep[Consumer]):
+class EventsStep(ConsumerStep[Consumer]):
     """Runs ``consumer.parts.events``, which publishes worker and task events to monitors and other nodes.
 
     Events that occur while disconnected are sent on the next connection.
@@ -66,8 +66,8 @@ class Tasks(ConsumerStep[Consumer]):
         parts = consumer.parts
         for task in parts.app.tasks.values():
             parts.task_limits.enforce(task)
-            consumer.intake.strategies[task.name] = prepare(task, parts.services, consumer)
-        parts.services.companions.refresh()
+            consumer.intake.strategies[task.name] = make_strategy(task, parts.services, consumer)
+        parts.services.middleware.refresh()
         assert consumer.source is not None
         consumer.source.start(consumer.queues.begin(), consumer.prefetch.begin())
 
@@ -133,4 +133,4 @@ class Gossip(ConsumerStep[Consumer]):
 # ControlStep precedes Tasks because a node must not consume if another node has its name. Revokes comes between the two
 # so that no revoke is missed: those broadcast before this node was listening are in the store. Mingle waits for the
 # revokes that only other nodes know of, because Celery clients store nothing; its request went out with ControlStep.
-STEPS = (Connection, Control, Revokes, Events, Mingle, Tasks, DelayedDelivery, Gossip, Heart, Agent, Evloop)
+STEPS = (ConnectionStep, ControlStep, Revokes, EventsStep, Mingle, Tasks, DelayedDelivery, Gossip, Heart, Agent, Evloop)

@@ -21,11 +21,11 @@ from greenworker.broker.delivery import Delivery
 from greenworker.errors import AppError, MalformedMessage, NotRegistered, UnsignedMessage
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Companions
+from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.request import Request, identity_of
 from greenworker.execution.settlement import Settler
 from greenworker.protocol.dead_letters import MALFORMED, UNSIGNED
-from greenworker.protocol.message import Limits, TaskMessage, decode_task, readable_part
+from greenworker.protocol.message import Limits, TaskMessage, decode_task, salvage_task
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.signing import check_signature
 
@@ -55,10 +55,10 @@ class TaskServices:
     dispatcher: Dispatcher
     settler: Settler
     dead_letters: DeadLetters
-    companions: Companions
+    middleware: MiddlewareStack
     clock: Clock
     set_aside: Callable[[Delivery], bool] | None = None
-    deaths: Callable[[], int] = lambda: 0
+    crash_count: Callable[[], int] = lambda: 0
 
 
 class Intake:
@@ -92,7 +92,7 @@ class Intake:
             return
         strategy = self.strategies.get(message.task)
         if strategy is None:
-            services.dispatcher.in_slot(delivery, functools.partial(self._refuse_unregistered, message, delivery))
+            services.dispatcher.run_in_slot(delivery, functools.partial(self._refuse_unregistered, message, delivery))
             return
         try:
             strategy(message, delivery)
@@ -101,26 +101,28 @@ class Intake:
             if delivery.settled is not None or services.ledger.knows(identity_of(message)):
                 return  # it was handled before the error
             reason = f"the strategy of task {message.task} failed: {type(exc).__name__}: {exc}"
-            services.dispatcher.in_slot(
+            services.dispatcher.run_in_slot(
                 delivery, functools.partial(services.settler.refuse, message, delivery, exc, "strategy", reason)
             )
 
     def _dead_letter_malformed(self, delivery: Delivery, exc: MalformedMessage) -> None:
         services, kind = self._services, UNSIGNED if isinstance(exc, UnsignedMessage) else MALFORMED
         if kind is UNSIGNED:  # an untrusted sender must not be able to change a result or release a lock
-            services.dead_letters.bury(delivery, kind, exc.reason)
-        elif (message := readable_part(delivery.envelope)) is not None:
+            services.dead_letters.dead_letter(delivery, kind, exc.reason)
+        elif (message := salvage_task(delivery.envelope)) is not None:
             refuse = functools.partial(services.settler.refuse, message, delivery, exc, kind, exc.reason)
-            services.dispatcher.in_slot(delivery, refuse)
+            services.dispatcher.run_in_slot(delivery, refuse)
         else:
-            services.dispatcher.in_slot(delivery, functools.partial(services.settler.bury, delivery, kind, exc.reason))
-        for refused in services.companions.new.refused:
+            services.dispatcher.run_in_slot(
+                delivery, functools.partial(services.settler.dead_letter, delivery, kind, exc.reason)
+            )
+        for refused in services.middleware.new.on_refused:
             refused(delivery, None, exc)
 
     def _refuse_unregistered(self, message: TaskMessage, delivery: Delivery) -> None:
         """Store a FAILURE result for an unregistered task and dead-letter its message. Runs in a pool slot."""
         unknown = NotRegistered(self._registry.unknown(message.task))
-        for refused in self._services.companions.new.refused:
+        for refused in self._services.middleware.new.on_refused:
             refused(delivery, message, unknown)
         self._services.settler.refuse(message, delivery, unknown)
 
@@ -150,11 +152,11 @@ class DefaultStrategy:
         request = self._request_class(message, self._task, delivery, services.clock.monotonic(), self._acks_late)
         services.ledger.add(request)
         try:
-            companions = services.companions.returned if request.returned else services.companions.new
-            for received in companions.received:
+            companions = services.middleware.returned if request.returned else services.middleware.new
+            for received in companions.on_received:
                 received(request)
             if delivery.redelivered and _delivery_count(delivery) >= MAX_RETURNS:
-                services.dispatcher.renew(request)
+                services.dispatcher.republish(request)
             else:
                 services.dispatcher.admit(request)
         except Exception:  # the message will be dead-lettered, so a shutdown must not wait for it

@@ -57,7 +57,7 @@ class ThrottleRule:
     lag_limit: float
     memory_limit: int | None = None
 
-    def bearable(self, load: Load) -> int:
+    def target_slots(self, load: Load) -> int:
         """Return the new number of slots, which is ``load.slots`` if nothing should change."""
         lag = percentile(load.late, 0.95) / self.lag_limit
         memory = load.memory_bytes / self.memory_limit if self.memory_limit else 0.0
@@ -92,8 +92,10 @@ class Throttle(Actor):
         self._checked_at = now
         pool, size = parts.pool, parts.pool_size
         lag = parts.loop_watch.lag
-        load = Load(lag.late(self.interval), lag.late(CALM_PERIOD), resident_bytes(), size.wanted, pool.size, pool.busy)
-        target = self._rule.bearable(load)
+        load = Load(
+            lag.delays(self.interval), lag.delays(CALM_PERIOD), resident_bytes(), size.wanted, pool.size, pool.busy
+        )
+        target = self._rule.target_slots(load)
         if target == load.slots or (target > load.slots and size.ceiling is None):
             return
         size.set_ceiling(target if target < size.wanted else None)

@@ -25,10 +25,10 @@ from greenworker.app.remote.events import event_queue
 from greenworker.base.clock import Clock, Ticker, Timer
 from greenworker.base.records import record
 from greenworker.broker.events import EventDispatcher
-from greenworker.control.elections import DONE, Act, Duty, Elections
+from greenworker.control.elections import DONE, Effect, Elections, PerformAction
 from greenworker.errors import BrokerError, MalformedMessage, StateFolderError
 from greenworker.protocol.events import NodeEvent, decode_node_event
-from greenworker.protocol.redelivery import sent_again
+from greenworker.protocol.redelivery import mark_sent_again
 from greenworker.protocol.serialization import JSON
 from greenworker.signals import node_join, node_leave, node_lost
 
@@ -39,9 +39,9 @@ ACT_TIMEOUT = 2.0  # seconds to publish an elected task; other nodes take over a
 QUEUE_LENGTH = 10_000  # backlog of unread events; beyond this the oldest are dropped
 TASK = "task"  # Celery's topic: the elected node sends the task in this signature
 DEFAULT_INTERVAL = 60.0  # assumed heartbeat interval of a node that does not report one; Celery's value
-SILENT_INTERVALS = 2  # a node that misses this many heartbeats is lost
+MAX_MISSED_HEARTBEATS = 2  # a node that misses this many heartbeats is lost
 UNKNOWN_PID = 0  # the pid of a node that has not sent an event yet
-LIMIT = 10_000  # maximum number of nodes, so that events with made-up names cannot exhaust memory
+MAX_NODES = 10_000  # maximum number of nodes, so that events with made-up names cannot exhaust memory
 
 
 class Change(enum.Enum):
@@ -86,24 +86,24 @@ class Members:
         """The number of live nodes, including this one."""
         return 1 + len(self._members)
 
-    def heard(self, event: NodeEvent, now: float) -> tuple[Member, Change] | None:
+    def on_event(self, event: NodeEvent, now: float) -> tuple[Member, Change] | None:
         """Process an event. Return the node and the change if a node joined or left."""
         known = self._members.get(event.hostname)
-        if event.hostname == self._hostname or (known is None and len(self._members) >= LIMIT):
+        if event.hostname == self._hostname or (known is None and len(self._members) >= MAX_NODES):
             return None
         if event.kind == "worker-offline":
             if known is None or known.pid not in (event.pid, UNKNOWN_PID):
                 return None  # from the node's previous process, after a new one started
             return self._members.pop(event.hostname), Change.LEFT
         interval = event.interval or (DEFAULT_INTERVAL if known is None else known.interval)
-        member = Member(event.hostname, event.pid, interval, now + SILENT_INTERVALS * interval)
+        member = Member(event.hostname, event.pid, interval, now + MAX_MISSED_HEARTBEATS * interval)
         self._members[event.hostname] = member
         return (member, Change.JOINED) if known is None or known.pid != event.pid else None
 
-    def met(self, hostname: str, now: float) -> None:
+    def mark_alive(self, hostname: str, now: float) -> None:
         """Record that a node replied, so it is alive. It only joins with its first event."""
-        if hostname != self._hostname and hostname not in self._members and len(self._members) < LIMIT:
-            deadline = now + SILENT_INTERVALS * DEFAULT_INTERVAL
+        if hostname != self._hostname and hostname not in self._members and len(self._members) < MAX_NODES:
+            deadline = now + MAX_MISSED_HEARTBEATS * DEFAULT_INTERVAL
             self._members[hostname] = Member(hostname, UNKNOWN_PID, DEFAULT_INTERVAL, deadline)
 
     def expire(self, now: float) -> list[tuple[Member, Change]]:
@@ -116,10 +116,10 @@ class Members:
             del self._members[member.hostname]
         return [(member, Change.LOST) for member in silent if member.pid != UNKNOWN_PID]
 
-    def listen_again(self, now: float) -> None:
+    def reset_deadlines(self, now: float) -> None:
         """Give every node a new deadline, because this node was disconnected and missed their heartbeats."""
         for name, member in self._members.items():
-            self._members[name] = replace(member, deadline=now + SILENT_INTERVALS * member.interval)
+            self._members[name] = replace(member, deadline=now + MAX_MISSED_HEARTBEATS * member.interval)
 
 
 class Cluster:
@@ -166,10 +166,10 @@ class Cluster:
             self.running = False
             self._update_ticker()
 
-    def met(self, hostname: str) -> None:
+    def mark_alive(self, hostname: str) -> None:
         """Record that another node replied to one of our requests."""
         with self._lock:
-            self.members.met(hostname, self._clock.monotonic())
+            self.members.mark_alive(hostname, self._clock.monotonic())
             self._update_ticker()
 
     def elect(self, name: str, topic: str, action: Any) -> None:
@@ -185,7 +185,7 @@ class Cluster:
             logger.warning("Election %s: not taking part because [security] keys is set; send the task directly", name)
             return
         with self._lock:
-            effects = self._elections.stand(name, topic, action, self._clock.monotonic())
+            effects = self._elections.enter(name, topic, action, self._clock.monotonic())
             self._update_ticker()
         self._apply(effects)
 
@@ -194,8 +194,8 @@ class Cluster:
     def queue(self, connection: Any) -> Any:
         """Return the queue for worker events on a new connection. Earlier events were missed."""
         with self._lock:
-            self.members.listen_again(self._clock.monotonic())
-            self._elections.stand_back()
+            self.members.reset_deadlines(self._clock.monotonic())
+            self._elections.withdraw()
         return event_queue(connection, "worker.#", max_length=QUEUE_LENGTH)
 
     def on_message(self, message: Any) -> None:
@@ -206,8 +206,8 @@ class Cluster:
             self._logical_clock.adjust(event.clock)
             with self._lock:
                 now = self._clock.monotonic()
-                change = self.members.heard(event, now)
-                effects = self._elections.heard(event, now)
+                change = self.members.on_event(event, now)
+                effects = self._elections.on_event(event, now)
                 self._update_ticker()
         except MalformedMessage as exc:
             logger.debug("Dropped a malformed event: %s", exc)
@@ -239,14 +239,14 @@ class Cluster:
 
     # --- election effects ---------------------------------------------------------------------------------------
 
-    def _apply(self, effects: Sequence[Duty]) -> None:
+    def _apply(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Act):
+            if isinstance(effect, PerformAction):
                 threading.Thread(target=self._act, args=(effect,), name="elected", daemon=True).start()
             else:
                 self._events.send(effect.kind, effect.fields, at_once=True)
 
-    def _act(self, act: Act) -> None:
+    def _act(self, act: PerformAction) -> None:
         """Perform the action that this node was elected for, and report it as done.
 
         A task and the report are published together, which leaves almost no window for the process to be killed between
@@ -271,7 +271,7 @@ class Cluster:
             except Exception:  # user code
                 logger.exception("Election %s: %s failed", act.election, act.topic)
 
-    def _tasks(self, act: Act) -> list[Any]:
+    def _tasks(self, act: PerformAction) -> list[Any]:
         """Return the messages of the elected task. There may be several (see Client.prepare_all).
 
         The task id is derived from the election id, so that it is the same task if two nodes send it.
@@ -285,7 +285,7 @@ class Cluster:
         is_derived = options.setdefault("task_id", derived_id) == derived_id
         messages = self._app.prepare_all(signature.task, signature.args, signature.kwargs, options)
         if act.again and is_derived:
-            return [replace(outgoing, envelope=sent_again(outgoing.envelope)) for outgoing in messages]
+            return [replace(outgoing, envelope=mark_sent_again(outgoing.envelope)) for outgoing in messages]
         return messages
 
 

@@ -12,9 +12,9 @@ from typing import Annotated, Any
 from greenworker.app.remote.commands import (
     COUNT,
     DURATION,
-    FEWEST,
     ID,
-    MOST,
+    MAX_COUNT,
+    MIN_COUNT,
     NAME,
     QUEUE,
     RATE,
@@ -27,7 +27,7 @@ from greenworker.app.remote.commands import (
     NodeCommands,
     stamps,
 )
-from greenworker.app.send.stale_locks import tell_revoked
+from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.send.unique import lock_claim
 from greenworker.base.clock import SystemClock
 from greenworker.control.node import Node
@@ -192,7 +192,7 @@ def drop_waiting(node: Node, queues: Annotated[str | list[str], Argument(QUEUE, 
         logger.warning("Deleted %d unstarted task(s) from queue %s on this node", count, queue)
     unique = [request.id for request in dropped if lock_claim(request.message, SystemClock()) is not None]
     if unique:
-        tell_revoked(node.settings, unique)
+        record_revoked(node.settings, unique)
     return {"ok": dict(counts)}
 
 
@@ -240,15 +240,15 @@ def pool_restart(node: Node, modules: list[str] | None = None, reload: bool = Fa
     """Restart the worker process after its running tasks finish."""
     # The pool's greenlets live in this process, so a new pool means a new process. Celery's arguments, which select the
     # code to reload, are ignored because all code is reloaded.
-    node.worker.renew()
+    node.worker.request_reload()
     return {"ok": "restarting after the running tasks finish"}
 
 
 @commands.control
 def autoscale(
     node: Node,
-    max: Annotated[int | None, Argument(MOST, "maximum number of slots", required=True)] = None,
-    min: Annotated[int | None, Argument(FEWEST, "minimum number of slots")] = None,
+    max: Annotated[int | None, Argument(MAX_COUNT, "maximum number of slots", required=True)] = None,
+    min: Annotated[int | None, Argument(MIN_COUNT, "minimum number of slots")] = None,
 ) -> Any:
     """Change the pool's autoscale bounds.
 
@@ -286,7 +286,7 @@ def heartbeat(node: Node) -> Any:
 @commands.command("control", answered=False)
 def shutdown(node: Node, msg: str | None = None) -> Any:  # Celery's clients may send ``msg``
     """Shut down after the running tasks finish."""
-    node.worker.end()
+    node.worker.request_shutdown()
     return {"ok": "shutting down after the running tasks finish"}
 
 

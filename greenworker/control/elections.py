@@ -48,7 +48,7 @@ MAX_ELECTIONS = (
 
 
 @record
-class Tell:
+class BroadcastEvent:
     """An effect: the node must broadcast this event."""
 
     kind: str
@@ -56,7 +56,7 @@ class Tell:
 
 
 @record
-class Act:
+class PerformAction:
     """An effect: the node was elected and must perform ``action``. ``fields`` are for its DONE event.
 
     ``again``: another node was elected earlier and may have acted without reporting.
@@ -69,7 +69,7 @@ class Act:
     again: bool = False
 
 
-Duty = Tell | Act
+Effect = BroadcastEvent | PerformAction
 
 
 class Phase(enum.Enum):
@@ -139,7 +139,7 @@ class Elections:
         """Whether any election still needs calls to ``advance``."""
         return any(each.is_open for each in self._elections.values())
 
-    def stand(self, name: str, topic: str, action: Any, now: float) -> list[Duty]:
+    def enter(self, name: str, topic: str, action: Any, now: float) -> list[Effect]:
         """Become a candidate in the election ``name``, whose winner performs ``action``."""
         election = self._get_or_create(name)
         if election.asked or election.phase is Phase.OVER:
@@ -149,9 +149,9 @@ class Elections:
         if election.phase is Phase.OBSERVING:  # otherwise another node has already claimed
             election.phase, election.deadline = Phase.CANDIDATE, now + ACK_TIMEOUT
         # ``cver`` is for Celery, which ignores fields that it does not know.
-        return [Tell(ELECT, {"id": name, "topic": topic, "action": action, "cver": 1, "reports": True})]
+        return [BroadcastEvent(ELECT, {"id": name, "topic": topic, "action": action, "cver": 1, "reports": True})]
 
-    def heard(self, event: NodeEvent, now: float) -> list[Duty]:
+    def on_event(self, event: NodeEvent, now: float) -> list[Effect]:
         """Process an event from any node, including this one. Raise MalformedMessage if it is invalid."""
         if event.kind == ELECT:
             return self._on_elect(event)
@@ -163,9 +163,9 @@ class Elections:
             self._get_or_create(event.text("election")).finish()
         return []
 
-    def advance(self, now: float) -> list[Duty]:
+    def advance(self, now: float) -> list[Effect]:
         """Advance the elections whose current phase has timed out."""
-        effects: list[Duty] = []
+        effects: list[Effect] = []
         for election in self._elections.values():
             if not election.is_open or now < election.deadline:
                 continue
@@ -178,21 +178,21 @@ class Elections:
             effects += self._choose_leader(election, now)
         return effects
 
-    def stand_back(self) -> None:
+    def withdraw(self) -> None:
         """Withdraw from all open elections, because this node has missed events."""
         for election in self._elections.values():
             if election.is_open:
                 logger.warning("Election %s: withdrawing because this node lost its connection", election.name)
                 election.finish()
 
-    def _on_elect(self, event: NodeEvent) -> list[Duty]:
+    def _on_elect(self, event: NodeEvent) -> list[Effect]:
         election = self._get_or_create(event.text("id"))
         if election.phase is not Phase.OVER and len(election.candidates) < MAX_ELECTIONS:
             candidate = Candidate(event.clock, event.process, event.hostname, event.fields.get("reports") is True)
             election.candidates.setdefault(event.process, candidate)
-        return [Tell(ACK, {"id": election.name, "candidate": event.process})]
+        return [BroadcastEvent(ACK, {"id": election.name, "candidate": event.process})]
 
-    def _on_ack(self, event: NodeEvent, now: float) -> list[Duty]:
+    def _on_ack(self, event: NodeEvent, now: float) -> list[Effect]:
         election = self._get_or_create(event.text("id"))
         if election.phase is not Phase.CANDIDATE:
             return []
@@ -202,7 +202,7 @@ class Elections:
             return self._choose_leader(election, now)
         return []
 
-    def _on_claim(self, event: NodeEvent, now: float) -> list[Duty]:
+    def _on_claim(self, event: NodeEvent, now: float) -> list[Effect]:
         election = self._get_or_create(event.text("election"))
         if election.phase in (Phase.CLAIMED, Phase.OVER):
             return []  # another node claimed first
@@ -211,11 +211,11 @@ class Elections:
         if event.process != self._process or now > election.claimed_at + CLAIM_LIFETIME:
             return []
         again = election.claims > 1
-        act = Act(election.name, election.topic, election.action, {"election": election.name}, again)
+        act = PerformAction(election.name, election.topic, election.action, {"election": election.name}, again)
         election.finish()
         return [act]
 
-    def _choose_leader(self, election: _Election, now: float) -> list[Duty]:
+    def _choose_leader(self, election: _Election, now: float) -> list[Effect]:
         """Determine the current leader, and claim if it is this node."""
         if now > election.ends_at:
             logger.error("Election %s abandoned: no node acted within %g s", election.name, ELECTION_TIMEOUT)
@@ -234,7 +234,7 @@ class Elections:
             election.phase, election.deadline = Phase.CELERY_LEADS, now + CELERY_TIMEOUT
         elif leader.process == self._process:
             election.claimed_at = now
-            return [Tell(CLAIM, {"election": election.name})]
+            return [BroadcastEvent(CLAIM, {"election": election.name})]
         return []
 
     def _get_or_create(self, name: str) -> _Election:

@@ -39,7 +39,7 @@ commands = NodeCommands()
 
 HELD_STAGES = (Stage.RUNNING, Stage.DEFERRED, Stage.WAITING)
 MAX_FULL_BODY_BYTES = 4096  # arguments of larger messages are truncated, because a reply may describe a thousand tasks
-MOST_TOLD = 5_000  # tasks per reply; describing 100,000 would block the event loop for seconds
+MAX_LISTED_TASKS = 5_000  # tasks per reply; describing 100,000 would block the event loop for seconds
 TIMER_PRIORITY = 6  # the priority that Celery reports for every scheduled task
 MAX_STACKS = 100
 TASK_OPTIONS = ("exchange", "routing_key", "rate_limit")  # the options that Celery's ``registered`` shows
@@ -124,7 +124,9 @@ def _tasks(node: Node, state: str) -> list[dict[str, Any]]:
 
 def _requests_in(node: Node, state: str) -> Iterator[Request]:
     """Return the first MAX_LISTED_TASKS requests in this state."""
-    return itertools.islice((each for each in node.ledger.at(*HELD_STAGES) if _state_of(each) == state), MOST_TOLD)
+    return itertools.islice(
+        (each for each in node.ledger.at(*HELD_STAGES) if _state_of(each) == state), MAX_LISTED_TASKS
+    )
 
 
 def _state_of(request: Request) -> str:
@@ -218,8 +220,8 @@ def active_queues(node: Node) -> Any:
 
 
 def _queue(queue: QueueSpec) -> dict[str, Any]:
-    if queue.declared_as is not None:
-        return dict(queue.declared_as.as_dict(recurse=True))
+    if queue.kombu_queue is not None:
+        return dict(queue.kombu_queue.as_dict(recurse=True))
     described = Queue(
         queue.name,
         Exchange(queue.exchange, queue.exchange_type),  # type: ignore[no-untyped-call]
@@ -370,6 +372,6 @@ def hello(
     if isinstance(revoked, (list, dict)):  # older Celery versions send a mapping keyed by id
         node.revocations.merge([task_id for task_id in revoked if isinstance(task_id, str)])
     known: dict[str, Any] = {"nodes": node.cluster.members.names} if node.cluster.running else {}
-    if orders := node.consumer.orders.known:
+    if orders := node.consumer.control_state.known:
         known["orders"] = list(map(str, orders))
     return {"revoked": node.revocations.listing(), "clock": node.logical_clock.forward(), **known}

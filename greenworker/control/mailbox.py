@@ -25,11 +25,11 @@ from kombu import matcher
 
 from greenworker.app.remote.broadcast import node_queue
 from greenworker.app.remote.commands import NO_COMMAND, NodeCommand
-from greenworker.broker.drivers import driver_of
+from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, EncodeError, GreenworkerError, MalformedMessage, StateFolderError
-from greenworker.protocol.control_state import ordered_by
+from greenworker.protocol.control_state import to_persisted
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.pidbox import REPLY_EXCHANGE, Command, decode_command, encode_reply
@@ -43,8 +43,8 @@ REPLY_TIMEOUT = 5.0  # seconds for the broker to accept a reply
 REPLY_EXPIRES = 10.0  # seconds; kombu's reply queues outlive their client by the same time
 LOG_INTERVAL = 60.0  # minimum seconds between log lines about dropped messages
 STOP_TIMEOUT = 1.0
-PATIENCE = 0.25  # seconds that a command waits for the previous one; Celery clients wait 1 s for a reply
-LIMIT = 50  # maximum number of concurrent commands
+ORDERING_TIMEOUT = 0.25  # seconds that a command waits for the previous one; Celery clients wait 1 s for a reply
+MAX_COMMANDS = 50  # maximum number of concurrent commands
 
 
 class Mailbox:
@@ -58,7 +58,7 @@ class Mailbox:
         self._node = node
         self._publisher = publisher
         self._commands = commands
-        self._runner = Turns()
+        self._runner = CommandRunner()
         self._logged_at = float("-inf")  # monotonic; when a dropped message was last logged
         self._failed: set[str] = set()  # commands whose traceback was logged
 
@@ -81,9 +81,9 @@ class Mailbox:
             self._drop(f"{command.method!r} arrived {time.time() - command.expires:.0f} s after its sender timed out")
         elif command.method == IMMEDIATE_COMMAND:
             self._answer(command)
-        elif not self._runner.take(command.method, functools.partial(self._answer, command)):
+        elif not self._runner.submit(command.method, functools.partial(self._answer, command)):
             names = ", ".join(self._runner.names)
-            self._reply(command, {"error": f"not started: {LIMIT} commands are still running ({names})"})
+            self._reply(command, {"error": f"not started: {MAX_COMMANDS} commands are still running ({names})"})
 
     def stop(self) -> None:
         """Wait briefly for running commands, so that the sender of a shutdown command still gets its reply."""
@@ -110,9 +110,9 @@ class Mailbox:
             logger.log(
                 logging.DEBUG if command.method in ROUTINE_COMMANDS else logging.INFO, "Remote control: %s", command
             )
-        order = ordered_by(command.method, command.arguments)
+        order = to_persisted(command.method, command.arguments)
         if order is not None and command.destination is None and command.pattern is None:
-            self._node.consumer.orders.note(order)  # Celery clients do not persist it on the broker
+            self._node.consumer.control_state.remember(order)  # Celery clients do not persist it on the broker
         try:
             return known.run(self._node, command.arguments)
         except (GreenworkerError, ValueError) as exc:  # an expected failure; the message explains it
@@ -134,7 +134,7 @@ class Mailbox:
             error = {"error": f"{command.method} ran, but its reply cannot be encoded: {exc}"}
             envelope = encode_reply(self._node.hostname, error, command, clock)
         broker_url = self._node.settings.broker.url[0]
-        queue = driver_of(broker_url).reply_queue(f"{command.reply_to}.{REPLY_EXCHANGE}", REPLY_EXPIRES)
+        queue = driver_class_for(broker_url).reply_queue(f"{command.reply_to}.{REPLY_EXCHANGE}", REPLY_EXPIRES)
         try:
             outgoing = Outgoing(envelope, command.reply_to, REPLY_EXCHANGE, queue, mandatory=False)
             self._publisher.publish([outgoing], REPLY_TIMEOUT)
@@ -154,7 +154,7 @@ class _PendingCommand:
     finished: threading.Event = field(default_factory=threading.Event)
 
 
-class Turns:
+class CommandRunner:
     """Runs commands in order, each on its own thread (a greenlet in a patched process).
 
     A command starts when the previous one finishes, or ORDERING_TIMEOUT seconds after that one started. This keeps
@@ -162,17 +162,17 @@ class Turns:
     """
 
     def __init__(self) -> None:
-        self._capacity = threading.Semaphore(LIMIT)
+        self._capacity = threading.Semaphore(MAX_COMMANDS)
         self._pending: set[_PendingCommand] = set()  # unfinished commands
         self._last: _PendingCommand | None = None  # written by ``submit``
-        self._admission_timeout = PATIENCE  # written by ``submit``
+        self._admission_timeout = ORDERING_TIMEOUT  # written by ``submit``
 
     @property
     def names(self) -> list[str]:
         """The distinct names of the unfinished commands."""
         return sorted({pending.name for pending in self._pending.copy()})
 
-    def take(self, name: str, call: Callable[[], None]) -> bool:
+    def submit(self, name: str, call: Callable[[], None]) -> bool:
         """Schedule ``call`` after the previous command. Only one thread may call this.
 
         If MAX_COMMANDS are running, wait ORDERING_TIMEOUT seconds for one to finish, and return False without running
@@ -182,7 +182,7 @@ class Turns:
         if not self._capacity.acquire(timeout=self._admission_timeout):
             self._admission_timeout = 0.0
             return False
-        self._admission_timeout = PATIENCE
+        self._admission_timeout = ORDERING_TIMEOUT
         previous, pending = self._last, _PendingCommand(name)
         self._last = pending
         self._pending.add(pending)
@@ -198,8 +198,8 @@ class Turns:
 
     def _run(self, pending: _PendingCommand, previous: _PendingCommand | None, call: Callable[[], None]) -> None:
         if previous is not None:
-            previous.started.wait(LIMIT * PATIENCE)
-            previous.finished.wait(PATIENCE)
+            previous.started.wait(MAX_COMMANDS * ORDERING_TIMEOUT)
+            previous.finished.wait(ORDERING_TIMEOUT)
         pending.started.set()
         try:
             call()

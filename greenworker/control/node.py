@@ -20,7 +20,7 @@ from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
-from greenworker.protocol.control_state import Order
+from greenworker.protocol.control_state import PersistedCommand
 from greenworker.settings import Settings
 from greenworker.watchdog.loop_monitor import LoopWatch
 
@@ -31,11 +31,11 @@ class Worker(Protocol):
     def info(self) -> Mapping[str, Any]:
         """Return the ``info`` of each boot step, by step name."""
 
-    def end(self) -> None: ...
+    def request_shutdown(self) -> None: ...
 
     def restart(self) -> None: ...
 
-    def renew(self) -> None: ...
+    def request_reload(self) -> None: ...
 
 
 class QueuesView(Protocol):
@@ -52,9 +52,9 @@ class ControlStateView(Protocol):
     """The persisted cluster-wide commands about queues and limits (see consumer/control_state)."""
 
     @property
-    def known(self) -> Sequence[Order]: ...
+    def known(self) -> Sequence[PersistedCommand]: ...
 
-    def note(self, order: Order) -> None: ...
+    def remember(self, order: PersistedCommand) -> None: ...
 
 
 class ConsumerView(Protocol):
@@ -64,7 +64,7 @@ class ConsumerView(Protocol):
     def queues(self) -> QueuesView: ...
 
     @property
-    def orders(self) -> ControlStateView: ...
+    def control_state(self) -> ControlStateView: ...
 
     def revoke(self, ids: Collection[str], stamps: Collection[str] = ()) -> None:
         """Revoke tasks on this worker and for workers that start later."""

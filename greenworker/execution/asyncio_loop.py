@@ -25,9 +25,9 @@ from typing import Any, NoReturn
 
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Ticker, Timer
-from greenworker.green.aio.runners import CoroutineWrapper, Host, SharedLoop
-from greenworker.green.base import Library
-from greenworker.green.stacks import describe, describe_task, local_of, place_of, stack_of
+from greenworker.green.aio.runners import CoroutineWrapper, SharedLoop, StepRunner
+from greenworker.green.base import Backend
+from greenworker.green.stacks import blocking_location, describe_task, format_frame, get_local, thread_stack
 
 logger = logging.getLogger(__name__)
 
@@ -161,24 +161,24 @@ class CoroutineWatch:
 
     def _culprit(self) -> str:
         """Describe which task blocks the loop, and where."""
-        stack = stack_of(self._thread)
+        stack = thread_stack(self._thread)
         for depth, frame in enumerate(stack):
             if frame.f_code in _STEP_CODES:
-                current = local_of(frame, "self").context.get(CURRENT)
+                current = get_local(frame, "self").context.get(CURRENT)
                 task = None if current is None else current.task_context()
                 who = describe_task(task.task or "", task.id or "") if task is not None else "a coroutine"
-                return f"{who} is at {place_of(stack[: depth + 1])}"
-        return f"a coroutine spawned by a task is at {describe(stack[0])}" if stack else "its thread is gone"
+                return f"{who} is at {blocking_location(stack[: depth + 1])}"
+        return f"a coroutine spawned by a task is at {format_frame(stack[0])}" if stack else "its thread is gone"
 
 
 def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
     """Run ``body`` on ``loop``, stepping it in the calling greenlet."""
-    runner = Host(loop)
-    call = CoroutineCall(body, around, runner.end)
+    runner = StepRunner(loop)
+    call = CoroutineCall(body, around, runner.stop)
     call.task = runner.start(call, call.context)
     interruption: BaseException | None = None
     try:
-        while not runner.over:
+        while not runner.stopped:
             try:
                 runner.serve()
             except Exception as exc:  # it was meant for the task, so the coroutine may catch it
@@ -188,7 +188,7 @@ def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around |
                 interruption = exc
                 loop.call_soon_threadsafe(call.cancel)
     finally:
-        runner.leave()
+        runner.detach()
         call.task = None  # break a reference cycle that would keep the task's arguments alive
     if interruption is not None:
         raise interruption.with_traceback(call.traceback())
@@ -221,7 +221,7 @@ class EventLoop:
     green.
     """
 
-    def __init__(self, library: Library, timer: Timer | None, block_after: float, around: Around | None = None) -> None:
+    def __init__(self, library: Backend, timer: Timer | None, block_after: float, around: Around | None = None) -> None:
         """With a ``timer``, log any task that blocks the loop for ``block_after`` seconds.
 
         That applies only to pools that are not green. In green pools, watchdog/blocking.py watches the hub.

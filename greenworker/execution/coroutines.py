@@ -10,7 +10,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from greenworker.base.clock import Timer
-from greenworker.green.base import Library
+from greenworker.green.base import Backend
 
 if TYPE_CHECKING:
     from greenworker.execution.asyncio_loop import Around, EventLoop
@@ -21,7 +21,7 @@ class CoroutineRunner:
 
     def __init__(
         self,
-        library: Library,
+        library: Backend,
         timer: Timer | None = None,
         block_after: float = 1.0,
         around: Around | None = None,

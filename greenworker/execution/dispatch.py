@@ -21,7 +21,7 @@ from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Companions
+from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import Revoked
 from greenworker.execution.request import SUBMIT, WAITING, Move, Request, Stage
 from greenworker.execution.revocations import Revocations
@@ -32,7 +32,7 @@ from greenworker.pool.base import Pool, PoolClosedError
 
 logger = logging.getLogger(__name__)
 
-LONGEST_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
+MAX_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
 MIN_PARK_DELAY = 1.0  # RabbitMQ's delay queues work in whole seconds
 
 
@@ -53,7 +53,7 @@ class Dispatcher:
         ledger: Ledger,
         revocations: Revocations,
         rates: RateLimits,
-        companions: Companions,
+        middleware: MiddlewareStack,
         timer: Timer,
         clock: Clock,
         call_soon: Callable[[Callable[[], None]], None],
@@ -71,7 +71,7 @@ class Dispatcher:
         self._ledger = ledger
         self._revocations = revocations
         self._rates = rates
-        self._middleware = companions
+        self._middleware = middleware
         self._timer = timer
         self._clock = clock
         self._call_soon = call_soon
@@ -97,12 +97,12 @@ class Dispatcher:
                 self._defer(request, (message.eta - now).total_seconds())
                 return
         if request.stopping is None:
-            rate = self._rates.of_tasks.get(message.task)
+            rate = self._rates.by_task.get(message.task)
             if rate is not None and not self._acquire_rate(request, rate):
                 return
         self._submit(request)  # even if it is dropped: storing that result may block, which only a slot may do
 
-    def renew(self, request: Request) -> None:
+    def republish(self, request: Request) -> None:
         """Republish a message that has been redelivered so often that the broker may soon drop it.
 
         It comes back after a second. Its record of crashed processes is preserved.
@@ -113,14 +113,14 @@ class Dispatcher:
         logger.info("Task %s: redelivered so often that the broker may drop it; republishing it", request)
         self._park(request, MIN_PARK_DELAY)
 
-    def in_slot(self, delivery: Delivery, job: Callable[[], None]) -> None:
+    def run_in_slot(self, delivery: Delivery, job: Callable[[], None]) -> None:
         """Run ``job`` in a slot, where it may block. It handles a delivery that cannot become a request."""
         try:
             self._pool.submit(lambda run: job())
         except PoolClosedError:
             delivery.requeue()
 
-    def give_back(self) -> None:
+    def requeue_pending(self) -> None:
         """Requeue every request that has not started. Called at shutdown and when the connection is lost."""
         for request in self._cancel_pending(lambda request: True):
             self._requeue(request)
@@ -171,7 +171,7 @@ class Dispatcher:
         self._notify_release(request)
 
     def _notify_release(self, request: Request) -> None:
-        for hook in self._middleware.returned.left:
+        for hook in self._middleware.returned.on_release:
             hook(request)
 
     # --- in the loop: deferring ---------------------------------------------------------------------------------
@@ -193,9 +193,7 @@ class Dispatcher:
     def _must_park(self, request: Request, delay: float) -> bool:
         """Return whether a message that must wait ``delay`` seconds should wait on the broker rather than in memory."""
         return self._can_park and (
-            self.deferred >= self._deferred_limit
-            or delay > LONGEST_DEFERRAL
-            or request.delivery.size > self._free_bytes
+            self.deferred >= self._deferred_limit or delay > MAX_DEFERRAL or request.delivery.size > self._free_bytes
         )
 
     def _defer(self, request: Request, delay: float, rate: TokenBucket | None = None) -> None:
@@ -205,7 +203,7 @@ class Dispatcher:
             return
         self._begin_deferral(request)
         if rate is not None:
-            self._cancel_reservation_of[request] = rate.give_back
+            self._cancel_reservation_of[request] = rate.cancel_reservation
         request.timer = self._call_later(delay, self._due, request, rate is not None)
 
     def _begin_deferral(self, request: Request) -> None:

@@ -20,9 +20,9 @@ from greenworker.base.clock import Timer
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import ACK, Envelope
 from greenworker.broker.source import Source
-from greenworker.broker.virtual import encode_message, own_properties
+from greenworker.broker.virtual import encode_message, message_properties
 from greenworker.errors import EncodeError
-from greenworker.execution.inflight import ACK_SENT, ACK_STORED, SESSION, STARTED, Entry, InflightFile
+from greenworker.execution.inflight import ACK_SENT, ACK_STORED, SESSION, STARTED, InflightEntry, InflightFile
 from greenworker.execution.outcome import Rejected
 from greenworker.execution.request import Request
 from greenworker.green.base import SlotHandle
@@ -51,7 +51,7 @@ class EarlyAcks:
         self._call_soon = call_soon
         self._source = source
         self._file: InflightFile | None = None
-        self._session: Entry | None = None
+        self._session: InflightEntry | None = None
         self._waiting: dict[Request, SlotHandle | None] = {}  # slots add to these two; the loop removes
         self._new: deque[Request] = deque()
         self._sent: list[Request] = []  # acked, but not yet confirmed
@@ -104,7 +104,7 @@ class EarlyAcks:
     def _flush(self) -> bool:
         """Ack for the waiting slots and wake them. Return False if some still have to wait for the broker."""
         source = self._source()
-        unavailable, postponed = source is None or source.away, False
+        unavailable, postponed = source is None or source.unavailable, False
         for _ in range(len(self._new)):
             request = self._new.popleft()
             if request.stopping is not None or request.delivery.channel.closed:
@@ -171,6 +171,6 @@ def _as_list(envelope: Envelope) -> list[str | bytes]:
         "content-type": envelope.content_type,
         "content-encoding": envelope.content_encoding,
         "headers": envelope.headers,
-        "properties": own_properties(envelope.properties),
+        "properties": message_properties(envelope.properties),
     }
     return [encode_message(head), envelope.body]

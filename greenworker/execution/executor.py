@@ -28,13 +28,13 @@ from greenworker.execution import coroutines
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OnOverdue, OnStuck, TimeLimits
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Companions, Moments
+from greenworker.execution.middleware import HookLists, MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -44,7 +44,7 @@ from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, STAR
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.settlement import Settler
 from greenworker.pool.base import Run
-from greenworker.protocol.display import shortened, text_of
+from greenworker.protocol.display import safe_str, shorten
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.tracebacks import traceback_text
 
@@ -52,14 +52,14 @@ logger = logging.getLogger(__name__)
 
 FAULT_DELAY = 5.0  # seconds before a message that could not be settled is requeued
 
-NOTHING = Succeeded(None)  # most tasks return None, so this outcome is shared
+RETURNED_NONE = Succeeded(None)  # most tasks return None, so this outcome is shared
 
 # The worker's own files between a slot and a task's body, which tracebacks and stacks leave out. Three are named by
 # path, because they import Celery or asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
 _PACKAGE = Path(__file__).parents[1]
-AROUND_BODIES = frozenset({__file__, str(_PACKAGE / "bridge/tasks.py")})
+BODY_CALLER_FILES = frozenset({__file__, str(_PACKAGE / "bridge/tasks.py")})
 _AROUND_COROUTINES = frozenset({str(_PACKAGE / "execution/asyncio_loop.py"), str(_PACKAGE / "green/aio/runners.py")})
-_OWN_FILES = AROUND_BODIES | _AROUND_COROUTINES | {coroutines.__file__}
+_OWN_FILES = BODY_CALLER_FILES | _AROUND_COROUTINES | {coroutines.__file__}
 
 
 class TaskExecutor:
@@ -78,7 +78,7 @@ class TaskExecutor:
         timer: Timer,
         clock: Clock,
         coroutines: CoroutineRunner,
-        companions: Companions,
+        middleware: MiddlewareStack,
         settler: Settler,
         ledger: Ledger,
         revocations: Revocations,
@@ -96,7 +96,7 @@ class TaskExecutor:
         self._timer = timer
         self._clock = clock
         self._coroutines = coroutines
-        self._middleware = companions
+        self._middleware = middleware
         self._settler = settler
         self._ledger = ledger
         self._revocations = revocations
@@ -126,13 +126,13 @@ class TaskExecutor:
                 self.started[request.message.task] += 1
                 outcome = self.execute(request, run, hooks)
             else:
-                for on_skipped in hooks.dropped:
+                for on_skipped in hooks.on_skipped:
                     on_skipped(request, outcome)
             if request.stage is RUNNING:
                 request.move(FINISH)
                 self._settler.settle(request, outcome)
             else:
-                level = logging.DEBUG if isinstance(outcome, PutBack) else logging.WARNING  # expected at shutdown
+                level = logging.DEBUG if isinstance(outcome, Requeued) else logging.WARNING  # expected at shutdown
                 logger.log(
                     level, "Task %s finished after it was settled; discarding %s", request, type(outcome).__name__
                 )
@@ -149,10 +149,10 @@ class TaskExecutor:
             self._timer.call_later(FAULT_DELAY, functools.partial(self._requeue, request))
         finally:
             if not deferred:
-                for on_release in hooks.left:
+                for on_release in hooks.on_release:
                     on_release(request)
 
-    def _may_start(self, request: Request, hooks: Moments) -> bool:
+    def _may_start(self, request: Request, hooks: HookLists) -> bool:
         """Return False if the request was deferred or requeued. The caller must not settle it then."""
         for may_start in hooks.may_start:
             if not may_start(request):
@@ -182,11 +182,11 @@ class TaskExecutor:
             return Ignored()
         return None
 
-    def execute(self, request: Request, run: Run, companions: Moments) -> Outcome:
+    def execute(self, request: Request, run: Run, hooks: HookLists) -> Outcome:
         """Run the body under its time limits and return its outcome. Never raise, whatever the body does."""
         request.hostname = self._hostname
         CURRENT.set(request)  # each job has its own contextvars.Context
-        for before_run in companions.began:
+        for before_run in hooks.before_run:
             before_run(request)
         # Not a context manager: its generator would cost each of 10,000 sleeping tasks 0.8 KB, even without limits.
         limits = request.limits = self._start_limits(request, run)
@@ -196,7 +196,7 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
-        for after_run in companions.ended:
+        for after_run in hooks.after_run:
             after_run(request, outcome)
         return outcome
 
@@ -212,7 +212,7 @@ class TaskExecutor:
         except BaseException as exc:  # a slot survives anything a body raises, even SystemExit and GreenletExit
             # Check ``stopped`` first: a traceback takes a millisecond, and a shutdown stops thousands of tasks at once.
             return stopped(request, run) or self._outcome_of(exc, request)
-        return stopped(request, run) or (NOTHING if value is None else Succeeded(value))
+        return stopped(request, run) or (RETURNED_NONE if value is None else Succeeded(value))
 
     def _call_body(self, request: Request) -> Any:
         task, message = request.task, request.message
@@ -232,7 +232,7 @@ class TaskExecutor:
             reason = exc.exc  # if it was never raised, only the retry has a traceback
             return Retried(exc, traceback_of(exc if reason is None or reason.__traceback__ is None else reason))
         if isinstance(exc, Reject):
-            return Rejected(shortened(text_of(exc.reason)), exc.requeue)
+            return Rejected(shorten(safe_str(exc.reason)), exc.requeue)
         if isinstance(exc, Ignore):
             return Ignored()
         return Failed(exc, traceback_of(exc), expected=isinstance(exc, task.throws))
@@ -268,10 +268,10 @@ def stopped(request: Request, run: Run) -> Outcome | None:
     """Return the outcome of a body that received StopTask, whether it then returned or raised. Otherwise None."""
     if request.stopping is None or not isinstance(run.interrupted, StopTask):
         return None
-    return with_place(request.stopping, run.interrupted)
+    return with_traceback(request.stopping, run.interrupted)
 
 
-def with_place(outcome: Outcome, interruption: BaseException | None) -> Outcome:
+def with_traceback(outcome: Outcome, interruption: BaseException | None) -> Outcome:
     """Add to a TimedOut outcome the traceback of where the task was interrupted."""
     if interruption is None or not isinstance(outcome, TimedOut):
         return outcome

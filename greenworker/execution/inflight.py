@@ -35,7 +35,7 @@ _HEADER = struct.Struct("<BBII")  # state, log2 of the block's size, length and 
 _OWN_SUFFIX = f".{uuid4().hex[:12]}.inflight"
 
 
-class Entry:
+class InflightEntry:
     """An allocated block. Thread-safe."""
 
     __slots__ = ("_file", "_offset")
@@ -94,7 +94,7 @@ class InflightFile:
             except (OSError, ValueError) as exc:
                 logger.warning("Cannot check %s for tasks lost in a crash: %s. Delete the file", path, exc)
 
-    def add(self, state: int, value: Any) -> Entry:
+    def add(self, state: int, value: Any) -> InflightEntry:
         """Store ``value``, which must consist of built-in types. Raise OSError or ValueError on failure."""
         data = marshal.dumps(value)
         exponent = (_HEADER.size + len(data)).bit_length()
@@ -109,9 +109,9 @@ class InflightFile:
             raise OSError(f"no space left for {self._path}")
         self._end = max(self._end, end)
         self._used.add(offset)
-        return Entry(self, offset)
+        return InflightEntry(self, offset)
 
-    def entries(self) -> Iterator[tuple[Entry, int, Any]]:
+    def entries(self) -> Iterator[tuple[InflightEntry, int, Any]]:
         """Yield each entry of an orphaned file with its state and value, skipping partly written ones."""
         offset = 0
         while offset + _HEADER.size <= len(self.map):
@@ -121,7 +121,7 @@ class InflightFile:
             start = offset + _HEADER.size
             if state != FREE and length and zlib.crc32(data := self.map[start : start + length]) == crc:
                 self._used.add(offset)
-                yield Entry(self, offset), state, marshal.loads(data)
+                yield InflightEntry(self, offset), state, marshal.loads(data)
             offset += 1 << exponent
 
     def free(self, offset: int) -> None:

@@ -206,10 +206,10 @@ class TimedCalls:
         finally:
             run.interruptible = False
             entry.cancel()
-            let_throws_pass()
+            discard_pending_throws()
 
 
-def let_throws_pass() -> None:
+def discard_pending_throws() -> None:
     """Yield to the loop once, while this slot is not interruptible.
 
     This discards any exception that was thrown at the preceding code but has not arrived yet. It would otherwise be

@@ -37,7 +37,7 @@ from greenworker.execution.request import Identity, Request, Stage
 # How many acks of a classic queue RabbitMQ may lose when it is killed. It keeps them in memory until there are this
 # many (queue_index_max_journal_entries), or until it is idle.
 FORGOTTEN_ACKS = 32_768
-COME_AGAIN_TIMEOUT = 600.0  # seconds; a broker may need three heartbeats to notice that the old connection is dead
+REDELIVERY_TIMEOUT = 600.0  # seconds; a broker may need three heartbeats to notice that the old connection is dead
 UNPROVEN_AGE = 120.0  # seconds; enough for heartbeats of up to 40 s
 HELD_BACK = "x-death"  # the header that RabbitMQ adds in its delay queues
 _UNKNOWN = object()
@@ -185,11 +185,11 @@ class Ledger:
                 redeliveries.append(delivery)
         return redeliveries is not None
 
-    def bury(self, delivery: Delivery) -> None:
+    def begin_dead_letter(self, delivery: Delivery) -> None:
         """Record that a message is being dead-lettered."""
         self._dead_lettering.add(delivery)
 
-    def end_burial(self, delivery: Delivery) -> None:
+    def end_dead_letter(self, delivery: Delivery) -> None:
         """Record that the message was dead-lettered and acked, or will be redelivered."""
         self._dead_lettering.discard(delivery)
         self._notify_if_empty()
@@ -269,7 +269,7 @@ class Ledger:
             if now - finished_at <= self._unproven_age:
                 self._expect_redelivery(hashed, sent_at)
 
-    def connection_back(self) -> Callable[[], None]:
+    def connection_restored(self) -> Callable[[], None]:
         """Return a function to call REDELIVERY_TIMEOUT after a reconnect, or once no queue is paused.
 
         It forgets the messages from lost connections that have not been redelivered. Other workers have received them,

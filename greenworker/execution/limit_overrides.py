@@ -26,7 +26,7 @@ class TaskLimits:
         rates: RateLimits,
         rate_changed: Callable[[str], None],
         changes: StateTable,
-        told: StateTable,
+        changed_at: StateTable,
     ) -> None:
         """``rate_changed`` is called with the name of a task whose rate limit has changed.
 
@@ -37,7 +37,7 @@ class TaskLimits:
         self._rates = rates
         self._rate_changed = rate_changed
         self._changes = changes
-        self._changed_at = told
+        self._changed_at = changed_at
         self._originals: dict[str, dict[str, Any]] = {}  # the values in the code of overridden options
 
     def enforce(self, task: Task) -> None:

@@ -43,7 +43,7 @@ class Link:
     outgoing: Outgoing
 
 
-class Links:
+class LinkBuilder:
     """Builds the links of finished requests, and stores failures for links that will never run."""
 
     def __init__(self, app: App, results: ResultStore, *, clock: Clock, errbacks: TimedCalls) -> None:
@@ -69,7 +69,7 @@ class Links:
             return []
         return [link for each in following for link in self._links_of(request, each)]
 
-    def _after_failure(self, request: Request, outcome: Outcome) -> list[links.Next]:
+    def _after_failure(self, request: Request, outcome: Outcome) -> list[links.FollowUp]:
         exc, trace = outcome.error, outcome.traceback or None
         assert exc is not None
         to_send, to_call = links.after_failure(self._app, request.message)
@@ -114,7 +114,7 @@ class Links:
             )
             self._results.store(unstorable(meta, exc), _do_nothing)
 
-    def _links_of(self, request: Request, following: links.Next) -> list[Link]:
+    def _links_of(self, request: Request, following: links.FollowUp) -> list[Link]:
         """Return the links for one signature: usually one, see ``Client.prepare_all``."""
         signature = following.signature
         try:

@@ -22,17 +22,17 @@ from greenworker.protocol.message import TaskMessage
 Hook = Callable[..., object]  # a hook method of the base class, such as ``Middleware.before_run``
 
 
-class Companion:
+class Middleware:
     """Base class of middleware. A subclass overrides the hooks that it needs; the others are never called.
 
     An exception in ``may_start`` or ``on_outcome`` counts as a bug in the worker, which requeues the message after a
     delay. No other hook may raise.
     """
 
-    for_returned_only = False  # only for redelivered messages, which some worker has held before
+    redeliveries_only = False  # only for redelivered messages, which some worker has held before
 
     @property
-    def in_force(self) -> bool:
+    def enabled(self) -> bool:
         """Whether this middleware is enabled. Checked on each connection to the broker, and on every ``refresh``."""
         return True
 
@@ -41,24 +41,26 @@ class Companion:
         """Whether ``on_outcome`` is also called for successful tasks."""
         return True
 
-    def minds(self, hook: Hook) -> bool:
+    def uses_hook(self, hook: Hook) -> bool:
         """Return whether ``hook`` should be called. By default, that is the case if it is overridden."""
         return getattr(type(self), hook.__name__) is not hook
 
     def watch(self, refresh: Callable[[], None]) -> None:
         """Called once. If ``enabled`` can change at any time, call ``refresh``, a bound method, whenever it does."""
 
-    def refused(self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered) -> None:
+    def on_refused(
+        self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered
+    ) -> None:
         """Called when a message cannot become a request.
 
         For a malformed or unsigned message this runs in the loop, and must not block. For an unregistered task it runs
         in a slot, with ``message``.
         """
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         """Called for each new request. Runs in the loop, and must not block."""
 
-    def moved(self, outgoing: Outgoing) -> None:
+    def on_moved(self, outgoing: Outgoing) -> None:
         """Called when a message is republished as ``outgoing``, to another queue or with a delay. Must not block."""
 
     def may_start(self, request: Request) -> bool:
@@ -69,56 +71,56 @@ class Companion:
         """
         raise NotImplementedError
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         """Called before the body, in the task's slot and context."""
 
-    def ended(self, request: Request, outcome: Outcome) -> None:
+    def after_run(self, request: Request, outcome: Outcome) -> None:
         """Called after the body, in the task's slot and context, if ``before_run`` was called."""
 
-    def dropped(self, request: Request, outcome: Outcome) -> None:
+    def on_skipped(self, request: Request, outcome: Outcome) -> None:
         """Called in the slot instead of ``before_run`` for a request that is revoked, expired or otherwise skipped."""
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
         """Called with the final outcome, before it is stored. The body may never have run, or may still be running."""
 
-    def settled(self, request: Request, outcome: Outcome) -> None:
+    def after_store(self, request: Request, outcome: Outcome) -> None:
         """Called once the result, if any, is stored, and before the ack. Runs in any thread, and must not block."""
 
-    def left(self, request: Request) -> None:
+    def on_release(self, request: Request) -> None:
         """Called when the request leaves its slot or this worker, whatever its outcome. May be called twice."""
 
 
 @record
-class Moments:
+class HookLists:
     """The methods to call for each hook, in order."""
 
-    refused: Sequence[Callable[[Delivery, TaskMessage | None, MalformedMessage | NotRegistered], None]]
-    received: Sequence[Callable[[Request], None]]
-    moved: Sequence[Callable[[Outgoing], None]]
+    on_refused: Sequence[Callable[[Delivery, TaskMessage | None, MalformedMessage | NotRegistered], None]]
+    on_received: Sequence[Callable[[Request], None]]
+    on_moved: Sequence[Callable[[Outgoing], None]]
     may_start: Sequence[Callable[[Request], bool]]
-    began: Sequence[Callable[[Request], None]]
-    ended: Sequence[Callable[[Request, Outcome], None]]
-    dropped: Sequence[Callable[[Request, Outcome], None]]
-    succeeded: Sequence[Callable[[Request, Outcome], None]]  # ``on_outcome`` for Succeeded, the common case
-    settling: Sequence[Callable[[Request, Outcome], None]]  # for any other outcome
-    settled: Sequence[Callable[[Request, Outcome], None]]
-    left: Sequence[Callable[[Request], None]]
+    before_run: Sequence[Callable[[Request], None]]
+    after_run: Sequence[Callable[[Request, Outcome], None]]
+    on_skipped: Sequence[Callable[[Request, Outcome], None]]
+    on_success: Sequence[Callable[[Request, Outcome], None]]  # ``on_outcome`` for Succeeded, the common case
+    on_outcome: Sequence[Callable[[Request, Outcome], None]]  # for any other outcome
+    after_store: Sequence[Callable[[Request, Outcome], None]]
+    on_release: Sequence[Callable[[Request], None]]
 
 
-class Companions:
+class MiddlewareStack:
     """All middleware of a worker. ``new`` has the hooks for first deliveries, and ``returned`` for redeliveries.
 
     ``refresh``, which any thread may call, replaces each of them atomically.
     """
 
-    new: Moments
-    returned: Moments
+    new: HookLists
+    returned: HookLists
 
     def __init__(self) -> None:
-        self._ordered: tuple[Companion, ...] = ()
+        self._ordered: tuple[Middleware, ...] = ()
         self.refresh()
 
-    def use(self, ordered: Iterable[Companion]) -> None:
+    def use(self, ordered: Iterable[Middleware]) -> None:
         """Install this middleware, outermost first."""
         self._ordered = tuple(ordered)
         self.refresh()
@@ -127,23 +129,25 @@ class Companions:
 
     def refresh(self) -> None:
         """Rebuild the hook lists from the middleware that is currently enabled."""
-        in_force = [each for each in self._ordered if each.in_force]
+        in_force = [each for each in self._ordered if each.enabled]
         self.returned = _collect_hooks(in_force)
-        self.new = _collect_hooks([each for each in in_force if not each.for_returned_only])
+        self.new = _collect_hooks([each for each in in_force if not each.redeliveries_only])
 
 
-def _collect_hooks(middleware: Sequence[Companion]) -> Moments:
+def _collect_hooks(middleware: Sequence[Middleware]) -> HookLists:
     inwards, outwards = middleware, middleware[::-1]
-    return Moments(
-        refused=[each.refused for each in inwards if each.minds(Companion.refused)],
-        received=[each.received for each in inwards if each.minds(Companion.received)],
-        moved=[each.moved for each in inwards if each.minds(Companion.moved)],
-        may_start=[each.may_start for each in inwards if each.minds(Companion.may_start)],
-        began=[each.began for each in inwards if each.minds(Companion.began)],
-        ended=[each.ended for each in outwards if each.minds(Companion.ended)],
-        dropped=[each.dropped for each in outwards if each.minds(Companion.dropped)],
-        succeeded=[each.settling for each in outwards if each.minds(Companion.settling) and each.observes_success],
-        settling=[each.settling for each in outwards if each.minds(Companion.settling)],
-        settled=[each.settled for each in outwards if each.minds(Companion.settled)],
-        left=[each.left for each in outwards if each.minds(Companion.left)],
+    return HookLists(
+        on_refused=[each.on_refused for each in inwards if each.uses_hook(Middleware.on_refused)],
+        on_received=[each.on_received for each in inwards if each.uses_hook(Middleware.on_received)],
+        on_moved=[each.on_moved for each in inwards if each.uses_hook(Middleware.on_moved)],
+        may_start=[each.may_start for each in inwards if each.uses_hook(Middleware.may_start)],
+        before_run=[each.before_run for each in inwards if each.uses_hook(Middleware.before_run)],
+        after_run=[each.after_run for each in outwards if each.uses_hook(Middleware.after_run)],
+        on_skipped=[each.on_skipped for each in outwards if each.uses_hook(Middleware.on_skipped)],
+        on_success=[
+            each.on_outcome for each in outwards if each.uses_hook(Middleware.on_outcome) and each.observes_success
+        ],
+        on_outcome=[each.on_outcome for each in outwards if each.uses_hook(Middleware.on_outcome)],
+        after_store=[each.after_store for each in outwards if each.uses_hook(Middleware.after_store)],
+        on_release=[each.on_release for each in outwards if each.uses_hook(Middleware.on_release)],
     )

@@ -141,7 +141,7 @@ class Revoked(Outcome):
 
 
 @record
-class PutBack(Outcome):
+class Requeued(Outcome):
     """Shutdown interrupted the body. Its message is requeued, which does not count as a retry."""
 
     state = PENDING

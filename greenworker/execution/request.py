@@ -17,12 +17,12 @@ from greenworker.app.options import RunOptions
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.errors import Retry
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent
-from greenworker.protocol.redelivery import RETURNED, returned
+from greenworker.protocol.redelivery import RETURNED, mark_returned
 
 if TYPE_CHECKING:
     from greenworker.app.task import Task
     from greenworker.base.clock import TimerEntry
-    from greenworker.execution.inflight import Entry
+    from greenworker.execution.inflight import InflightEntry
     from greenworker.execution.outcome import Outcome
     from greenworker.pool.base import Run
 
@@ -164,7 +164,7 @@ class Request:
         self.timer: TimerEntry | None = None
         self.stopping: Outcome | None = None
         self.limits: RunningLimits | None = None  # None unless the body is running with limits
-        self.inflight: Entry | None = None  # its entry in the in-flight file, if it was acked early
+        self.inflight: InflightEntry | None = None  # its entry in the in-flight file, if it was acked early
         self.hostname = ""  # the node that runs it
         self._context: TaskContext | None = None
 
@@ -194,7 +194,7 @@ class Request:
     def moved(self) -> Envelope:
         """Return the message to publish in place of this one, so that the same work arrives from another queue."""
         envelope = as_sent(self.delivery.envelope)
-        return returned(envelope) if self.delivery.redelivered else envelope
+        return mark_returned(envelope) if self.delivery.redelivered else envelope
 
     # The attributes of Celery's request that receivers of the task_received signal use.
 
@@ -227,19 +227,19 @@ class Request:
     def soft_time_limit(self) -> float | None:
         """The soft time limit in seconds: the message's, or else the task's."""
         own = self.message.soft_time_limit
-        return (self.task.for_runs or look_up(self.task)).soft_time_limit if own is None else own
+        return (self.task.for_runs or cache_run_options(self.task)).soft_time_limit if own is None else own
 
     @property
     def time_limit(self) -> float | None:
         """The hard time limit in seconds: the message's, or else the task's."""
         own = self.message.time_limit
-        return (self.task.for_runs or look_up(self.task)).time_limit if own is None else own
+        return (self.task.for_runs or cache_run_options(self.task)).time_limit if own is None else own
 
     @property
     def ignore_result(self) -> bool:
         """Whether to skip storing the result: the message's option, or else the task's."""
         own = self.message.ignore_result
-        return (self.task.for_runs or look_up(self.task)).ignore_result if own is None else own
+        return (self.task.for_runs or cache_run_options(self.task)).ignore_result if own is None else own
 
     @property
     def delivery_info(self) -> dict[str, Any]:
@@ -299,7 +299,7 @@ class Request:
         return f"{self.message.task}[{self.message.id}]"
 
 
-def look_up(task: Task) -> RunOptions:
+def cache_run_options(task: Task) -> RunOptions:
     """Return the current options of ``task``, and cache them on it until one changes."""
     found = task.for_runs = RunOptions(task.ignore_result, task.time_limit, task.soft_time_limit)
     return found

@@ -76,9 +76,9 @@ class SharedRevokes:
 
     def __init__(self, store: RevokeStore) -> None:
         self._store = store
-        self._thread = QueueThread("revokes", self._write, most=BATCH, stays=False)
+        self._thread = QueueThread("revokes", self._write, max_batch=BATCH, persistent=False)
 
-    def learn(self, revocations: Revocations) -> None:
+    def load_into(self, revocations: Revocations) -> None:
         """Merge the store's contents into ``revocations``."""
         try:
             revokes = self._store.read(STORE_TIMEOUT)
@@ -87,7 +87,7 @@ class SharedRevokes:
         else:
             revocations.merge(revokes.ids, revokes.stamps)
 
-    def tell(self, ids: Iterable[str], stamps: Iterable[str]) -> None:
+    def publish(self, ids: Iterable[str], stamps: Iterable[str]) -> None:
         """Queue these revokes for writing to the store."""
         self._thread.put(RevokedTasks(list(ids), list(stamps)))
         self._thread.start()

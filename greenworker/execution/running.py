@@ -11,10 +11,10 @@ import threading
 from collections.abc import Collection
 
 from greenworker.errors import GreenworkerError
-from greenworker.execution.executor import with_place
+from greenworker.execution.executor import with_traceback
 from greenworker.execution.interruption import interrupt
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.outcome import Outcome, PutBack, Revoked, TimedOut
+from greenworker.execution.outcome import Outcome, Requeued, Revoked, TimedOut
 from greenworker.execution.request import FINISH, RUNNING, IllegalStageError, Request
 from greenworker.execution.settlement import Settler
 from greenworker.pool.base import Pool, Run
@@ -61,7 +61,7 @@ class RunningTasks:
 
     def settle_overdue(self, request: Request, run: Run, outcome: TimedOut) -> None:
         """Settle a request whose body is still running after its hard limit, and free its slot."""
-        freed = self._pool.give_up(run)
+        freed = self._pool.abandon(run)
         logger.warning(
             "Task %s is still running after its time limit of %g s: its message is settled, and its slot is %s",
             request,
@@ -69,31 +69,31 @@ class RunningTasks:
             "replaced" if freed else "unavailable until it exits, because too many tasks are overdue",
         )
         # Not in the timer's greenlet, because storing the result may block.
-        located = with_place(outcome, run.interrupted)
+        located = with_traceback(outcome, run.interrupted)
         threading.Thread(target=self._settle, args=(request, located), name="overdue", daemon=True).start()
 
     def drain(self) -> None:
         """Stop starting new tasks. Takes no lock."""
         self._pool.drain()
 
-    def put_back(self, *, acked: bool = True) -> int:
+    def requeue(self, *, acked: bool = True) -> int:
         """Requeue the message of every running task, and return their number.
 
         An interruptible body is interrupted, and its message is requeued after it has cleaned up. In other pools the
         message is requeued immediately, since waiting would change nothing. With ``acked``, also stop tasks that were
         acked early, which loses them. Tasks that the watchdog has already interrupted are left to clean up.
         """
-        running = [request for request in self._all(acked) if not isinstance(request.stopping, PutBack)]
+        running = [request for request in self._all(acked) if not isinstance(request.stopping, Requeued)]
         for request in running:
-            if request.run is None or not interrupt(request, request.run, PutBack()):
-                self._settle(request, PutBack())
+            if request.run is None or not interrupt(request, request.run, Requeued()):
+                self._settle(request, Requeued())
         return len(running)
 
     def abandon(self, *, acked: bool = True) -> int:
         """Requeue the messages of bodies that swallowed their interruption, and return their number."""
         running = self._all(acked)
         for request in running:
-            self._settle(request, PutBack())
+            self._settle(request, Requeued())
         return len(running)
 
     def _all(self, acked: bool) -> list[Request]:

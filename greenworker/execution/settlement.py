@@ -30,7 +30,7 @@ from typing import Any, TypeVar
 
 from greenworker.app.app import App
 from greenworker.app.retries import retry_message
-from greenworker.app.send.unique import free_lock
+from greenworker.app.send.unique import release_lock
 from greenworker.base.clock import Clock
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
@@ -38,14 +38,14 @@ from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
 from greenworker.errors import EncodeError, NotRegistered, ResultsError, StateFolderError, TaskLostError
 from greenworker.execution.ledger import HELD_BACK, Ledger
-from greenworker.execution.links import Link, Links, children
-from greenworker.execution.middleware import Companions
+from greenworker.execution.links import Link, LinkBuilder, children
+from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -93,7 +93,7 @@ RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
     Revoked: (Disposal.ACK, Disposal.ACK),
     Ignored: (Disposal.ACK, Disposal.ACK),
     Rejected: (Disposal.REJECT, Disposal.LOST),
-    PutBack: (Disposal.REQUEUE, Disposal.LOST),
+    Requeued: (Disposal.REQUEUE, Disposal.LOST),
 }
 
 
@@ -110,11 +110,11 @@ class Settler:
         app: App,
         results: ResultStore,
         replacer: Replacer,
-        links: Links,
+        links: LinkBuilder,
         dead_letters: DeadLetters,
         ledger: Ledger,
         clock: Clock,
-        companions: Companions,
+        middleware: MiddlewareStack,
     ) -> None:
         self.app = app
         self.results = results
@@ -123,7 +123,7 @@ class Settler:
         self._dead_letters = dead_letters
         self._ledger = ledger
         self._clock = clock
-        self._middleware = companions
+        self._middleware = middleware
 
     # --- the sequence -------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class Settler:
         # 1. Decide.
         request.runtime = self._clock.monotonic() - request.started_at
         hooks = self._middleware.returned if request.returned else self._middleware.new
-        for hook in hooks.succeeded if type(outcome) is Succeeded else hooks.settling:
+        for hook in hooks.on_success if type(outcome) is Succeeded else hooks.on_outcome:
             hook(request, outcome)
         late, early = RULES[type(outcome)]
         acked = request.delivery.settled is not None
@@ -144,7 +144,7 @@ class Settler:
             outcome, disposal = _report_lost(request, outcome), _ACK
         links: Sequence[Link] = self._links.of(request, outcome) if request.message.linked else ()
         if acked and (type(outcome) in _REPLACED or (links and outcome.error is None)):
-            self._replacer.wait_for_room()  # backpressure: the prefetch limit does not cover acked messages
+            self._replacer.wait_for_capacity()  # backpressure: the prefetch limit does not cover acked messages
         write_result = self.prepare_result(request, outcome, links)
         links = self.successors(request) or links
 
@@ -192,7 +192,7 @@ class Settler:
     def _complete_fast(self, request: Request, outcome: Outcome) -> None:
         """Run steps 3, 5 and 6 for a message that only needs an ack."""
         hooks = self._middleware.returned if request.returned else self._middleware.new
-        for hook in hooks.settled:
+        for hook in hooks.after_store:
             hook(request, outcome)
         request.settle(ACK)
         self._release(request)
@@ -201,7 +201,7 @@ class Settler:
 
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
         """Return the operation that stores the result in step 2, or None if there is nothing to store."""
-        if outcome.result_state is None or request.ignore_result or not self.results.keeps:
+        if outcome.result_state is None or request.ignore_result or not self.results.enabled:
             return None
         meta = self._meta(request, outcome)
         if links:
@@ -247,7 +247,7 @@ class Settler:
 
     def _notify(self, request: Request, outcome: Outcome) -> None:
         hooks = self._middleware.returned if request.returned else self._middleware.new
-        for hook in hooks.settled:
+        for hook in hooks.after_store:
             hook(request, outcome)
 
     # --- step 4: publish ----------------------------------------------------------------------------------------
@@ -261,9 +261,9 @@ class Settler:
                 return Settlement.REQUEUE
             case Disposal.REJECT, Rejected(reason=reason, crashes=crashes):
                 kind, tries = (CRASHED, crashes) if crashes else (REJECTED, request.message.retries + 1)
-                if self._dead_letters.is_for_broker(request.delivery, kind, reason):
+                if self._dead_letters.is_left_to_broker(request.delivery, kind, reason):
                     return Settlement.DISCARD
-                dead_letter = self._dead_letters.letter(request.delivery, kind, reason, tries)
+                dead_letter = self._dead_letters.make_dead_letter(request.delivery, kind, reason, tries)
                 if dead_letter is not None:  # None if the queue has no dead-letter queue
                     links = [*links, Link(request.message.id, request.message.task, dead_letter)]
             case Disposal.RETRY, Retried() as retried if not retried.retry.sent:  # sent: the task has done it itself
@@ -288,7 +288,7 @@ class Settler:
 
     def _publish_retry(self, request: Request, outcome: Retried) -> Steps[None]:
         try:
-            original = request.task_context().as_it_came() or request.message
+            original = request.task_context().original_message() or request.message
             message, _ = retry_message(original, outcome.retry, self._clock.utcnow())
             outgoing = self.app.outgoing_retry(message, outcome.retry, request.delivery.queue)
         except Exception as exc:  # the task chose the contents, and its mistake must not leave the message unsettled
@@ -367,8 +367,8 @@ class Settler:
 
         ``kind`` defaults to "unknown task", and ``reason`` to the text of ``exc``.
         """
-        free_lock(self.app, delivery.envelope)
-        dead_letter = partial(self._dead_letters.bury, delivery, kind, reason or str(exc))
+        release_lock(self.app, delivery.envelope)
+        dead_letter = partial(self._dead_letters.dead_letter, delivery, kind, reason or str(exc))
         if message.ignore_result:
             dead_letter()
             return
@@ -377,10 +377,10 @@ class Settler:
             failure.result, failure.traceback = NotRegistered(message.task), str(exc)
         self.results.store(failure, dead_letter)
 
-    def bury(self, delivery: Delivery, kind: str, reason: str) -> None:
+    def dead_letter(self, delivery: Delivery, kind: str, reason: str) -> None:
         """Release the unique lock of an undecodable message and dead-letter it. Call this from a slot."""
-        free_lock(self.app, delivery.envelope)
-        self._dead_letters.bury(delivery, kind, reason)
+        release_lock(self.app, delivery.envelope)
+        self._dead_letters.dead_letter(delivery, kind, reason)
 
     def move_request(self, request: Request, outgoing: Outgoing, published: Callable[[], None] | None = None) -> None:
         """Move a request that has not run back to the broker as ``outgoing``: parked, or to a side queue.
@@ -422,7 +422,7 @@ class Settler:
         self._ledger.end_move(delivery)
 
     def _notify_moved(self, outgoing: Outgoing) -> None:
-        for hook in self._middleware.returned.moved:
+        for hook in self._middleware.returned.on_moved:
             hook(outgoing)
 
     def _remember_move(self, replacement: Replacement) -> None:
@@ -438,7 +438,7 @@ class Settler:
 def _report_lost(request: Request, outcome: Outcome) -> Outcome:
     """Log that an early-acked message cannot be requeued. Return the outcome to store."""
     logger.error("Task %s was acked when it started, so its message cannot be requeued and is lost", request)
-    if isinstance(outcome, PutBack):
+    if isinstance(outcome, Requeued):
         return Failed(TaskLostError("the worker stopped while it ran"), "")
     return outcome
 

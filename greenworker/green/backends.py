@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from types import BuiltinFunctionType
 
-from greenworker.green.base import Library
+from greenworker.green.base import Backend
 
 # Imported lazily, because importing gevent or eventlet has process-wide side effects.
 BACKENDS: Mapping[str, str] = {
@@ -18,13 +18,13 @@ BACKENDS: Mapping[str, str] = {
 }
 
 
-def library(pool: str) -> Library:
+def get_backend(pool: str) -> Backend:
     """Return the concurrency backend for the pool named ``pool``. Raise ValueError if there is no such pool."""
     try:
         module = importlib.import_module(BACKENDS[pool])
     except KeyError:
         raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(BACKENDS)}") from None
-    backend: Library = module.BACKEND
+    backend: Backend = module.BACKEND
     return backend
 
 

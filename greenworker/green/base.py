@@ -30,14 +30,14 @@ class LoopWaiter(Protocol):
         close it in the meantime.
         """
 
-    def give_way(self) -> None:
+    def yield_now(self) -> None:
         """Yield to the greenlets that are ready to run.
 
         This consumes pending notifications: they do not interrupt the next ``wait``, so the caller must check for work
         afterwards.
         """
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Interrupt the current ``wait``, or the next one. Never blocks; safe from any greenlet or native thread."""
 
     def close(self) -> None:
@@ -71,7 +71,7 @@ class SlotHandle(Protocol):
     def frame(self) -> FrameType | None:
         """Return the slot's innermost frame, or None if its greenlet is currently running or has finished."""
 
-    def renew_context(self) -> bool:
+    def reset_context(self) -> bool:
         """Give the slot an empty ``contextvars.Context`` for its next job. Call from inside the slot.
 
         Return False if the backend does not support this. The caller must then use ``Context.run``, whose frame costs
@@ -110,7 +110,7 @@ class HubCaller(Protocol):
         """Close the caller's file descriptors. Idempotent."""
 
 
-class Library(Protocol):
+class Backend(Protocol):
     """A concurrency backend: gevent, eventlet or native threads."""
 
     name: str  # "gevent", "eventlet" or "native"
@@ -149,7 +149,7 @@ class Library(Protocol):
         Return a context manager that each native thread must enter while it works.
         """
 
-    def note_timeouts(self) -> None:
+    def track_timeouts(self) -> None:
         """Start recording each timeout on the greenlet that starts it, for ``SlotHandle.clean``.
 
         Call once per process. Does nothing with native threads.

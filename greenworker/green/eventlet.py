@@ -30,7 +30,7 @@ from greenlet import GreenletExit, getcurrent
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 from greenworker.green.patching import inherit_context_in_threads
-from greenworker.green.run_queue import Turns
+from greenworker.green.run_queue import RunQueue
 from greenworker.green.timeouts import TIMEOUTS, cancel_pending, tracking_start
 from greenworker.green.waiting import HubWaiter
 
@@ -105,7 +105,7 @@ class EventletWaiter(HubWaiter):
         self._notified = False
         return self._readable or self._is_readable(fd)
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         if self._notified:
             return
         self._notified = True
@@ -143,7 +143,7 @@ class EventletSlot:
 
     __slots__ = ("_greenlet", "_hub", "_parked", "_run_queue", "run")
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: Turns) -> None:
+    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
         self.run = run
         self._hub = hub
         self._run_queue = run_queue
@@ -173,7 +173,7 @@ class EventletSlot:
     def frame(self) -> FrameType | None:
         return self._greenlet.gr_frame  # type: ignore[no-any-return]
 
-    def renew_context(self) -> bool:
+    def reset_context(self) -> bool:
         self._greenlet.gr_context = contextvars.Context()
         return True
 
@@ -198,7 +198,7 @@ class EventletRunner:
         self._hub = eventlet.hubs.get_hub()
         # One function serves both purposes, because the hub always polls between rounds of scheduled calls.
         run_soon = partial(self._hub.schedule_call_global, 0)
-        self._run_queue = Turns(run_soon, run_soon)
+        self._run_queue = RunQueue(run_soon, run_soon)
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return EventletSlot(body, owner, run, self._hub, self._run_queue)
@@ -266,7 +266,7 @@ class EventletBackend:
         share(threading, "_start_new_thread" if sys.version_info < (3, 13) else "_start_joinable_thread")
         return _own_hub
 
-    def note_timeouts(self) -> None:
+    def track_timeouts(self) -> None:
         if not hasattr(eventlet.Timeout.start, "greenworker_tracks"):
             eventlet.Timeout.start = tracking_start(eventlet.Timeout.start, eventlet.getcurrent)
 

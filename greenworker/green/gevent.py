@@ -30,7 +30,7 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 from greenworker.green.patching import inherit_context_in_threads
-from greenworker.green.run_queue import LONGEST_TURN, Turns
+from greenworker.green.run_queue import TIME_SLICE, RunQueue
 from greenworker.green.timeouts import TIMEOUTS, cancel_pending, tracking_start
 from greenworker.green.waiting import HubWaiter
 
@@ -77,9 +77,9 @@ class GeventWaiter(HubWaiter):
         self._polled_at = time.monotonic()
         return self._readable
 
-    def give_way(self) -> None:
-        if time.monotonic() - self._polled_at < LONGEST_TURN:
-            super().give_way()
+    def yield_now(self) -> None:
+        if time.monotonic() - self._polled_at < TIME_SLICE:
+            super().yield_now()
         else:
             # gevent runs a hundred rounds of callbacks before it checks its timers. With large messages a round can
             # take 50 ms, which would make every timer 5 s late. Sleeping on a timer forces the check.
@@ -87,7 +87,7 @@ class GeventWaiter(HubWaiter):
             self._notified = False
         self._polled_at = time.monotonic()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         if not self._notified:
             self._notified = True
             self._async.send()
@@ -132,7 +132,7 @@ class GeventSlot:
 
     __slots__ = ("_greenlet", "_parked", "_run_queue", "run")
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: Turns) -> None:
+    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
         self.run = run
         self._greenlet = greenlet(body, hub)
         self._run_queue = run_queue
@@ -160,7 +160,7 @@ class GeventSlot:
     def frame(self) -> FrameType | None:
         return self._greenlet.gr_frame  # type: ignore[no-any-return]
 
-    def renew_context(self) -> bool:
+    def reset_context(self) -> bool:
         self._greenlet.gr_context = contextvars.Context()
         return True
 
@@ -194,7 +194,7 @@ class GeventRunner:
         )  # runs together with the poll's events: see GeventWaiter
         # Run after ready timers and sockets, or each of them would have to wait for one more CPU-bound task.
         self._after_poll.priority = self._hub.loop.MINPRI
-        self._run_queue = Turns(self._hub.loop.run_callback, self._run_after_poll)
+        self._run_queue = RunQueue(self._hub.loop.run_callback, self._run_after_poll)
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return GeventSlot(body, owner, run, self._hub, self._run_queue)
@@ -272,7 +272,7 @@ class GeventBackend:
             share(kind, "get", "put", "join", "task_done")
         return partial(_use_hub, hub)
 
-    def note_timeouts(self) -> None:
+    def track_timeouts(self) -> None:
         if not hasattr(gevent.Timeout.start, "greenworker_tracks"):
             gevent.Timeout.start = tracking_start(gevent.Timeout.start, getcurrent)
 

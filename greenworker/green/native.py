@@ -38,10 +38,10 @@ class NativeWaiter:
         self._notified = False
         return fd in ready
 
-    def give_way(self) -> None:
+    def yield_now(self) -> None:
         """Do nothing: the OS schedules threads preemptively."""
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         if self._notified:
             return
         self._notified = True
@@ -89,7 +89,7 @@ class NativeSlot:
     def frame(self) -> FrameType | None:
         return without_gc(sys._current_frames).get(self._thread.ident or 0)
 
-    def renew_context(self) -> bool:
+    def reset_context(self) -> bool:
         """Return False: Python code cannot replace a thread's context."""
         return False
 
@@ -149,7 +149,7 @@ class NativeBackend:
         """Share nothing: all threads are native."""
         return nullcontext
 
-    def note_timeouts(self) -> None:
+    def track_timeouts(self) -> None:
         """Do nothing: native threads have no such timeouts."""
 
     def install_context_inheritance(self) -> None:

@@ -26,7 +26,7 @@ PATCHED_MODULES = (
 )  # fmt: skip
 
 
-class Finding(NamedTuple):
+class PatchFinding(NamedTuple):
     """A problem that may block every task in the process, with the module at fault and the fix."""
 
     module: str
@@ -37,11 +37,11 @@ class Finding(NamedTuple):
         return f"{self.module}: {self.problem}; {self.remedy}"
 
 
-class Audit(NamedTuple):
+class PatchReport(NamedTuple):
     """The result of ``patch``. ``early`` lists standard modules imported before patching, which is harmless."""
 
     pool: str
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[PatchFinding, ...] = ()
     early: tuple[str, ...] = ()
 
 
@@ -77,7 +77,7 @@ BLOCKING_DRIVERS = (
 )
 
 
-def patch(pool: str) -> Audit:
+def patch(pool: str) -> PatchReport:
     """Monkey-patch the process for the pool named ``pool``, and return a report of what was imported too early.
 
     Do nothing for pools without green threads. Raise ValueError if there is no such pool.
@@ -85,7 +85,7 @@ def patch(pool: str) -> Audit:
     if pool not in POOLS:
         raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(POOLS)}")
     if pool not in GREEN_POOLS:
-        return Audit(pool)
+        return PatchReport(pool)
     before = dict(sys.modules)
     unpatched = {name: dict(vars(before[name])) for name in PATCHED_MODULES if name in before}
     findings = list(_thread_findings(before))
@@ -95,7 +95,7 @@ def patch(pool: str) -> Audit:
     _patch_processes(pool)
     call_when_imported("uvloop", _replace_uvloop)
     call_when_imported("trio", _refuse_trio)
-    return Audit(pool, tuple(findings), tuple(name for name in unpatched if name not in ALWAYS_LOADED))
+    return PatchReport(pool, tuple(findings), tuple(name for name in unpatched if name not in ALWAYS_LOADED))
 
 
 @contextlib.contextmanager
@@ -126,12 +126,12 @@ def _entry_points() -> Any:
 ALWAYS_LOADED = ("_thread", "os", "time")
 
 
-def blocking_drivers(pool: str) -> tuple[Finding, ...]:
+def blocking_drivers(pool: str) -> tuple[PatchFinding, ...]:
     """Return the loaded libraries whose network calls block the whole process. Call after importing the app."""
     if pool not in GREEN_POOLS:
         return ()
     return tuple(
-        Finding(driver.module, "its network calls block the event loop", driver.remedy.format(pool=pool))
+        PatchFinding(driver.module, "its network calls block the event loop", driver.remedy.format(pool=pool))
         for driver in BLOCKING_DRIVERS
         if driver.module in sys.modules
         and not any(name in sys.modules for name in driver.fixed_by)
@@ -139,14 +139,14 @@ def blocking_drivers(pool: str) -> tuple[Finding, ...]:
     )
 
 
-def check(findings: Iterable[Finding], strict: bool) -> None:
+def check(findings: Iterable[PatchFinding], strict: bool) -> None:
     """In strict mode, raise a PatchError listing the findings, if there are any."""
     lines = [str(finding) for finding in findings]
     if lines and strict:
         raise PatchError("[worker] strict is on, and some modules can block the event loop:\n" + "\n".join(lines))
 
 
-def _patch_gevent() -> list[Finding]:
+def _patch_gevent() -> list[PatchFinding]:
     """Patch with gevent, and return its warnings as findings."""
     import warnings
 
@@ -159,7 +159,7 @@ def _patch_gevent() -> list[Finding]:
     _subclass_c_classes()
     _patch_psycopg2()
     return [
-        Finding("gevent", " ".join(str(warning.message).split()), "import it after patching")
+        PatchFinding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught
         if issubclass(warning.category, monkey.MonkeyPatchWarning)
     ]
@@ -179,7 +179,7 @@ def _subclass_c_classes() -> None:
             setattr(module, name, derived)
 
 
-def _patch_eventlet() -> list[Finding]:
+def _patch_eventlet() -> list[PatchFinding]:
     """Patch with eventlet, which also patches psycopg2."""
     import warnings
 
@@ -241,9 +241,9 @@ def _enable_psycogreen() -> None:
 
 def _patch_asyncio(pool: str) -> None:
     from greenworker.green.aio.loops import patch_asyncio
-    from greenworker.green.backends import library
+    from greenworker.green.backends import get_backend
 
-    patch_asyncio(library(pool))
+    patch_asyncio(get_backend(pool))
 
 
 def _patch_processes(pool: str) -> None:
@@ -322,17 +322,17 @@ def _is_cooperative(module: str) -> bool:
     return False
 
 
-def _thread_findings(before: Mapping[str, ModuleType]) -> Iterator[Finding]:
+def _thread_findings(before: Mapping[str, ModuleType]) -> Iterator[PatchFinding]:
     if "threading" not in before:
         return
     for thread in before["threading"].enumerate():
         if thread is not before["threading"].main_thread():
-            yield Finding("threading", f"thread {thread.name!r} was started before patching", "start it later")
+            yield PatchFinding("threading", f"thread {thread.name!r} was started before patching", "start it later")
 
 
 def _capture_findings(
     before: Mapping[str, ModuleType], unpatched: Mapping[str, Mapping[str, Any]]
-) -> Iterator[Finding]:
+) -> Iterator[PatchFinding]:
     """Find third-party modules that were imported before patching and hold unpatched functions or locks."""
     replaced = {
         id(old): f"{module}.{name}"
@@ -347,10 +347,10 @@ def _capture_findings(
         for name, value in list(vars(module).items()):
             if id(value) in replaced:
                 problem = f"was imported before patching and holds the unpatched {replaced[id(value)]} as {name!r}"
-                yield Finding(module_name, problem, "import it after patching")
+                yield PatchFinding(module_name, problem, "import it after patching")
             elif isinstance(value, lock_types):
                 problem = f"was imported before patching and holds the native lock {name!r}, which blocks every task"
-                yield Finding(module_name, problem, "import it after patching")
+                yield PatchFinding(module_name, problem, "import it after patching")
 
 
 def _native_lock_types(unpatched: Mapping[str, Mapping[str, Any]]) -> tuple[type, ...]:

@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Callable
 
 RunInHub = Callable[[Callable[[], None]], object]
-LONGEST_TURN = 0.005  # seconds before the hub gets to poll; the same as the interpreter's thread switch interval
+TIME_SLICE = 0.005  # seconds before the hub gets to poll; the same as the interpreter's thread switch interval
 
 
-class Turns:
+class RunQueue:
     """A FIFO queue of the calls that start and wake one hub's slots. Use it only in that hub's thread."""
 
     def __init__(self, run_soon: RunInHub, run_after_poll: RunInHub) -> None:
@@ -37,7 +37,7 @@ class Turns:
         try:
             for _ in range(len(calls)):
                 calls.popleft()()
-                if time.monotonic() - started > LONGEST_TURN:
+                if time.monotonic() - started > TIME_SLICE:
                     reschedule = self._run_after_poll
                     break
         finally:  # the hub reports any exception, but the remaining calls must still run

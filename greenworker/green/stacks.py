@@ -21,8 +21,8 @@ from operator import methodcaller
 from types import FrameType
 from typing import Any
 
-from greenworker.base.threads import keep_running, without_gc
-from greenworker.green.base import Library
+from greenworker.base.threads import run_with_restart, without_gc
+from greenworker.green.base import Backend
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ STANDARD_ERROR = 2
 FULL_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
 
 
-def stack_of(thread: int) -> list[FrameType]:
+def thread_stack(thread: int) -> list[FrameType]:
     """Return the frames of the thread with this ident, innermost first, or an empty list if there is no such thread.
 
     The whole stack is read in a single C call, so the thread can neither return nor switch greenlets in the meantime.
@@ -48,7 +48,7 @@ def _walk(innermost: Iterable[Any]) -> list[FrameType]:
     return without_gc(list, takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr)))
 
 
-def local_of(frame: FrameType, name: str) -> Any:
+def get_local(frame: FrameType, name: str) -> Any:
     """Return a local variable of one of greenworker's own frames, in any thread, or None if it is unset.
 
     Never use this on a task's frames: reading ``f_locals`` keeps its values alive and finalizes those of the previous
@@ -62,14 +62,14 @@ def describe_task(name: str, id: str) -> str:
     return f"task {name}[{id}]" if id else "code outside any task"
 
 
-def remedy(location: str) -> str:
+def blocking_hint(location: str) -> str:
     """Return a sentence of advice if ``location`` is a well-known cause of blocking, otherwise an empty string."""
     if "(create_default_context)" in location:
         return ". It creates a TLS context per request: share one HTTP client between tasks"
     return ""
 
 
-def place_of(stack: Sequence[FrameType]) -> str:
+def blocking_location(stack: Sequence[FrameType]) -> str:
     """Describe where a task blocks: the line in the task's body, which needs changing, and the innermost line.
 
     ``stack`` runs from the innermost frame to the executor's. The outermost frames may include more of the worker's
@@ -77,28 +77,28 @@ def place_of(stack: Sequence[FrameType]) -> str:
     """
     outermost_first = reversed(stack)
     body = next((frame for frame in outermost_first if not _is_ours(frame)), stack[0])
-    return describe(body) if body is stack[0] else f"{describe(body)}, in {describe(stack[0])}"
+    return format_frame(body) if body is stack[0] else f"{format_frame(body)}, in {format_frame(stack[0])}"
 
 
 def _is_ours(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(_PACKAGE_PREFIX)
 
 
-def text_of(stack: Sequence[FrameType]) -> str:
+def format_stack(stack: Sequence[FrameType]) -> str:
     """Format a stack, given innermost frame first, like a traceback."""
     summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in reversed(stack))
     return "".join(summary.format()).rstrip()
 
 
-def describe(frame: FrameType) -> str:
+def format_frame(frame: FrameType) -> str:
     """Format a frame as ``file:line (function)``."""
     return f"{frame.f_code.co_filename}:{frame.f_lineno} ({frame.f_code.co_name})"
 
 
-def keep_running_natively(backend: Library, name: str, loop: Callable[[], object]) -> None:
+def run_with_restart_native(backend: Backend, name: str, loop: Callable[[], object]) -> None:
     """Like ``run_with_restart``, but for a native thread: take no locks and call no patched functions."""
     log = partial(log_without_locks, backend.original("select", "poll"), logger, logging.ERROR)
-    keep_running(name, loop, backend.original("time", "sleep"), log)
+    run_with_restart(name, loop, backend.original("time", "sleep"), log)
 
 
 def log_without_locks(

@@ -25,7 +25,7 @@ class HubWaiter:
         self._waiting: greenlet | None = None
         self._notified = False
 
-    def give_way(self) -> None:
+    def yield_now(self) -> None:
         self._waiting = getcurrent()
         self._run_soon(self._end_wait)
         try:

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from greenworker.base.threads import QueueThread
 from greenworker.errors import LimitStoreError, StateFolderError
-from greenworker.limits.store import NEVER, Answer, Claim, LimitStore
+from greenworker.limits.store import NO_MARK, ClaimResult, LimitStore, PermitClaim
 
 logger = logging.getLogger(__name__)
 
@@ -31,12 +31,12 @@ BATCH = 200  # claims per call
 class _PermitRequest:
     """A request to acquire a permit, or to release it if ``mark`` (its side queue's) is set."""
 
-    claim: Claim
+    claim: PermitClaim
     mark: str | None
     answer: Future[Any]
 
 
-class LimitCalls:
+class LimitClient:
     """Safe to use from any greenlet or thread. Only ``start``, ``stop`` and ``wait`` block."""
 
     def __init__(self, store: LimitStore, lease_timeout: float) -> None:
@@ -44,9 +44,9 @@ class LimitCalls:
         self.store = store  # used by the jobs passed to ``call``
         self.lease_timeout = lease_timeout
         self._renew_interval = lease_timeout / RENEWALS
-        self._held: set[Claim] = set()
+        self._held: set[PermitClaim] = set()
         # A batch ends at its first job, so that claims never wait behind many jobs.
-        self._thread = QueueThread("limits", self._process, most=BATCH, weigh=callable, upkeep=self._maintain)
+        self._thread = QueueThread("limits", self._process, max_batch=BATCH, weigh=callable, maintenance=self._maintain)
         self._unavailable = False  # the last call failed
 
     def start(self) -> None:
@@ -59,11 +59,11 @@ class LimitCalls:
         self._thread.stop(STOP_TIMEOUT)
         self.store.close()
 
-    def take(self, claim: Claim) -> Future[Answer]:
+    def acquire(self, claim: PermitClaim) -> Future[ClaimResult]:
         """Claim a permit."""
         return self._submit(claim, None)
 
-    def give(self, claim: Claim, mark: str = NEVER) -> Future[str | None]:
+    def release(self, claim: PermitClaim, mark: str = NO_MARK) -> Future[str | None]:
         """Release a permit. The future resolves to the result of LimitStore.release."""
         return self._submit(claim, mark)
 
@@ -71,15 +71,15 @@ class LimitCalls:
         """Run ``job``, which may call the store, in the thread."""
         self._thread.put(job)
 
-    def hold(self, claim: Claim) -> None:
+    def start_renewing(self, claim: PermitClaim) -> None:
         """Start renewing this permit's lease."""
         self._held.add(claim)
 
-    def let_go(self, claim: Claim) -> None:
+    def stop_renewing(self, claim: PermitClaim) -> None:
         """Stop renewing the lease. Idempotent."""
         self._held.discard(claim)
 
-    def holds(self, claim: Claim) -> bool:
+    def holds(self, claim: PermitClaim) -> bool:
         """Return True if the permit is still ours. Others may take it during a store outage or after data loss."""
         return claim in self._held
 
@@ -93,7 +93,7 @@ class LimitCalls:
 
     # --- the thread ---------------------------------------------------------------------------------------------
 
-    def _submit(self, claim: Claim, mark: str | None) -> Future[Any]:
+    def _submit(self, claim: PermitClaim, mark: str | None) -> Future[Any]:
         request = _PermitRequest(claim, mark, Future())
         self._thread.put(request)
         return request.answer
@@ -113,18 +113,18 @@ class LimitCalls:
         claims = list(self._held)
         for claim, held in zip(claims, self.store.renew(claims), strict=True):
             if not held:
-                self.let_go(claim)
+                self.stop_renewing(claim)
 
     def _send(self, requests: Sequence[_PermitRequest]) -> None:
         """Send the requests in two calls: releases first, since they free permits for the claims."""
         releases = [(request.claim, request.mark) for request in requests if request.mark is not None]
         if releases:
             self._resolve(
-                [request for request in requests if request.mark is not None], lambda: self.store.give(releases)
+                [request for request in requests if request.mark is not None], lambda: self.store.release(releases)
             )
         acquires = [request for request in requests if request.mark is None]
         if acquires:
-            self._resolve(acquires, lambda: self.store.take([request.claim for request in acquires]))
+            self._resolve(acquires, lambda: self.store.acquire([request.claim for request in acquires]))
 
     def _resolve(self, requests: Sequence[_PermitRequest], call: Callable[[], Sequence[Any]]) -> None:
         try:

@@ -30,7 +30,7 @@ _DIGEST_LENGTH = 20  # hex digits: 80 bits, so that keys never collide by chance
 
 
 @record
-class Key:
+class LimitKey:
     """Calls of a task share a limit if their key is equal: a header, an argument, all arguments, or just the task.
 
     ``kind`` is "header", "argument", "args" or "task". ``name`` is the header's or argument's name. ``signature`` is
@@ -81,14 +81,14 @@ class MaxRunning:
     """At most ``count`` calls that share ``key`` run at once."""
 
     count: int
-    key: Key
+    key: LimitKey
 
 
 @record
 class Unique:
     """Of the calls that share ``key``, only one may be waiting or running, for at most ``period`` seconds."""
 
-    key: Key
+    key: LimitKey
     period: float
 
 
@@ -136,10 +136,10 @@ def check_scope(where: str, scope: str) -> None:
         raise ValueError(f'{where}: expected "worker" or "cluster", got {scope!r}')
 
 
-def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> Key:
+def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> LimitKey:
     signature = inspect.signature(function)
     if kind == "argument" and name not in signature.parameters:
         near = difflib.get_close_matches(name, signature.parameters, n=1)
         hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(signature.parameters) or 'none'}"
         raise ValueError(f"{where}: the function has no argument {name!r}; {hint}")
-    return Key(kind, name, signature)
+    return LimitKey(kind, name, signature)

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from greenworker.base.clock import Clock, Timer, TimerEntry
-from greenworker.limits.client import LimitCalls
+from greenworker.limits.client import LimitClient
 from greenworker.limits.notation import parse_rate
 from greenworker.limits.store import HORIZON, Starts
 
@@ -37,7 +37,7 @@ class RateLimits:
 
         Without it, such a rate is divided evenly among ``live_nodes``. Every other rate is divided among ``processes``.
         """
-        self.of_tasks: dict[str, TokenBucket | SharedRate] = {}
+        self.by_task: dict[str, TokenBucket | SharedRate] = {}
         self._clock = clock
         self._make_shared = make_shared
         self._live_nodes = live_nodes
@@ -52,20 +52,20 @@ class RateLimits:
         """Set a task's rate limit, or remove it with None. Raises ValueError for an invalid rate."""
         starts = parse_rate(rate)
         if starts is None:
-            self.of_tasks.pop(task_name, None)
+            self.by_task.pop(task_name, None)
             return
-        limit = self.of_tasks.get(task_name)
+        limit = self.by_task.get(task_name)
         if isinstance(limit, SharedRate):
             limit.change(starts)
         elif limit is None or limit.rate != starts:  # a reconnect must not grant an extra start
-            self.of_tasks[task_name] = self._make(task_name, starts)
+            self.by_task[task_name] = self._make(task_name, starts)
 
     def forget_parked(self) -> None:
         """Forget the starts planned for parked tasks, which may have been deleted on the broker.
 
         Tasks parked from now on do not wait behind them.
         """
-        for limit in self.of_tasks.values():
+        for limit in self.by_task.values():
             limit.forget_parked()
 
     def _make(self, task_name: str, starts: float) -> TokenBucket | SharedRate:
@@ -101,7 +101,7 @@ class TokenBucket:
         self._next = due + self.interval
         return due - now
 
-    def give_back(self) -> None:
+    def cancel_reservation(self) -> None:
         """Cancel one reservation."""
         self._next -= self.interval
 
@@ -111,7 +111,7 @@ class TokenBucket:
         Each parked task waits longer than the previous one. With equal delays they would all return together, and most
         would have to be parked again.
         """
-        self.give_back()
+        self.cancel_reservation()
         now = self._clock.monotonic()
         due = max(self._next, self._next_parked, now)
         self._next_parked = due + self.interval
@@ -133,7 +133,7 @@ class SharedRate:
         name: str,
         rate: float,
         *,
-        calls: LimitCalls,
+        calls: LimitClient,
         timer: Timer,
         clock: Clock,
         call_soon: Callable[[Callable[[], None]], None],
@@ -204,7 +204,7 @@ class SharedRate:
         """Call the store. Runs in the LimitClient thread."""
         starts: Starts | None = None
         try:
-            starts = self._calls.store.starts(self._name, self.rate, wanted)
+            starts = self._calls.store.reserve_starts(self._name, self.rate, wanted)
         finally:
             self._call_soon(functools.partial(self._on_reply, starts, wanted))
 

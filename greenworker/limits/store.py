@@ -29,14 +29,14 @@ from typing import Protocol
 from greenworker.base import units
 from greenworker.base.records import record
 
-EVER = 3_650 * units.DAY  # a ``within`` that covers all side queues, even after years of downtime
+ANY_AGE = 3_650 * units.DAY  # a ``within`` that covers all side queues, even after years of downtime
 FORGET_AFTER = 60.0  # idle seconds (or lease_timeout, if longer) after which a side queue may be deleted
 IN_USE_AFTER = FORGET_AFTER / 3  # seconds after which renewing a permit also renews the mark: a task still runs
-LISTED = 1_000  # side queues per reply
+SIDE_QUEUE_PAGE_SIZE = 1_000  # side queues per reply
 HORIZON = 0.5  # the maximum seconds ahead for which starts are reserved
-NEVER = ""  # the mark of an unlisted side queue
-WAITS, TAKEN, RUNS = "waits", "taken", "runs"  # the states of a TaskLocation
-REMEMBERED = 50_000  # revoked tasks, and purged queues, that a store remembers; the oldest are dropped
+NO_MARK = ""  # the mark of an unlisted side queue
+WAITING, TAKEN, RUNNING = "waits", "taken", "runs"  # the states of a TaskLocation
+MAX_REMEMBERED = 50_000  # revoked tasks, and purged queues, that a store remembers; the oldest are dropped
 
 
 @record
@@ -69,7 +69,7 @@ class SideQueue:
 
 
 @record
-class Work:
+class TaskLocation:
     """Where the task that holds a lock is, as last reported to the store.
 
     ``state``: it is WAITING on ``queue``; or a worker has TAKEN it from there or is about to put it there; or it is
@@ -83,7 +83,7 @@ class Work:
 
 
 @record
-class Claim:
+class PermitClaim:
     """``holder`` claims one of the ``permits`` of ``name``, until ``lease`` seconds after its last renewal.
 
     ``side`` is the entry of the side queue for these permits, if any. With ``will_defer``, that queue's mark changes if
@@ -94,14 +94,14 @@ class Claim:
     name: str
     holder: str
     lease: float
-    places: int = 1
+    permits: int = 1
     side: str = ""
-    puts_aside: bool = False
-    work: Work | None = None
+    will_defer: bool = False
+    location: TaskLocation | None = None
 
 
 @record
-class Answer:
+class ClaimResult:
     """The result of a claim. ``holder`` is the claimant if it got a permit, otherwise one of the current holders.
 
     ``mark`` is the side queue's mark. The rest describes the other holder's task: its ``location`` if the store knows
@@ -110,8 +110,8 @@ class Answer:
 
     holder: str
     mark: str
-    work: Work | None = None
-    emptied: bool = False
+    location: TaskLocation | None = None
+    purged: bool = False
     revoked: bool = False
 
 
@@ -129,30 +129,30 @@ class LimitStore(Protocol):
     def start(self) -> None:
         """Create the file if it is missing and the options allow it. Also raises StateFolderError."""
 
-    def take(self, claims: Sequence[Claim]) -> list[Answer]:
+    def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
         """Claim permits, in order. A holder that already has a permit keeps it, with a new lease."""
 
-    def renew(self, claims: Sequence[Claim]) -> list[bool]:
+    def renew(self, claims: Sequence[PermitClaim]) -> list[bool]:
         """Renew leases and keep their side queues listed. Return, for each claim, whether it is still held.
 
         A permit that has expired, or that the store has lost, is claimed again unless others now hold all permits. Its
         side queue, which may be lost too, is then listed again with a new mark.
         """
 
-    def give(self, places: Sequence[tuple[Claim, str]]) -> list[str | None]:
+    def release(self, permits: Sequence[tuple[PermitClaim, str]]) -> list[str | None]:
         """Release permits, each with the mark that its side queue had when it was found empty.
 
         Return None for each permit that was released. If the mark has changed since, the holder keeps the permit and
         the new mark is returned.
         """
 
-    def emptied(self, queues: Sequence[str]) -> None:
+    def record_purged(self, queues: Sequence[str]) -> None:
         """Record that all waiting messages in these queues were deleted."""
 
-    def revoked(self, ids: Sequence[str]) -> None:
+    def record_revoked(self, ids: Sequence[str]) -> None:
         """Record that these tasks will not run, unless they are already running."""
 
-    def put_aside(self, side: SideQueue) -> None:
+    def mark_side_queue(self, side: SideQueue) -> None:
         """Record that messages were added to ``side``, which changes its mark."""
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
@@ -164,7 +164,7 @@ class LimitStore(Protocol):
     def forget(self, side: SideQueue, mark: str) -> bool:
         """Remove a side queue from the list. Return False, and do nothing, if its mark is no longer ``mark``."""
 
-    def starts(self, name: str, rate: float, wanted: int) -> Starts:
+    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
         """Reserve up to ``wanted`` of the next free starts of a limit of ``rate`` per second (see next_starts)."""
 
     def close(self) -> None:
@@ -174,7 +174,7 @@ class LimitStore(Protocol):
 def all_side_queues(store: LimitStore) -> list[SideQueue]:
     """Return every listed side queue, however old its mark. Raises the same errors as ``side_queues``."""
     found: list[SideQueue] = []
-    while more := store.side_queues(EVER, len(found)):
+    while more := store.side_queues(ANY_AGE, len(found)):
         found += more
     return found
 

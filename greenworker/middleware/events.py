@@ -7,7 +7,7 @@ from collections.abc import Callable
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.events import EventDispatcher
 from greenworker.errors import MalformedMessage, NotRegistered
-from greenworker.execution.middleware import Companion
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Retried, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol import events as texts
@@ -16,37 +16,39 @@ from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, PENDING, REJECTED
 
 
-class TaskEvents(Companion):
+class TaskEvents(Middleware):
     """Sends events for every task that has ``send_events`` on."""
 
     def __init__(self, events: EventDispatcher) -> None:
         self._events = events
 
     @property
-    def in_force(self) -> bool:
+    def enabled(self) -> bool:
         return self._events.task_events
 
     def watch(self, refresh: Callable[[], None]) -> None:
         self._events.on_switch = refresh
 
-    def refused(self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered) -> None:
+    def on_refused(
+        self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered
+    ) -> None:
         """Report an unregistered task as failed. A malformed message has no id to report."""
         if message is not None:
             self._events.send("task-failed", {"uuid": message.id, "exception": bounded_repr(exc)})
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         if request.task.send_events:
-            self._events.tell(texts.task_received(request.message))
+            self._events.send_encoded(texts.task_received(request.message))
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         if request.task.send_events:
-            self._events.tell(texts.task_started(request.message.id))
+            self._events.send_encoded(texts.task_started(request.message.id))
 
-    def settled(self, request: Request, outcome: Outcome) -> None:
+    def after_store(self, request: Request, outcome: Outcome) -> None:
         """Send the event for the outcome. There is none for Ignore."""
         if not request.task.send_events:
             return
-        task_id, send = request.message.id, self._events.tell
+        task_id, send = request.message.id, self._events.send_encoded
         if isinstance(outcome, Succeeded):
             send(texts.task_succeeded(task_id, outcome.value, request.runtime))
         elif isinstance(outcome, Retried):

@@ -25,8 +25,8 @@ from greenworker.app.task import Task
 from greenworker.base.clock import Timer
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
-from greenworker.execution.middleware import Companion
+from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, TimedOut
 from greenworker.execution.request import Request
 from greenworker.protocol.display import bounded_repr
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 HOOK_TIMEOUT = 30.0  # seconds; hooks are meant for bookkeeping, not for real work
 
 
-class Hooks(Companion):
+class Hooks(Middleware):
     """Calls the hooks of all tasks that have any."""
 
     def __init__(
@@ -55,20 +55,20 @@ class Hooks(Companion):
         self._coroutines = coroutines
 
     @property
-    def in_force(self) -> bool:
+    def enabled(self) -> bool:
         return any(task.hooks or _may_have_hooks(task.Request) for task in self._tasks.values())
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         if request.hooks:
             accepted = functools.partial(request.on_accepted, os.getpid(), request.started_at)
             self._call_all([HookCall("Request.on_accepted", accepted)], request)
         if request.task.hooks:
             self._call_all(hooks.before(request.task, request.message), request)
 
-    def ended(self, request: Request, outcome: Outcome) -> None:
+    def after_run(self, request: Request, outcome: Outcome) -> None:
         if not request.task.hooks and not request.hooks:
             return
-        let_throws_pass()  # a time limit may have fired just as the body finished
+        discard_pending_throws()  # a time limit may have fired just as the body finished
         if outcome.state not in hooks.AFTER:
             return
         if request.task.hooks:

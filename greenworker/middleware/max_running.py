@@ -31,13 +31,21 @@ from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, LimitStoreError
-from greenworker.execution.middleware import Companion
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Move, Request
 from greenworker.execution.settlement import Settler
-from greenworker.limits.client import LimitCalls
-from greenworker.limits.notation import Key, MaxRunning
-from greenworker.limits.store import EVER, FORGET_AFTER, LISTED, NEVER, Answer, Claim, SideQueue
+from greenworker.limits.client import LimitClient
+from greenworker.limits.notation import LimitKey, MaxRunning
+from greenworker.limits.store import (
+    ANY_AGE,
+    FORGET_AFTER,
+    NO_MARK,
+    SIDE_QUEUE_PAGE_SIZE,
+    ClaimResult,
+    PermitClaim,
+    SideQueue,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +76,7 @@ class SideConsumer(Protocol):
 class Permit:
     """A permit that this worker holds. ``mark`` is its side queue's mark at the time of the claim."""
 
-    claim: Claim
+    claim: PermitClaim
     side: SideQueue
     mark: str
 
@@ -89,13 +97,13 @@ class FullKeys:
 
     def __init__(self) -> None:
         self._keys: dict[str, FullKey] = {}  # by side queue name
-        self._by_header: dict[str, Key] = {}  # task name -> its key, if that is a header
+        self._by_header: dict[str, LimitKey] = {}  # task name -> its key, if that is a header
         self._side_of: Callable[[str, str, str], str] = functools.lru_cache(NAME_CACHE_SIZE)(self._side_queue_name)
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
-    def limit(self, task: str, key: Key) -> None:
+    def limit(self, task: str, key: LimitKey) -> None:
         """Register that ``task`` is limited by ``key``."""
         if key.kind == "header":
             self._by_header[task] = key
@@ -139,17 +147,17 @@ class FullKeys:
         return SideQueue(queue, task, key.of(task, (), {}, {key.name: value})).name
 
 
-class Places(Companion):
+class MaxRunningLimiter(Middleware):
     """Manages the permits of all tasks that have ``max_running``.
 
     ``set_aside``, ``on_received`` and ``_fetch_for`` run in the loop, ``may_start`` and ``on_release`` in slots, and
-    the methods that call the store in the thread of LimitCalls.
+    the methods that call the store in the thread of LimitClient.
     """
 
     def __init__(
         self,
         *,
-        calls: LimitCalls,
+        calls: LimitClient,
         settler: Settler,
         consumer: Callable[[], SideConsumer],
         queues: Mapping[str, QueueSpec],
@@ -199,7 +207,7 @@ class Places(Companion):
         self._settler.move(delivery, full.queue, functools.partial(self._check_soon, full.side))
         return True
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         """Give a request fetched from a side queue the permit that was reserved for it."""
         if self._reserved and request.delivery.routing_key == self._reserved[0].side.name:
             self._permits[request] = self._reserved.popleft()
@@ -215,7 +223,7 @@ class Places(Companion):
         if full is None:
             claim = self._claim(side, puts_aside=True)
             try:
-                answer = self._calls.wait(self._calls.take(claim))
+                answer = self._calls.wait(self._calls.acquire(claim))
             except LimitStoreError as exc:
                 # Do not requeue it: the broker may drop a message that is redelivered too often.
                 logger.debug("Task %s is waiting for the limit store: %s", request, exc)
@@ -252,7 +260,7 @@ class Places(Companion):
         outgoing = Outgoing(request.moved(), full.queue.name, queue=full.queue)
         self._settler.move_request(request, outgoing, functools.partial(self._check_soon, full.side))
 
-    def left(self, request: Request) -> None:
+    def on_release(self, request: Request) -> None:
         """Hand on the request's permit, if it has one."""
         permit = self._permits.pop(request, None)
         if permit is None:
@@ -261,24 +269,24 @@ class Places(Companion):
             self._unacked.append((request.delivery, permit.side))
         if not self._calls.holds(permit.claim):  # the lease was lost, and another worker hands the permit on
             return
-        if permit.mark == NEVER:
+        if permit.mark == NO_MARK:
             self._release(permit)
         else:
             self._hand_on([permit])
 
     # --- permits ------------------------------------------------------------------------------------------------
 
-    def _claim(self, side: SideQueue, *, puts_aside: bool = False) -> Claim:
+    def _claim(self, side: SideQueue, *, puts_aside: bool = False) -> PermitClaim:
         limit, shared = self._limits[side.task]
         name = side.name if shared else f"{side.name}@{self._family}"
         lease = self._calls.lease_timeout * LEASE
-        return Claim(name, uuid4().hex, lease, limit.count, side.entry, puts_aside)
+        return PermitClaim(name, uuid4().hex, lease, limit.count, side.entry, puts_aside)
 
-    def _granted(self, side: SideQueue, claim: Claim, answer: Answer) -> Permit | None:
+    def _granted(self, side: SideQueue, claim: PermitClaim, answer: ClaimResult) -> Permit | None:
         """Return the permit that ``answer`` grants, or None if none was free."""
         if answer.holder != claim.holder:
             return None
-        self._calls.hold(claim)
+        self._calls.start_renewing(claim)
         return Permit(claim, side, answer.mark)
 
     def _hand_on(self, permits: Sequence[Permit], *, swept: bool = False) -> None:
@@ -317,12 +325,12 @@ class Places(Companion):
             self._check_soon(side)  # there may be more messages, and more permits
 
     def _release(self, permit: Permit, *, forget: bool = False) -> None:
-        self._calls.let_go(permit.claim)
-        answer = self._calls.give(permit.claim, permit.mark)
+        self._calls.stop_renewing(permit.claim)
+        answer = self._calls.release(permit.claim, permit.mark)
         answer.add_done_callback(functools.partial(self._released, permit, forget))
 
     def _released(self, permit: Permit, forget: bool, answer: Future[str | None]) -> None:
-        """Handle the store's answer to a release. Runs in the thread of LimitCalls."""
+        """Handle the store's answer to a release. Runs in the thread of LimitClient."""
         if answer.exception() is not None:
             logger.warning(
                 "Cannot release a permit of task %s; it is freed when its lease expires: %s",
@@ -332,7 +340,7 @@ class Places(Companion):
             return
         mark = answer.result()
         if mark is not None:  # refused: messages were set aside since the last fetch
-            self._calls.hold(permit.claim)
+            self._calls.start_renewing(permit.claim)
             self._hand_on([dataclasses.replace(permit, mark=mark)])
         elif forget and self._calls.store.forget(permit.side, permit.mark):
             self._call_later(functools.partial(self._consumer().discard, self._spec(permit.side)))
@@ -359,7 +367,7 @@ class Places(Companion):
 
     def _spec(self, side: SideQueue) -> QueueSpec:
         """Return the declaration of a side queue."""
-        return (self._queues.get(side.origin) or QueueSpec(side.origin)).beside(side.name)
+        return (self._queues.get(side.origin) or QueueSpec(side.origin)).auxiliary_queue(side.name)
 
     def _check_soon(self, side: SideQueue) -> None:
         """Schedule a check for free permits for the messages in ``side``. Thread-safe."""
@@ -370,7 +378,7 @@ class Places(Companion):
 
     def _check(self, side: SideQueue) -> None:
         self._checks_due.discard(side.name)
-        self._calls.store.put_aside(side)
+        self._calls.store.mark_side_queue(side)
         if not self._offer([side] * min(MAX_CLAIMS, self._limits[side.task][0].count)):
             self._mark_full(side)
 
@@ -378,7 +386,7 @@ class Places(Companion):
         """Claim a permit for each of ``sides``, and hand on those granted. Return whether there were any."""
         claims = [self._claim(side) for side in sides]
         permits: defaultdict[str, list[Permit]] = defaultdict(list)
-        for side, claim, answer in zip(sides, claims, self._calls.store.take(claims), strict=True):
+        for side, claim, answer in zip(sides, claims, self._calls.store.acquire(claims), strict=True):
             permit = self._granted(side, claim, answer)
             if permit is not None:
                 permits[side.name].append(permit)
@@ -387,11 +395,11 @@ class Places(Companion):
         return bool(permits)
 
     def start(self) -> None:
-        """Start sweeping for waiting messages. LimitCalls must have been started."""
+        """Start sweeping for waiting messages. LimitClient must have been started."""
         self._calls.call(self.sweep)
 
     def sweep(self) -> None:
-        """Check for waiting messages that this worker could run. Runs every second, in the thread of LimitCalls.
+        """Check for waiting messages that this worker could run. Runs every second, in the thread of LimitClient.
 
         It usually covers only recently used side queues. Periodically it covers all of them, to find messages left by a
         killed worker.
@@ -405,9 +413,11 @@ class Places(Companion):
         unacked_from = self._unacked_from()
         if all_due:
             for side in unacked_from:
-                self._calls.store.put_aside(side)  # keep it from being deleted: the messages may be requeued there
-            sides = self._calls.store.side_queues(EVER, self._sweep_offset)
-            self._sweep_offset = self._sweep_offset + LISTED if len(sides) == LISTED else 0
+                self._calls.store.mark_side_queue(
+                    side
+                )  # keep it from being deleted: the messages may be requeued there
+            sides = self._calls.store.side_queues(ANY_AGE, self._sweep_offset)
+            self._sweep_offset = self._sweep_offset + SIDE_QUEUE_PAGE_SIZE if len(sides) == SIDE_QUEUE_PAGE_SIZE else 0
         else:
             sides = self._calls.store.side_queues(2 * SWEEP_INTERVAL)
         ours = [side for side in sides if side.task in self._limits and self._consumer().consumes(side.origin)]

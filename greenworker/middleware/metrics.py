@@ -11,24 +11,24 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Any
 
-from greenworker.execution.middleware import Companion
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
     TimedOut,
 )
 from greenworker.execution.request import Request
-from greenworker.protocol.display import bounded_text, shortened, text_of
+from greenworker.protocol.display import bounded_text, safe_str, shorten
 from greenworker.protocol.metrics import (
     BOUNDS,
     LENGTH,
-    MOST_SERIES,
+    MAX_SERIES,
     OTHER,
     OUTCOME,
     OUTCOMES,
@@ -46,11 +46,11 @@ _LABELS: Mapping[type[Outcome], str] = {
     Rejected: "rejected",
     Ignored: "ignored",
     Revoked: "revoked",
-    PutBack: "put_back",
+    Requeued: "put_back",
 }
 
 
-class Measures(Companion):
+class TaskMetrics(Middleware):
     """Accumulates task metrics. With ``texts``, also keeps the latest message of each exception type and task."""
 
     def __init__(self, *, texts: bool) -> None:
@@ -60,7 +60,7 @@ class Measures(Companion):
         self._tasks: dict[str, list[float]] = {}  # see protocol/metrics
         self._failures: dict[tuple[str, str], list[Any]] = {}  # count, time of the latest, its message
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
         message = request.message
         numbers = self._tasks.get(message.task)
         if numbers is None:
@@ -84,7 +84,7 @@ class Measures(Companion):
     def _series_for(self, task: str) -> list[float]:
         name = bounded_text(task, MAX_NAME_LENGTH)
         if name not in self._names:
-            if len(self._names) >= MOST_SERIES:
+            if len(self._names) >= MAX_SERIES:
                 name = OTHER
             self._names.add(name)
         return self._tasks.setdefault(name, [0] * LENGTH)
@@ -100,11 +100,11 @@ class Measures(Companion):
     def _count_failure(self, task: str, error: BaseException) -> None:
         pair = bounded_text(type(error).__name__, MAX_NAME_LENGTH), bounded_text(task, MAX_NAME_LENGTH)
         if pair not in self._pairs:
-            if len(self._pairs) >= MOST_SERIES:
+            if len(self._pairs) >= MAX_SERIES:
                 pair = OTHER, OTHER
             self._pairs.add(pair)
         found = self._failures.setdefault(pair, [0, 0.0, None])
         found[0] += 1
         found[1] = time.time()
         if self._texts:
-            found[2] = shortened(text_of(error))
+            found[2] = shorten(safe_str(error))

@@ -29,8 +29,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from greenworker.base.clock import Timer, TimerEntry
-from greenworker.broker.task_stores import Start, StartLog, is_alive, this_process
-from greenworker.execution.middleware import Companion
+from greenworker.broker.task_stores import StartLog, StartRecord, is_alive, this_process
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Rejected
 from greenworker.execution.request import Request
 
@@ -64,10 +64,10 @@ class CrashHistory:
         return self is not presumed and self.died_in in (None, presumed.died_in)
 
 
-class Crashes(Companion):
+class PoisonDetector(Middleware):
     """Tracks redelivered requests, and quarantines those suspected of killing their process."""
 
-    for_returned_only = True
+    redeliveries_only = True
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class Crashes(Companion):
                 return False
         return True
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         history = self._histories.get(request)
         if history is None:
             return
@@ -121,15 +121,15 @@ class Crashes(Companion):
             no_longer_alone = [other for other in self._overdue if other.alone]
         for each in (*no_longer_alone, history):
             each.alone = each.alone and each is history
-            self._write(each, Start(each.deaths, each.alone, this_process()))
+            self._write(each, StartRecord(each.deaths, each.alone, this_process()))
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
         history = self._histories.get(request)
         if history is not None:
             history.delete_record = True
-            self.left(request)
+            self.on_release(request)
 
-    def left(self, request: Request) -> None:
+    def on_release(self, request: Request) -> None:
         with self._lock:
             history = self._histories.pop(request, None)
             if history is None:
@@ -141,7 +141,7 @@ class Crashes(Companion):
         if is_last:
             self._set_deaths(0)
         if history.delete_record:
-            self._try(lambda: self._log.strike(_key(request)))
+            self._try(lambda: self._log.delete(_key(request)))
         self._start_next()
 
     def blame(self, task_id: str, running: Iterable[Request], log: StartLog) -> None:
@@ -154,7 +154,7 @@ class Crashes(Companion):
             history = self._histories.get(request)
             deaths = 0 if history is None else history.deaths
             is_culprit = request.id == task_id
-            log.write(_key(request), Start(deaths if is_culprit else deaths - 1, is_culprit, this_process()))
+            log.write(_key(request), StartRecord(deaths if is_culprit else deaths - 1, is_culprit, this_process()))
 
     def close(self) -> None:
         """Close the start log."""
@@ -181,7 +181,7 @@ class Crashes(Companion):
     def _presume_poison(self, history: CrashHistory) -> None:
         """Dead-letter a task once those that ran alongside it at the last death have run without it."""
         # If this process dies meanwhile, the task comes back with the same count, as an ordinary suspect.
-        self._write(history, Start(history.deaths - 1, False, history.died_in or this_process()))
+        self._write(history, StartRecord(history.deaths - 1, False, history.died_in or this_process()))
         with self._lock:
             self._presumed.append(history)
         self._confirm_later(history, VERDICT_LOOKS)
@@ -248,10 +248,10 @@ class Crashes(Companion):
 
     # --- the start log ------------------------------------------------------------------------------------------
 
-    def _write(self, history: CrashHistory, start: Start) -> None:
+    def _write(self, history: CrashHistory, start: StartRecord) -> None:
         self._try(functools.partial(self._log.write, _key(history.request), start))
 
-    def _try(self, call: Callable[[], Start | None]) -> Start | None:
+    def _try(self, call: Callable[[], StartRecord | None]) -> StartRecord | None:
         """Call the start log and return the result. If that fails, return None: tasks run regardless."""
         try:
             found = call()

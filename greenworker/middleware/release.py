@@ -26,8 +26,8 @@ from typing import Any
 
 from greenworker.base.clock import Timer
 from greenworker.errors import SettingsError
-from greenworker.execution.interruption import OvertimeError, TimedCalls, let_throws_pass
-from greenworker.execution.middleware import Companion
+from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ Release = Callable[[], object]
 class AsyncRelease:
     """A release that must be awaited. ``around`` returns a context manager for the coroutine to run in.
 
-    Calling the object runs ``in_slot``, which by default does nothing.
+    Calling the object runs ``run_in_slot``, which by default does nothing.
     """
 
     def __init__(self, around: Callable[[], AbstractAsyncContextManager[None]], in_slot: Release = int) -> None:
@@ -52,7 +52,7 @@ class AsyncRelease:
         return self._in_slot()
 
 
-class Releases(Companion):
+class Releases(Middleware):
     """Runs all releases, in order."""
 
     def __init__(self, named: Sequence[tuple[str, Release]], timer: Timer, *, limits: bool) -> None:
@@ -62,7 +62,7 @@ class Releases(Companion):
         self._calls = TimedCalls(timer, RELEASE_TIMEOUT, limits=limits)
 
     @property
-    def in_force(self) -> bool:
+    def enabled(self) -> bool:
         return bool(self._named)
 
     @property
@@ -92,11 +92,11 @@ class Releases(Companion):
                 except BaseException:  # nothing may change the task's outcome
                     logger.exception("[worker] release %s failed", name)
 
-    def left(self, request: Request) -> None:
+    def on_release(self, request: Request) -> None:
         run = request.run
         if not request.started_at or run is None:  # it never started, so this is not its slot
             return
-        let_throws_pass()  # a time limit may have fired just as the body finished
+        discard_pending_throws()  # a time limit may have fired just as the body finished
         for name, release in self._named:
             try:
                 self._calls.call(release, run)

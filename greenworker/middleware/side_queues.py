@@ -22,7 +22,7 @@ from greenworker.base.clock import Timer
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import GreenworkerError, StateFolderError
-from greenworker.limits.store import FORGET_AFTER, Claim, LimitStore, SideQueue, all_side_queues
+from greenworker.limits.store import FORGET_AFTER, LimitStore, PermitClaim, SideQueue, all_side_queues
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class RemovedLimits:
         store = limit_store(self._app.settings)
         assert store is not None
         try:
-            self.give_back(store)
+            self.drain_abandoned(store)
         except StateFolderError:
             pass  # there is no file, so there are no side queues
         except GreenworkerError as exc:
@@ -64,19 +64,19 @@ class RemovedLimits:
             store.close()
             self._schedule_scan(SCAN_INTERVAL)
 
-    def give_back(self, store: LimitStore) -> None:
+    def drain_abandoned(self, store: LimitStore) -> None:
         """Drain the side queues of tasks without a limit. Raise GreenworkerError on failure."""
         for side in all_side_queues(store):
-            limited = self._limited.get(side.task, side.origin not in self._app.settings.worker.taken_queues)
+            limited = self._limited.get(side.task, side.origin not in self._app.settings.worker.consumed_queues)
             if not limited and side.idle > self._abandoned_after:
                 self._drain(store, side)
 
     def _drain(self, store: LimitStore, side: SideQueue) -> None:
         # The only way to read a side queue's mark is to claim a permit, so claim one under an otherwise unused name.
-        [answer] = store.take([Claim(f"{side.name}@lifted", uuid4().hex, 1.0, side=side.entry)])
+        [answer] = store.acquire([PermitClaim(f"{side.name}@lifted", uuid4().hex, 1.0, side=side.entry)])
         settings, origin, count = self._app.settings, self._app.queue_spec(side.origin), 0
         queue = driver_for(settings).dead_queue(side.name, publisher_options(settings))
-        waiting = queue.letters()
+        waiting = queue.browse()
         try:
             while letters := list(itertools.islice(waiting, CHUNK)):
                 count += queue.move(letters, [Outgoing(each.envelope, origin.name, queue=origin) for each in letters])
@@ -88,4 +88,4 @@ class RemovedLimits:
                     *(side.task, count, origin.name),
                 )
         if store.forget(side, answer.mark):
-            self._discard(origin.beside(side.name))
+            self._discard(origin.auxiliary_queue(side.name))

@@ -17,7 +17,7 @@ from greenworker.app.hooks import ExceptionInfo
 from greenworker.base.clock import Clock
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import Ignore, MalformedMessage, NotRegistered
-from greenworker.execution.middleware import Companion, Hook
+from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.outcome import Ignored, Outcome, Retried, Revoked
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage
@@ -46,15 +46,15 @@ SIGNALS_BY_STATE: Mapping[str | None, Signal] = {
 }
 TASK_SIGNALS = (task_rejected, task_unknown, task_received, task_prerun, task_postrun, *SIGNALS_BY_STATE.values())
 SIGNALS_BY_HOOK: Mapping[Hook, Sequence[Signal]] = {
-    Companion.refused: (task_rejected, task_unknown),
-    Companion.received: (task_received,),
-    Companion.began: (task_prerun,),
-    Companion.ended: (task_postrun, *SIGNALS_BY_STATE.values()),
-    Companion.dropped: (*SIGNALS_BY_STATE.values(),),
+    Middleware.on_refused: (task_rejected, task_unknown),
+    Middleware.on_received: (task_received,),
+    Middleware.before_run: (task_prerun,),
+    Middleware.after_run: (task_postrun, *SIGNALS_BY_STATE.values()),
+    Middleware.on_skipped: (*SIGNALS_BY_STATE.values(),),
 }
 
 
-class Signals(Companion):
+class Signals(Middleware):
     """Sends the task signals that have receivers."""
 
     def __init__(self, clock: Clock, consumer: Callable[[], Any]) -> None:
@@ -63,10 +63,10 @@ class Signals(Companion):
         self._consumer = consumer
 
     @property
-    def in_force(self) -> bool:
+    def enabled(self) -> bool:
         return any(signal.receivers for signal in TASK_SIGNALS)
 
-    def minds(self, hook: Hook) -> bool:
+    def uses_hook(self, hook: Hook) -> bool:
         """Enable only hooks whose signals have receivers. Every Celery project has some for refused messages."""
         return any(signal.receivers for signal in SIGNALS_BY_HOOK.get(hook, ()))
 
@@ -74,7 +74,9 @@ class Signals(Companion):
         for signal in TASK_SIGNALS:
             signal.watch(refresh)
 
-    def refused(self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered) -> None:
+    def on_refused(
+        self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered
+    ) -> None:
         if message is None:
             if task_rejected.receivers:
                 _send(task_rejected, self._consumer(), message=delivery.envelope, exc=exc)
@@ -82,7 +84,7 @@ class Signals(Companion):
             fields = {"name": message.task, "id": message.id}
             _send(task_unknown, self._consumer(), message=delivery.envelope, exc=exc, **fields)
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         """Send ``task_received``, with the request as the current task."""
         if task_received.receivers:
             copy_context().run(self._received, request)
@@ -91,11 +93,11 @@ class Signals(Companion):
         CURRENT.set(request)
         _send(task_received, self._consumer(), request=request)
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         if task_prerun.receivers:
             _send(task_prerun, request.task, **_call_fields(request), task=request.task)
 
-    def ended(self, request: Request, outcome: Outcome) -> None:
+    def after_run(self, request: Request, outcome: Outcome) -> None:
         self._send_outcome(request, outcome)
         if task_postrun.receivers:
             value = _retval(outcome)
@@ -108,7 +110,7 @@ class Signals(Companion):
                 state=outcome.state,
             )
 
-    def dropped(self, request: Request, outcome: Outcome) -> None:
+    def on_skipped(self, request: Request, outcome: Outcome) -> None:
         CURRENT.set(request)
         self._send_outcome(request, outcome)
 

@@ -6,13 +6,13 @@ import os
 
 from greenworker.app.registry import Registry
 from greenworker.app.task import Task
-from greenworker.execution.middleware import Companion
+from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
 from greenworker.protocol.results import STARTED, ResultMeta
 from greenworker.results.store import ResultStore
 
 
-class StartedResults(Companion):
+class StartedResults(Middleware):
     """Stores a STARTED result, with the worker's pid and node name, before the task runs."""
 
     def __init__(self, tasks: Registry[Task], results: ResultStore, hostname: str) -> None:
@@ -21,10 +21,10 @@ class StartedResults(Companion):
         self._info = {"pid": os.getpid(), "hostname": hostname}
 
     @property
-    def in_force(self) -> bool:
+    def enabled(self) -> bool:
         return any(task.track_started for task in self._tasks.values())
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         if request.task.track_started and not request.ignore_result:
             self._results.store(ResultMeta.of(request.message, STARTED, self._info), _do_nothing)
 

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import logging
 
-from greenworker.execution.middleware import Companion, Hook
+from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
     TimedOut,
 )
 from greenworker.execution.request import Request
-from greenworker.protocol.display import bounded_repr, shortened, text_of
+from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS
 
 logger = logging.getLogger("greenworker.task")
 
 
-class TaskLog(Companion):
+class TaskLog(Middleware):
     """Logs routine lines at ``level``, and failures always as errors.
 
     Whether ``level`` is enabled is checked only once, so that tasks run faster when it is not.
@@ -31,19 +31,19 @@ class TaskLog(Companion):
 
     def __init__(self, level: int) -> None:
         self._level = level
-        self.listening = logger.isEnabledFor(level)
+        self.level_enabled = logger.isEnabledFor(level)
 
     @property
     def observes_success(self) -> bool:
-        return self.listening
+        return self.level_enabled
 
-    def minds(self, hook: Hook) -> bool:
-        return super().minds(hook) and (self.listening or hook is Companion.settling)
+    def uses_hook(self, hook: Hook) -> bool:
+        return super().uses_hook(hook) and (self.level_enabled or hook is Middleware.on_outcome)
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         logger.log(self._level, "Task %s received", request, extra=_log_fields(request))
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
         level = self._level_of(outcome)
         if level is not None:
             logger.log(level, "Task %s %s", request, describe(request, outcome), extra=_log_fields(request))
@@ -53,9 +53,9 @@ class TaskLog(Companion):
         match outcome:
             case Failed(expected=False) | TimedOut():
                 return logging.ERROR
-            case Rejected() | PutBack():
+            case Rejected() | Requeued():
                 return logging.WARNING
-        return self._level if self.listening else None
+        return self._level if self.level_enabled else None
 
 
 def _log_fields(request: Request) -> dict[str, str]:
@@ -70,14 +70,14 @@ def describe(request: Request, outcome: Outcome) -> str:
         case Succeeded(value):
             text = f"succeeded in {request.runtime:.3f}s: {bounded_repr(value)}"
         case Failed(exc, _, True):
-            text = f"raised expected {type(exc).__name__}: {shortened(text_of(exc))}"
+            text = f"raised expected {type(exc).__name__}: {shorten(safe_str(exc))}"
         case Failed(exc, traceback):
-            trace = shortened(traceback, MAX_TRACEBACK_CHARS)  # Celery's tracer does not limit their length
-            text = f"raised {type(exc).__name__}: {shortened(text_of(exc))}\n{trace}".rstrip()
+            trace = shorten(traceback, MAX_TRACEBACK_CHARS)  # Celery's tracer does not limit their length
+            text = f"raised {type(exc).__name__}: {shorten(safe_str(exc))}\n{trace}".rstrip()
         case TimedOut(limit):
             text = f"exceeded its time limit of {limit:g} s"
         case Retried(retry):
-            text = f"will be retried: {shortened(text_of(retry))}"
+            text = f"will be retried: {shorten(safe_str(retry))}"
         case Rejected(reason, _, crashes) if crashes:
             text = f"will not run again: {reason}"
         case Rejected(reason, True):
@@ -90,6 +90,6 @@ def describe(request: Request, outcome: Outcome) -> str:
             text = "was terminated"
         case Revoked(reason):
             text = f"was skipped: {reason}"
-        case PutBack():
+        case Requeued():
             text = f"is requeued to {request.delivery.queue}: the worker is shutting down"
     return text

@@ -15,15 +15,15 @@ from dataclasses import replace
 from typing import Any
 
 from greenworker.app.send.unique import claim_in, lock_claim, queue_of, with_own_lock
-from greenworker.base.clock import Clock, due
+from greenworker.base.clock import Clock, to_datetime
 from greenworker.broker.delivery import Settlement
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import LimitStoreError
-from greenworker.execution.middleware import Companion
-from greenworker.execution.outcome import Outcome, PutBack, Retried
+from greenworker.execution.middleware import Middleware
+from greenworker.execution.outcome import Outcome, Requeued, Retried
 from greenworker.execution.request import Request
-from greenworker.limits.client import LimitCalls
-from greenworker.limits.store import RUNS, TAKEN, WAITS, Claim, SideQueue, Work
+from greenworker.limits.client import LimitClient
+from greenworker.limits.store import RUNNING, TAKEN, WAITING, PermitClaim, SideQueue, TaskLocation
 
 logger = logging.getLogger(__name__)
 
@@ -32,72 +32,76 @@ logger = logging.getLogger(__name__)
 LEASE = 0.9
 
 
-class UniqueLocks(Companion):
+class UniqueLocks(Middleware):
     """Renews and releases the locks of requests. Blocks on the store only in their slots."""
 
-    def __init__(self, calls: LimitCalls, clock: Clock) -> None:
+    def __init__(self, calls: LimitClient, clock: Clock) -> None:
         self._calls = calls
         self._clock = clock
 
-    def received(self, request: Request) -> None:
+    def on_received(self, request: Request) -> None:
         claim = lock_claim(request.message, self._clock)
         if claim is not None:
-            self._calls.take(replace(claim, work=Work(TAKEN, request.delivery.queue)))
+            self._calls.acquire(replace(claim, location=TaskLocation(TAKEN, request.delivery.queue)))
 
-    def moved(self, outgoing: Outgoing) -> None:
+    def on_moved(self, outgoing: Outgoing) -> None:
         claim = claim_in(outgoing.envelope)
         if claim is not None:
-            work = Work(TAKEN, queue_of(outgoing), -outgoing.delay)  # it may not reach that queue for a long time
-            self._calls.take(replace(claim, lease=claim.lease + outgoing.delay, work=work))
+            work = TaskLocation(
+                TAKEN, queue_of(outgoing), -outgoing.delay
+            )  # it may not reach that queue for a long time
+            self._calls.acquire(replace(claim, lease=claim.lease + outgoing.delay, location=work))
 
-    def began(self, request: Request) -> None:
+    def before_run(self, request: Request) -> None:
         claim = lock_claim(request.message, self._clock)
         if claim is None:
             return
         running = self._running_claim(request, claim)
         try:
-            answer = self._calls.wait(self._calls.take(running))
+            answer = self._calls.wait(self._calls.acquire(running))
         except LimitStoreError as exc:  # the sender's lock still holds
             logger.warning("Task %s: its lock is not renewed while it runs: %s", request, exc)
             return
         if answer.holder == claim.holder:
-            self._calls.hold(running)
+            self._calls.start_renewing(running)
         else:
             logger.info("Task %s lost its lock before it started: %s is a duplicate", request, answer.holder)
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
         """Release the lock, unless the task will run again."""
         delay = self._delay(outcome)
         claim = lock_claim(request.message, self._clock, delay)
         if claim is None:
             return
-        self._calls.let_go(self._running_claim(request, claim))
+        self._calls.stop_renewing(self._running_claim(request, claim))
         after = self._next_claim(request, outcome, delay) if isinstance(outcome, Retried) else claim
         if not outcome.runs_again or after.name != claim.name:
-            self._wait(request, self._calls.give(claim))
+            self._wait(request, self._calls.release(claim))
         if not outcome.runs_again:
             return
-        state = TAKEN if isinstance(outcome, Retried) else WAITS  # a retry has not been published yet
-        waiting = self._calls.take(replace(after, work=Work(state, _next_queue(request, outcome), -delay)))
-        if not isinstance(outcome, PutBack):  # a shutdown must not block, least of all the loop
+        state = TAKEN if isinstance(outcome, Retried) else WAITING  # a retry has not been published yet
+        waiting = self._calls.acquire(
+            replace(after, location=TaskLocation(state, _next_queue(request, outcome), -delay))
+        )
+        if not isinstance(outcome, Requeued):  # a shutdown must not block, least of all the loop
             self._wait(request, waiting)
 
-    def _next_claim(self, request: Request, retried: Retried, delay: float) -> Claim:
+    def _next_claim(self, request: Request, retried: Retried, delay: float) -> PermitClaim:
         """Return the lock claim of the retry, which may have different arguments."""
-        options, message = retried.retry.signature, request.task_context().as_it_came() or request.message
+        options, message = retried.retry.signature, request.task_context().original_message() or request.message
         args, kwargs = options.get("args", message.args), options.get("kwargs", message.kwargs)
         message = with_own_lock(replace(message, args=args, kwargs=kwargs), request.task, request.task.app.project)
         claim = lock_claim(message, self._clock, delay)
         assert claim is not None
         return claim
 
-    def left(self, request: Request) -> None:
+    def on_release(self, request: Request) -> None:
         """Record that a requeued task is waiting again. If it never started, no other hook has done so."""
         if request.delivery.settled is not Settlement.REQUEUE:
             return
         claim = lock_claim(request.message, self._clock)
         if claim is not None:
-            self._calls.take(replace(claim, work=Work(WAITS, _own_queue(request))))
+            self._calls.acquire(replace(claim, location=TaskLocation(WAITING, _own_queue(request))))
 
     def _wait(self, request: Request, answer: Future[Any]) -> None:
         try:
@@ -111,14 +115,14 @@ class UniqueLocks(Companion):
             return 0.0
         now = self._clock.utcnow()
         try:
-            due_at = due(outcome.retry.when, now)
+            due_at = to_datetime(outcome.retry.when, now)
         except ValueError:  # the retry cannot be sent either, and settlement logs that
             return 0.0
         return 0.0 if due_at is None else max(0.0, (due_at - now).total_seconds())
 
-    def _running_claim(self, request: Request, claim: Claim) -> Claim:
+    def _running_claim(self, request: Request, claim: PermitClaim) -> PermitClaim:
         lease = self._calls.lease_timeout * LEASE
-        return replace(claim, lease=lease, work=Work(RUNS, request.delivery.queue))
+        return replace(claim, lease=lease, location=TaskLocation(RUNNING, request.delivery.queue))
 
 
 def _next_queue(request: Request, outcome: Outcome) -> str:

@@ -133,7 +133,7 @@ class Pool(Protocol):
     def runs(self) -> Sequence[Run]:
         """Return the running jobs."""
 
-    def give_up(self, run: Run) -> bool:
+    def abandon(self, run: Run) -> bool:
         """Replace the slot of a job that does not exit. The old slot exits with its job, whenever that is.
 
         Return False, and do nothing, if ``size`` slots have already been replaced or the pool cannot do this.

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from greenworker.errors import GreenworkerError
 from greenworker.pool.base import Pool
-from greenworker.settings.kinds import MOST_SLOTS, SlotRange
+from greenworker.settings.kinds import MAX_SLOTS, SlotRange
 
 
 class ResizeError(GreenworkerError):
@@ -64,9 +64,9 @@ class PoolSize:
             span = SlotRange(
                 self.span.maximum if maximum is None else maximum, self.span.minimum if minimum is None else minimum
             )
-            if not 1 <= span.minimum <= span.maximum <= MOST_SLOTS:
+            if not 1 <= span.minimum <= span.maximum <= MAX_SLOTS:
                 raise ResizeError(
-                    f"expected 1 <= min <= max <= {MOST_SLOTS}, got max {span.maximum} and min {span.minimum}"
+                    f"expected 1 <= min <= max <= {MAX_SLOTS}, got max {span.maximum} and min {span.minimum}"
                 )
             self.span = span
             self.wanted = min(max(self.wanted, span.minimum), span.maximum)
@@ -79,9 +79,9 @@ class PoolSize:
                 raise ResizeError("this pool always has one slot: it runs tasks in the consumer loop")
             step = slots if type(slots) is int and slots > 0 else 0  # remote control passes its input unchecked
             wanted = self.wanted + direction * step
-            if not step or not 1 <= wanted <= MOST_SLOTS:
+            if not step or not 1 <= wanted <= MAX_SLOTS:
                 raise ResizeError(
-                    f"expected a whole number that leaves from 1 to {MOST_SLOTS} slots, got {slots!r}; "
+                    f"expected a whole number that leaves from 1 to {MAX_SLOTS} slots, got {slots!r}; "
                     f"the pool has {self.wanted}"
                 )
             if self.span is not None:

@@ -33,7 +33,7 @@ STOP_TIMEOUT = 5.0  # seconds that `stop` waits for jobs that are still running
 class RunOwner(Protocol):
     """The part of a pool that its runs use."""
 
-    def take_out(self, run: JobRun) -> bool:
+    def cancel_run(self, run: JobRun) -> bool:
         """Cancel a run. Return False if it has already started."""
 
 
@@ -72,7 +72,7 @@ class JobRun:
         return None if handle is None else handle.frame()
 
     def cancel(self) -> bool:
-        return self._queue.take_out(self)
+        return self._queue.cancel_run(self)
 
     def _admit(self, exc: BaseException) -> bool:
         """Return whether to deliver ``exc``. Called at the moment of delivery, while the slot is switched out."""
@@ -152,7 +152,7 @@ class SlotPool:
         runs = [slot.run for slot in self._slots]
         return [run for run in runs if run is not None and run.state is RUNNING]
 
-    def take_out(self, run: JobRun) -> bool:
+    def cancel_run(self, run: JobRun) -> bool:
         """See ``Run.cancel``. A run that was already handed to a slot stays there, and is skipped."""
         if run.state is not WAITING:
             return False
@@ -162,7 +162,7 @@ class SlotPool:
         self._notify_if_drained()
         return True
 
-    def give_up(self, run: Run) -> bool:
+    def abandon(self, run: Run) -> bool:
         slot = next((slot for slot in self._slots if slot.run is run), None)
         if slot is None or len(self._abandoned) >= self._size:
             return False
@@ -197,7 +197,7 @@ class SlotPool:
         """Run jobs until the slot has to exit. This is the slot's main function."""
         while (run := slot.run) is not None:  # None: woken up to exit
             if self._begin(run, slot):
-                if slot.renew_context():
+                if slot.reset_context():
                     self._run_job(run)
                 else:
                     Context().run(self._run_job, run)
@@ -249,7 +249,7 @@ class SlotPool:
             slot.run = self._queue.popleft()
             slot.wake()
         else:
-            slot.renew_context()  # the old context holds the request, whose arguments may be large
+            slot.reset_context()  # the old context holds the request, whose arguments may be large
             self._parked.append(slot)
         if self._drained is not None:
             self._notify_if_drained()
@@ -345,13 +345,13 @@ class ThreadPool(SlotPool):
         with self._lock:
             return super().runs()
 
-    def take_out(self, run: JobRun) -> bool:
+    def cancel_run(self, run: JobRun) -> bool:
         with self._lock:
-            return super().take_out(run)
+            return super().cancel_run(run)
 
-    def give_up(self, run: Run) -> bool:
+    def abandon(self, run: Run) -> bool:
         with self._lock:
-            return super().give_up(run)
+            return super().abandon(run)
 
     def close(self) -> None:
         with self._lock:

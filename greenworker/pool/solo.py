@@ -12,7 +12,7 @@ from contextvars import Context
 from types import FrameType
 from typing import Any
 
-from greenworker.base.threads import keep_running, without_gc
+from greenworker.base.threads import run_with_restart, without_gc
 from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run, RunState
 from greenworker.pool.slots import JobRun
 
@@ -69,7 +69,7 @@ class SoloPool:
         if self._heartbeat_thread is None:
             self._stopping.clear()
             self._heartbeat_thread = threading.Thread(
-                target=keep_running, args=("heartbeats", self._send_heartbeats), name="heartbeats", daemon=True
+                target=run_with_restart, args=("heartbeats", self._send_heartbeats), name="heartbeats", daemon=True
             )
             self._heartbeat_thread.start()
 
@@ -112,10 +112,10 @@ class SoloPool:
         current = self._current
         return [] if current is None else [current]
 
-    def give_up(self, run: Run) -> bool:
+    def abandon(self, run: Run) -> bool:
         return False
 
-    def take_out(self, run: JobRun) -> bool:
+    def cancel_run(self, run: JobRun) -> bool:
         """See ``Run.cancel``."""
         try:
             self._queue.remove(run)  # type: ignore[arg-type]  # compared by identity

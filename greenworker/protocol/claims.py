@@ -12,11 +12,11 @@ from greenworker.base.records import record
 
 CLAIM_HEADER = "x-greenworker-project"
 NO_CODE = "-"  # the sender has only the task's name and arguments, not its code
-MOST_BYTES = 5_000  # a path can be up to 4,096 bytes long
+MAX_CLAIM_BYTES = 5_000  # a path can be up to 4,096 bytes long
 
 
 @record
-class Claim:
+class ProjectClaim:
     """A sender's claim that a task belongs to ``project``."""
 
     project: str
@@ -26,14 +26,14 @@ class Claim:
         return f"{self.code} {self.project}"
 
 
-def read_claim(headers: Mapping[str, Any]) -> Claim | None:
+def read_claim(headers: Mapping[str, Any]) -> ProjectClaim | None:
     """Return the claim in a message's headers, or None if it is missing or invalid."""
     text = headers.get(CLAIM_HEADER)
-    if not isinstance(text, str) or len(text) > MOST_BYTES or "\0" in text:
+    if not isinstance(text, str) or len(text) > MAX_CLAIM_BYTES or "\0" in text:
         return None
     code, _, project = text.partition(" ")
     try:
         text.encode()
     except UnicodeEncodeError:
         return None
-    return Claim(project, code) if code and project else None
+    return ProjectClaim(project, code) if code and project else None

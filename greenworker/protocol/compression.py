@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from greenworker.errors import EncodeError, MalformedMessage
-from greenworker.protocol.display import bounded_text, shown
+from greenworker.protocol.display import bounded_text, preview
 
 HAS_ZSTD = importlib.util.find_spec("zstandard") is not None  # takes 0.4 MB, so it is imported on first use
 
@@ -57,7 +57,7 @@ _STREAMS: Mapping[str, Callable[[], _Decompressor]] = {
 _ENCODERS: Mapping[str, Callable[[bytes], bytes]] = {GZIP: zlib.compress, BZIP2: bz2.compress, LZMA: lzma.compress}
 
 
-def can_pack(content_type: str) -> bool:
+def can_compress(content_type: str) -> bool:
     """Return whether ``compress`` supports this content type."""
     return content_type in _ENCODERS or (content_type == ZSTD and HAS_ZSTD)
 
@@ -86,10 +86,10 @@ def decompress(body: bytes | str, name: Any, max_bytes: int) -> bytes:
     if isinstance(name, bytes):
         name = name.decode("ascii", "replace")
     if not isinstance(name, str):
-        raise MalformedMessage(f"compression: expected a name, got {shown(name)}")
+        raise MalformedMessage(f"compression: expected a name, got {preview(name)}")
     content_type = _CONTENT_TYPES.get(name, name)
     if isinstance(body, str):
-        raise MalformedMessage(f"compression {content_type}: expected bytes in the body, got text {shown(body)}")
+        raise MalformedMessage(f"compression {content_type}: expected bytes in the body, got text {preview(body)}")
     if content_type == ZSTD and HAS_ZSTD:
         return _decompress_zstd(body, max_bytes)
     make_stream = _STREAMS.get(content_type)
@@ -130,7 +130,9 @@ def _too_large(content_type: str, max_bytes: int) -> MalformedMessage:
 
 
 def _corrupt(content_type: str, body: bytes, reason: str) -> MalformedMessage:
-    return MalformedMessage(f"compression {content_type}: the body is not in this format: {reason}; got {shown(body)}")
+    return MalformedMessage(
+        f"compression {content_type}: the body is not in this format: {reason}; got {preview(body)}"
+    )
 
 
 def _not_available() -> str:

@@ -29,7 +29,7 @@ def now() -> str:
 
 
 @record
-class Order:
+class PersistedCommand:
     """A remote-control command that was broadcast to all nodes. ``at`` is a timestamp from ``now``."""
 
     command: str
@@ -46,12 +46,12 @@ class Order:
         return f"{kind} {self.arguments[argument]}"
 
     @classmethod
-    def parse(cls, text: str) -> Order:
+    def parse(cls, text: str) -> PersistedCommand:
         """Parse the output of ``str()``. Raise ValueError if it is invalid."""
         at, _, call = text.partition(" ")
         try:
             command, arguments = json.loads(call)
-            parsed = ordered_by(command, arguments, at)
+            parsed = to_persisted(command, arguments, at)
         except (TypeError, AttributeError, RecursionError) as exc:
             raise ValueError(f"expected [command, arguments]: {exc}") from exc
         if parsed is None:
@@ -59,12 +59,14 @@ class Order:
         return parsed
 
 
-def ordered_by(command: str, arguments: Mapping[str, Any], at: str = "") -> Order | None:
+def to_persisted(command: str, arguments: Mapping[str, Any], at: str = "") -> PersistedCommand | None:
     """Return the persisted form of a command, or None if it is not persisted. ``at`` defaults to the current time."""
     _, argument = _PERSISTED.get(command, ("", ""))
-    return Order(command, dict(arguments), at or now()) if isinstance(arguments.get(argument), str) else None
+    return PersistedCommand(command, dict(arguments), at or now()) if isinstance(arguments.get(argument), str) else None
 
 
-def last_orders(texts: Iterable[str]) -> list[Order]:
+def latest_commands(texts: Iterable[str]) -> list[PersistedCommand]:
     """Parse ``texts`` and return the latest command for each subject. Raise ValueError if one is invalid."""
-    return list({each.subject: each for each in sorted(map(Order.parse, texts), key=lambda each: each.at)}.values())
+    return list(
+        {each.subject: each for each in sorted(map(PersistedCommand.parse, texts), key=lambda each: each.at)}.values()
+    )

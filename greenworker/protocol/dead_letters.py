@@ -120,7 +120,7 @@ def _size(value: Any) -> int:
 
 
 @record
-class Burial:
+class DeathRecord:
     """One dead-lettering of a message: why, from which queue, when (ISO 8601), by which node, after how many tries."""
 
     kind: str
@@ -132,7 +132,7 @@ class Burial:
 
 
 @record
-class Buried:
+class DeadLetterInfo:
     """A summary of a dead letter.
 
     ``id`` is the task id, or a digest of the body if there is none. ``deaths`` has the latest record first.
@@ -140,18 +140,18 @@ class Buried:
 
     id: str
     task: str | None
-    burials: Sequence[Burial]
+    deaths: Sequence[DeathRecord]
 
     @property
-    def burial(self) -> Burial:
+    def last_death(self) -> DeathRecord:
         """The latest record."""
-        return self.burials[0]
+        return self.deaths[0]
 
 
-def read_buried(envelope: Envelope, queue: str) -> Buried:
+def read_dead_letter(envelope: Envelope, queue: str) -> DeadLetterInfo:
     """Summarize a message from the dead-letter queue of ``queue``. Never raises, whatever the message contains."""
     headers = envelope.headers
-    death = Burial(
+    death = DeathRecord(
         kind=_text(headers.get(KIND_HEADER)) or FOREIGN,
         reason=_text(headers.get(REASON_HEADER)) or _text(headers.get("x-first-death-reason")) or "no reason given",
         queue=_text(headers.get(QUEUE_HEADER)) or _text(headers.get("x-first-death-queue")) or queue,
@@ -166,17 +166,17 @@ def read_buried(envelope: Envelope, queue: str) -> Buried:
             task_id, task = message.id, message.task
         except MalformedMessage:
             pass  # probably why it was dead-lettered
-    return Buried(task_id or _fallback_id(envelope), task, [death, *_history(headers)])
+    return DeadLetterInfo(task_id or _fallback_id(envelope), task, [death, *_history(headers)])
 
 
-def revived(envelope: Envelope, info: Buried, sent_at: datetime) -> Envelope:
+def for_requeue(envelope: Envelope, info: DeadLetterInfo, sent_at: datetime) -> Envelope:
     """Turn a dead letter back into the original message, with its history in a header.
 
     ``sent_at`` (aware UTC) becomes its timestamp, so workers treat it as new work even if they have just finished a
     message with the same id. ``expiration`` is not restored, because it would let the broker drop the message.
     ``expires`` still applies.
     """
-    history = json.dumps([asdict(death) for death in info.burials[:MAX_HISTORY]])
+    history = json.dumps([asdict(death) for death in info.deaths[:MAX_HISTORY]])
     kept = {
         name: value
         for name, value in envelope.headers.items()
@@ -186,9 +186,9 @@ def revived(envelope: Envelope, info: Buried, sent_at: datetime) -> Envelope:
     return replace(envelope, headers={**kept, HISTORY_HEADER: history}, properties=properties)
 
 
-def _history(headers: Mapping[str, Any]) -> list[Burial]:
+def _history(headers: Mapping[str, Any]) -> list[DeathRecord]:
     try:
-        return [Burial(**each) for each in json.loads(headers[HISTORY_HEADER])]
+        return [DeathRecord(**each) for each in json.loads(headers[HISTORY_HEADER])]
     except (KeyError, TypeError, ValueError, RecursionError):  # missing, or not written by greenworker
         return []
 

@@ -34,12 +34,12 @@ def bounded_repr(value: Any, max_chars: int = MAX_REPR_CHARS) -> str:
     return "".join(writer.pieces)
 
 
-def shown(value: Any) -> str:
+def preview(value: Any) -> str:
     """Return the start of the repr of ``value`` and its type, for an error message."""
     return f"{bounded_repr(value, 80)} ({type(value).__name__})" if value is not None else "nothing"
 
 
-def text_of(value: object) -> str:
+def safe_str(value: object) -> str:
     """Return ``str(value)``, or a placeholder if that raises."""
     try:
         return str(value)
@@ -57,7 +57,7 @@ def arguments_of(exc: BaseException) -> tuple[Any, ...]:
     return tuple(_EXCEPTION_ARGS.__get__(exc))
 
 
-def shortened(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
+def shorten(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
     """Return ``text``. If it is too long, replace its middle with a note of how much was omitted."""
     if len(text) <= max_chars:
         return text

@@ -21,7 +21,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.protocol.display import bounded_repr
-from greenworker.protocol.fields import MAX_CLOCK, required_text, wrong
+from greenworker.protocol.fields import MAX_CLOCK, invalid, required_text
 from greenworker.protocol.message import Envelope, TaskMessage
 
 EXCHANGE = "celeryev"
@@ -46,7 +46,7 @@ def encode_event(kind: str, fields: Mapping[str, Any]) -> EncodedEvent:
     return _to_json({"type": kind, "timestamp": time()} | dict(fields) | {"type": kind})[:-1]
 
 
-def is_of_task(event: EncodedEvent) -> bool:
+def is_task_event(event: EncodedEvent) -> bool:
     """Return whether the event belongs to the group "task"."""
     return event.startswith(_TASK_OPENING)
 
@@ -165,10 +165,10 @@ class NodeEvent:
 def decode_node_event(payload: Any) -> NodeEvent:
     """Validate a decoded payload and return its event. Raise MalformedMessage if it is not a node event."""
     if not isinstance(payload, dict):
-        raise wrong("event", "an object", payload)
+        raise invalid("event", "an object", payload)
     kind = required_text(payload.get("type"), "type", MAX_NAME_BYTES)
     if not kind.startswith(NODE_EVENT_PREFIX):
-        raise wrong("type", f"{NODE_EVENT_PREFIX}...", kind)
+        raise invalid("type", f"{NODE_EVENT_PREFIX}...", kind)
     return NodeEvent(
         kind=kind,
         hostname=required_text(payload.get("hostname"), "hostname", MAX_NAME_BYTES),
@@ -182,7 +182,7 @@ def decode_node_event(payload: Any) -> NodeEvent:
 def _count(payload: Mapping[str, Any], name: str) -> int:
     value = payload.get(name) or 0  # old nodes send neither pid nor clock
     if type(value) is not int or not 0 <= value <= MAX_CLOCK:
-        raise wrong(name, "a whole number", value)
+        raise invalid(name, "a whole number", value)
     return value
 
 
@@ -190,5 +190,5 @@ def _interval(value: Any) -> float | None:
     if value is None:
         return None
     if type(value) not in (int, float) or not math.isfinite(value) or value <= 0:
-        raise wrong("freq", "a number of seconds above 0", value)
+        raise invalid("freq", "a number of seconds above 0", value)
     return min(float(value), MAX_INTERVAL)

@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 
 from greenworker.errors import MalformedMessage
-from greenworker.protocol.display import shown
+from greenworker.protocol.display import preview
 
 MAX_ID_BYTES = 255  # the limit of an AMQP correlation id, which carries the task id in replies
 MAX_RECEIVED_ID_BYTES = 4_096  # other brokers allow longer ids, but a worker keeps thousands of them in memory
@@ -41,16 +41,16 @@ def text(value: Any, name: str) -> str | None:
         except UnicodeEncodeError:
             if name in _DISPLAY_ONLY:
                 return value.encode(errors="backslashreplace").decode()
-            raise wrong(name, "text without lone surrogates", value) from None
+            raise invalid(name, "text without lone surrogates", value) from None
         return value
     if isinstance(value, bytes):
         try:
             return value.decode(errors="backslashreplace" if name in _DISPLAY_ONLY else "strict")
         except UnicodeDecodeError:
-            raise wrong(name, "text in UTF-8", value) from None
+            raise invalid(name, "text in UTF-8", value) from None
     if name in _IDS and (isinstance(value, UUID) or type(value) is int):
         return str(value)
-    raise wrong(name, "text", value)
+    raise invalid(name, "text", value)
 
 
 def required_text(value: Any, name: str, max_bytes: int | None = None) -> str:
@@ -61,11 +61,11 @@ def required_text(value: Any, name: str, max_bytes: int | None = None) -> str:
     """
     found = text(value, name)
     if not found:
-        raise wrong(name, "non-empty text", value)
+        raise invalid(name, "non-empty text", value)
     if not found.isprintable() and _CONTROL.search(found):
-        raise wrong(name, "text without control characters", value)
+        raise invalid(name, "text without control characters", value)
     if max_bytes is not None and len(found.encode()) > max_bytes:
-        raise wrong(name, f"at most {max_bytes} bytes", value)
+        raise invalid(name, f"at most {max_bytes} bytes", value)
     return found
 
 
@@ -73,7 +73,7 @@ def whole_number(value: Any, name: str) -> int | None:
     """Return None or an integer from 0 to MAX_WHOLE_NUMBER. Booleans are rejected."""
     if value is None or (type(value) is int and 0 <= value <= MAX_WHOLE_NUMBER):
         return value
-    raise wrong(name, f"a whole number from 0 to {MAX_WHOLE_NUMBER}", value)
+    raise invalid(name, f"a whole number from 0 to {MAX_WHOLE_NUMBER}", value)
 
 
 def priority_of(value: Any) -> int | None:
@@ -88,7 +88,7 @@ def flag(value: Any, name: str) -> bool | None:
     """Return True, False or None."""
     if value is None or value is True or value is False:
         return value
-    raise wrong(name, "true or false", value)
+    raise invalid(name, "true or false", value)
 
 
 def point_in_time(value: Any, name: str) -> datetime | None:
@@ -99,7 +99,7 @@ def point_in_time(value: Any, name: str) -> datetime | None:
         parsed = value if isinstance(value, datetime) else datetime.fromisoformat(text(value, name) or "")
         return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
     except (ValueError, OverflowError):
-        raise wrong(name, "an ISO 8601 date", value) from None
+        raise invalid(name, "an ISO 8601 date", value) from None
 
 
 def expiry(value: Any, name: str) -> datetime | None:
@@ -111,10 +111,10 @@ def expiry(value: Any, name: str) -> datetime | None:
         return point_in_time(value, name)
     try:
         if value < _EARLIEST_EXPIRY:
-            raise wrong(name, "an ISO 8601 date or seconds since 1970", value)
+            raise invalid(name, "an ISO 8601 date or seconds since 1970", value)
         return datetime.fromtimestamp(value, UTC)
     except (ValueError, OverflowError, OSError):
-        raise wrong(name, "a date before the year 10000", value) from None
+        raise invalid(name, "a date before the year 10000", value) from None
 
 
 def time_limits(value: Any) -> tuple[float | None, float | None]:
@@ -122,7 +122,7 @@ def time_limits(value: Any) -> tuple[float | None, float | None]:
     if value is None:
         return None, None
     if not isinstance(value, (list, tuple)) or len(value) != 2:
-        raise wrong("timelimit", "[hard, soft]", value)
+        raise invalid("timelimit", "[hard, soft]", value)
     hard, soft = value
     if hard is None and soft is None:
         return None, None
@@ -135,7 +135,7 @@ def sequence(value: Any, name: str) -> list[Any] | None:
         return value
     if isinstance(value, tuple):
         return list(value)
-    raise wrong(name, "a list", value)
+    raise invalid(name, "a list", value)
 
 
 def signatures(value: Any, name: str) -> list[Any] | None:
@@ -147,7 +147,7 @@ def mapping(value: Any, name: str) -> dict[str, Any] | None:
     """Return a dict or None."""
     if value is None or isinstance(value, dict):
         return value
-    raise wrong(name, "a mapping", value)
+    raise invalid(name, "a mapping", value)
 
 
 def keyword_arguments(value: Any) -> dict[str, Any]:
@@ -157,18 +157,18 @@ def keyword_arguments(value: Any) -> dict[str, Any]:
         return {}
     for key in found:
         if type(key) is not str:
-            raise wrong("kwargs", "a mapping whose keys are text", key, "a key")
+            raise invalid("kwargs", "a mapping whose keys are text", key, "a key")
     return found
 
 
-def wrong(name: str, expected: str, value: Any, what: str = "") -> MalformedMessage:
+def invalid(name: str, expected: str, value: Any, what: str = "") -> MalformedMessage:
     """Return the error for an invalid field. ``what`` names the offending part of it, such as "a key"."""
-    return MalformedMessage(f"{name}: expected {expected}, got {what + ' ' if what else ''}{shown(value)}")
+    return MalformedMessage(f"{name}: expected {expected}, got {what + ' ' if what else ''}{preview(value)}")
 
 
 def _limit(value: Any) -> float | None:
     if value is None:
         return None
     if type(value) not in (int, float) or not 0 <= value <= MAX_SECONDS:
-        raise wrong("timelimit", f"seconds from 0 to {MAX_SECONDS} or nothing for each of [hard, soft]", value)
+        raise invalid("timelimit", f"seconds from 0 to {MAX_SECONDS} or nothing for each of [hard, soft]", value)
     return value or None

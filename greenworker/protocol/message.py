@@ -21,12 +21,13 @@ from typing import Any, Protocol, TypeGuard
 from greenworker.base.records import record
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol import compression as compressions
-from greenworker.protocol.display import bounded_repr, shown
+from greenworker.protocol.display import bounded_repr, preview
 from greenworker.protocol.fields import (
     MAX_ID_BYTES,
     MAX_RECEIVED_ID_BYTES,
     expiry,
     flag,
+    invalid,
     keyword_arguments,
     mapping,
     point_in_time,
@@ -37,16 +38,15 @@ from greenworker.protocol.fields import (
     text,
     time_limits,
     whole_number,
-    wrong,
 )
 from greenworker.protocol.serialization import (
     JSON,
     MAX_DEPTH,
-    QUICK_REFUSALS,
+    MSGSPEC_ERRORS,
     check_depth,
     decode,
     encode,
-    quick_json,
+    msgspec_decode,
 )
 
 MAX_BODY_BYTES = 128 * 1024 * 1024
@@ -207,11 +207,11 @@ def decode_task(envelope: Envelope, accept: Collection[str], limits: Limits = DE
         if isinstance(body, dict):
             return _read({**body, **headers}, _protocol_1_call(body), envelope, 1)
         if not isinstance(body, (list, tuple)) or len(body) != 3:
-            raise wrong("body", "[args, kwargs, embed]", body)
+            raise invalid("body", "[args, kwargs, embed]", body)
         return _read(headers, body, envelope, 2)
     if isinstance(body, dict) and "task" in body:
         return _read(body, _protocol_1_call(body), envelope, 1)
-    raise MalformedMessage(f"no task: {_NO_TASK}; got headers {bounded_repr(list(headers), 120)}, body {shown(body)}")
+    raise MalformedMessage(f"no task: {_NO_TASK}; got headers {bounded_repr(list(headers), 120)}, body {preview(body)}")
 
 
 def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
@@ -219,7 +219,7 @@ def decode_again(envelope: Envelope, message: TaskMessage) -> TaskMessage:
     return decode_task(envelope, {JSON, message.content_type or JSON}, _NO_LIMITS)
 
 
-def readable_part(envelope: Envelope) -> TaskMessage | None:
+def salvage_task(envelope: Envelope) -> TaskMessage | None:
     """Salvage enough of a malformed message to report its failure. Return None if not even the task id is readable."""
     headers, properties = envelope.headers, envelope.properties
     try:
@@ -260,7 +260,7 @@ def encode_task(
     elif protocol == 1:
         value = _protocol_1_body(message)
     else:
-        raise EncodeError(f"task protocol: expected 1 or 2, got {shown(protocol)}")
+        raise EncodeError(f"task protocol: expected 1 or 2, got {preview(protocol)}")
     body, content_type, content_encoding = encode_body(message, value, serializer, limits or _NO_LIMITS)
     if compression:
         body, headers["compression"] = compressions.compress(body, compression)
@@ -340,7 +340,7 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
     if compression:
         body = compressions.decompress(body, compression, limits.max_body_bytes)
     elif (
-        quick_json is not None
+        msgspec_decode is not None
         and len(body) <= limits.max_depth  # so it cannot be nested too deeply
         and envelope.content_type == JSON
         and envelope.content_encoding == "utf-8"
@@ -350,8 +350,8 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
         and b"\\u00" not in body
     ):
         try:
-            return quick_json(body)
-        except QUICK_REFUSALS:
+            return msgspec_decode(body)
+        except MSGSPEC_ERRORS:
             pass  # ``decode`` handles what msgspec cannot, or reports the error
     return decode(body, envelope.content_type, envelope.content_encoding, accept, limits.max_depth)
 

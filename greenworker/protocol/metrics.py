@@ -27,7 +27,7 @@ RUN_SUM, WAIT_SUM = 2 * SIZE, 2 * SIZE + 1
 OUTCOME = 2 * SIZE + 2  # offset of the outcome counters
 LENGTH = OUTCOME + len(OUTCOMES)
 
-MOST_SERIES = 200  # distinct task names, and distinct pairs of task and exception
+MAX_SERIES = 200  # distinct task names, and distinct pairs of task and exception
 OTHER = "other"  # the label for all names beyond that
 
 
@@ -65,7 +65,7 @@ class TaskNumbers:
         return dict(zip(("succeeded", *OUTCOMES), map(int, (succeeded, *counts)), strict=True))
 
 
-def added_up(many: Iterable[Sequence[float]]) -> Sequence[float]:
+def sum_metrics(many: Iterable[Sequence[float]]) -> Sequence[float]:
     """Return the element-wise sum of several tasks' metrics."""
     return [sum(each) for each in zip([0] * LENGTH, *many, strict=True)]
 

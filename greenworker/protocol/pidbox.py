@@ -22,7 +22,9 @@ NAMESPACE = "celery"  # Celery's ``control_exchange``
 REPLY_EXCHANGE = f"reply.{NAMESPACE}.pidbox"
 MAX_BODY_BYTES = 4 * 1024 * 1024  # twice the size of the 50,000 revoked ids that nodes exchange
 TRANSIENT = 1
-NOBODY = b'{"method": "ping", "arguments": {}, "destination": [""]}'  # the body of a command that no node executes
+NOOP_COMMAND = (
+    b'{"method": "ping", "arguments": {}, "destination": [""]}'  # the body of a command that no node executes
+)
 
 
 @record
@@ -50,10 +52,10 @@ def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
         raise MalformedMessage(f"body: expected at most {MAX_BODY_BYTES} bytes, got {len(envelope.body)}")
     body = decode(envelope.body, envelope.content_type, envelope.content_encoding, accept)
     if not isinstance(body, dict):
-        raise fields.wrong("body", "an object with method and arguments", body)
+        raise fields.invalid("body", "an object with method and arguments", body)
     destination = body.get("destination") or None
     if destination is not None and not isinstance(destination, (list, tuple)):
-        raise fields.wrong("destination", "a list of node names", destination)
+        raise fields.invalid("destination", "a list of node names", destination)
     return Command(
         method=fields.required_text(body.get("method"), "method", fields.MAX_ID_BYTES),
         arguments=_mapping(body.get("arguments"), "arguments"),
@@ -78,7 +80,7 @@ def _mapping(value: Any, name: str) -> Mapping[str, Any]:
     if value is None:
         return {}
     if not isinstance(value, dict) or not all(isinstance(key, str) for key in value):
-        raise fields.wrong(name, "an object", value)
+        raise fields.invalid(name, "an object", value)
     return value
 
 
@@ -86,7 +88,7 @@ def _reply_address(reply_to: Mapping[str, Any]) -> str | None:
     if not reply_to:
         return None
     if reply_to.get("exchange") != REPLY_EXCHANGE:  # a reply must never be routed to a task queue
-        raise fields.wrong("reply_to.exchange", REPLY_EXCHANGE, reply_to.get("exchange"))
+        raise fields.invalid("reply_to.exchange", REPLY_EXCHANGE, reply_to.get("exchange"))
     return fields.required_text(reply_to.get("routing_key"), "reply_to.routing_key", fields.MAX_ID_BYTES)
 
 
@@ -95,7 +97,7 @@ def _clock(value: Any) -> int:
         return 0
     if type(value) is int and 0 <= value <= fields.MAX_CLOCK:
         return value
-    raise fields.wrong("clock", f"a whole number from 0 to {fields.MAX_CLOCK}", value)
+    raise fields.invalid("clock", f"a whole number from 0 to {fields.MAX_CLOCK}", value)
 
 
 def _expires(value: Any) -> float:
@@ -103,4 +105,4 @@ def _expires(value: Any) -> float:
         return math.inf
     if isinstance(value, (int, float)) and value > 0:
         return float(value)
-    raise fields.wrong("expires", "seconds since 1970", value)
+    raise fields.invalid("expires", "seconds since 1970", value)

@@ -14,7 +14,7 @@ SENT_AGAIN = "x-greenworker-sent-again"
 RETURNED = "x-greenworker-returned"
 
 
-def sent_again(envelope: Envelope) -> Envelope:
+def mark_sent_again(envelope: Envelope) -> Envelope:
     """Mark ``envelope`` as a possible duplicate, because its sender never learned whether the first publish succeeded.
 
     Its task id must not be shared with any other work.
@@ -22,6 +22,6 @@ def sent_again(envelope: Envelope) -> Envelope:
     return replace(envelope, headers={**envelope.headers, SENT_AGAIN: True})
 
 
-def returned(envelope: Envelope) -> Envelope:
+def mark_returned(envelope: Envelope) -> Envelope:
     """Mark ``envelope`` as having been redelivered before it was moved to another queue."""
     return replace(envelope, headers={**envelope.headers, RETURNED: True})

@@ -17,7 +17,7 @@ from typing import Any
 from greenworker import errors
 from greenworker.errors import EncodeError, MalformedMessage, ResultsError
 from greenworker.protocol import fields
-from greenworker.protocol.display import bounded_repr, shortened, shown
+from greenworker.protocol.display import bounded_repr, preview, shorten
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.serialization import encode
 
@@ -113,7 +113,7 @@ def encode_meta(meta: ResultMeta, serializer: str = "json") -> dict[str, Any]:
 def decode_meta(document: Any) -> ResultMeta:
     """Parse a result document stored by Celery or greenworker. Raise ResultsError if it is invalid."""
     if not isinstance(document, Mapping):
-        raise ResultsError(f"stored result: expected a mapping, got {shown(document)}")
+        raise ResultsError(f"stored result: expected a mapping, got {preview(document)}")
     try:
         status = fields.required_text(document.get("status"), "status")
         traceback = fields.text(document.get("traceback"), "traceback")
@@ -128,7 +128,7 @@ def decode_meta(document: Any) -> ResultMeta:
             group_id=fields.text(document.get("group_id"), "group_id"),
         )
     except MalformedMessage as exc:
-        raise ResultsError(f"stored result {shown(document.get('task_id'))}: {exc.reason}") from None
+        raise ResultsError(f"stored result {preview(document.get('task_id'))}: {exc.reason}") from None
 
 
 def encode_exception(exc: BaseException, serializer: str = "json") -> dict[str, Any]:
@@ -204,7 +204,7 @@ def _arguments(exc: BaseException) -> tuple[Any, ...]:
 
 def _encodable(arg: Any, serializer: str) -> Any:
     if isinstance(arg, str):  # shorten before encoding, which takes a second for 50 MB
-        return shortened(arg, MAX_ARGUMENT_CHARS)
+        return shorten(arg, MAX_ARGUMENT_CHARS)
     if isinstance(arg, (bytes, bytearray)) and len(arg) > MAX_ARGUMENT_CHARS:
         return bounded_repr(arg)
     try:

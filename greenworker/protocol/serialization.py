@@ -23,7 +23,7 @@ from kombu.serialization import dumps, loads, registry
 from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
-from greenworker.protocol.display import bounded_text, shown
+from greenworker.protocol.display import bounded_text, preview
 
 try:
     import msgspec
@@ -39,12 +39,12 @@ _loads: Callable[..., Any] = loads
 
 Decode = Callable[[str], Any]
 # The exceptions that msgspec raises for input it cannot decode.
-QUICK_REFUSALS = () if msgspec is None else (msgspec.DecodeError, UnicodeError, RecursionError)
+MSGSPEC_ERRORS = () if msgspec is None else (msgspec.DecodeError, UnicodeError, RecursionError)
 
 _make_encoder = getattr(json.encoder, "c_make_encoder", None)  # CPython only
 
 
-def faster(plain: Decode) -> Decode:
+def fast_decoder(plain: Decode) -> Decode:
     """Return a decoder that tries msgspec first and falls back to ``plain``, or ``plain`` if msgspec is missing."""
     if msgspec is None:
         return plain
@@ -53,13 +53,13 @@ def faster(plain: Decode) -> Decode:
     def decode(text: str) -> Any:
         try:
             return quick(text)
-        except QUICK_REFUSALS:
+        except MSGSPEC_ERRORS:
             return plain(text)
 
     return decode
 
 
-def faster_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
+def fast_encoder(encoder: json.JSONEncoder) -> Callable[[Any], str]:
     """Return an equivalent of ``encoder.encode`` that takes a third less time.
 
     ``encoder`` may be a subclass, but must use the default options.
@@ -87,7 +87,7 @@ def faster_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
     return encode
 
 
-_encode_json = faster_encode(JSONEncoder())
+_encode_json = fast_encoder(JSONEncoder())
 _json = json.JSONDecoder()
 _typed_json = json.JSONDecoder(object_hook=object_hook)
 
@@ -106,7 +106,7 @@ _ENCODINGS: Mapping[str, str] = {
 
 
 # msgspec's decoder, for JSON without type markers. None if msgspec is not installed.
-quick_json: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
+msgspec_decode: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
 
 
 def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
@@ -127,7 +127,7 @@ def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
     except Exception as exc:  # __json__ and __reduce__ are user code and may raise anything
         _reraise_time_limit(exc)
         reason = bounded_text(str(exc.__cause__ or exc), 300)
-        raise EncodeError(f"cannot be encoded as {serializer}: {reason}; the value is {shown(value)}") from exc
+        raise EncodeError(f"cannot be encoded as {serializer}: {reason}; the value is {preview(value)}") from exc
     return body.encode() if isinstance(body, str) else bytes(body), content_type, content_encoding
 
 
@@ -166,7 +166,7 @@ def decode(
     except Exception as exc:  # decoders raise anything: ValueError, RecursionError, MemoryError, their own errors
         _reraise_time_limit(exc)
         reason = bounded_text(str(exc.__cause__ or exc) or type(exc).__name__, 300)
-        raise MalformedMessage(f"body: expected {content_type}, but {reason}; got {shown(body)}") from None
+        raise MalformedMessage(f"body: expected {content_type}, but {reason}; got {preview(body)}") from None
     check_depth(value, max_depth)
     return value
 
@@ -201,7 +201,7 @@ def _may_have_markers(text: str) -> bool:
     return "__type__" in text or "\\u00" in text  # the letters of the marker may be escaped
 
 
-@faster
+@fast_decoder
 def _decode_plain_json(text: str) -> Any:
     """Like ``JSONDecoder.decode``, but skip its whitespace scans, which take as long as decoding a small body."""
     if text[:1] in "[{":
@@ -234,7 +234,7 @@ def _lookup_encoding(content_encoding: Any) -> str:
     encoding = _ENCODINGS.get(content_encoding.lower()) if isinstance(content_encoding, str) else None
     if encoding is None:
         raise MalformedMessage(
-            f"content_encoding: expected one of {', '.join(sorted(_ENCODINGS))}, got {shown(content_encoding)}"
+            f"content_encoding: expected one of {', '.join(sorted(_ENCODINGS))}, got {preview(content_encoding)}"
         )
     return encoding
 

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Iterator
 from types import TracebackType
 
-from greenworker.protocol.display import MAX_TEXT_CHARS, arguments_of, shortened, text_of
+from greenworker.protocol.display import MAX_TEXT_CHARS, arguments_of, safe_str, shorten
 
 MAX_FRAMES = 200  # per exception; more than this, and the traceback is abridged
 MAX_EXCEPTIONS = 50  # including causes and members of groups
@@ -32,7 +32,7 @@ def traceback_text(exc: BaseException, trace: TracebackType | None) -> str:
         text = "".join(traceback.format_exception(type(exc), exc, trace))
     except Exception:  # formatting reads attributes of the exception, which may run user code
         return _abridged(exc, trace)
-    return shortened(text, MAX_TRACEBACK_CHARS)
+    return shorten(text, MAX_TRACEBACK_CHARS)
 
 
 def _is_small(exc: BaseException, trace: TracebackType | None) -> bool:
@@ -49,7 +49,7 @@ def _is_small(exc: BaseException, trace: TracebackType | None) -> bool:
             return False
         if any(isinstance(arg, (str, bytes)) and len(arg) > MAX_TEXT_CHARS for arg in arguments_of(each)):
             return False
-        if len(text_of(each)) > MAX_TEXT_CHARS or len(getattr(each, "__notes__", ())) > KEPT_MEMBERS:
+        if len(safe_str(each)) > MAX_TEXT_CHARS or len(getattr(each, "__notes__", ())) > KEPT_MEMBERS:
             return False
     return True
 
@@ -80,7 +80,7 @@ def _abridged(exc: BaseException, trace: TracebackType | None) -> str:
     else:
         if next(_causes(exc), None) is not None:
             parts.insert(0, "[earlier causes omitted]\n\n")
-    return shortened("".join(parts), MAX_TRACEBACK_CHARS)
+    return shorten("".join(parts), MAX_TRACEBACK_CHARS)
 
 
 def _format_one(exc: BaseException, trace: TracebackType | None) -> str:
@@ -94,7 +94,7 @@ def _format_one(exc: BaseException, trace: TracebackType | None) -> str:
         lines.append(f"  [{omitted:,} more frames omitted]\n")
         lines += _format_frames(frames[-KEPT_FRAMES:])
     lines.append(_last_line(exc))
-    lines += [f"{shortened(text_of(note))}\n" for note in getattr(exc, "__notes__", ())[:KEPT_MEMBERS]]
+    lines += [f"{shorten(safe_str(note))}\n" for note in getattr(exc, "__notes__", ())[:KEPT_MEMBERS]]
     if isinstance(exc, BaseExceptionGroup):
         lines += [f"  | {_last_line(each)}" for each in exc.exceptions[:KEPT_MEMBERS]]
         if len(exc.exceptions) > KEPT_MEMBERS:
@@ -111,5 +111,5 @@ def _last_line(exc: BaseException) -> str:
     name = (
         kind.__qualname__ if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}.{kind.__qualname__}"
     )
-    text = shortened(text_of(exc))
+    text = shorten(safe_str(exc))
     return f"{name}: {text}\n" if text else f"{name}\n"

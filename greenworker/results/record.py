@@ -75,7 +75,7 @@ def unstorable(meta: ResultMeta, reason: object) -> ResultMeta:
     )
 
 
-def stand_in(record: Record, reason: object, serializer: str) -> Record | None:
+def replacement_for(record: Record, reason: object, serializer: str) -> Record | None:
     """Return the record to store instead of a rejected one, or None if it should just be dropped.
 
     States such as STARTED and PROGRESS are not replaced with a failure, because the task is still running.

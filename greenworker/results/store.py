@@ -49,7 +49,7 @@ class ResultStore(Protocol):
     """Stores and reads results. Safe to use from any greenlet or thread between ``start`` and ``stop``."""
 
     @property
-    def keeps(self) -> bool:
+    def enabled(self) -> bool:
         """Whether ``store`` saves anything. If not, callers can skip it."""
 
     @property
@@ -93,21 +93,21 @@ class ResultStore(Protocol):
         """Flush for a few seconds at most, then close. Idempotent, and safe to call before ``start``."""
 
 
-class WrittenResults:
+class BufferedResults:
     """Base class of stores that write through a ResultsWriter.
 
     Subclasses open and read the store, and implement ``BatchSink`` for the writer.
     """
 
-    def __init__(self, place: str, options: ResultsOptions) -> None:
+    def __init__(self, location: str, options: ResultsOptions) -> None:
         """``location`` names the store in logs and errors, and must not contain secrets."""
         self.options = options
-        self.place = place
+        self.location = location
         _, self.content_type, self.content_encoding = encode(None, options.serializer)
         spill = Spill(options.spill_folder, options.spill_bytes)
-        self.writer = ResultsWriter(self, place, options.serializer, options.buffer_limit, spill)
+        self.writer = ResultsWriter(self, location, options.serializer, options.buffer_limit, spill)
 
-    keeps = True
+    enabled = True
 
     @property
     def full(self) -> bool:
@@ -130,11 +130,11 @@ class WrittenResults:
         """See ``BatchSink.write``."""
         raise NotImplementedError
 
-    def upkeep(self) -> float:
+    def maintain(self) -> float:
         """See ``BatchSink.maintain``."""
         return IDLE_LIMIT
 
-    def decoded(
+    def decode_document(
         self,
         task_id: str,
         document: bytes | str,
@@ -151,7 +151,7 @@ class WrittenResults:
             return decode_meta(decode(document, content_type, content_encoding, accepted, MAX_RESULT_DEPTH))
         except MalformedMessage as exc:
             raise ResultsError(
-                f"results store {self.place}: the result of task {task_id} cannot be read: {exc.reason} "
+                f"results store {self.location}: the result of task {task_id} cannot be read: {exc.reason} "
                 f"([results] serializer is {self.options.serializer})"
             ) from exc
 
@@ -159,7 +159,7 @@ class WrittenResults:
 class NullResults:
     """The store for ``[results] url = none``. It calls ``stored`` immediately, so that acks are not delayed."""
 
-    keeps = full = False
+    enabled = full = False
     waiting = 0
 
     def start(self) -> None:
@@ -193,7 +193,7 @@ def is_final(meta: ResultMeta | None) -> bool:
     return meta is not None and meta.status in READY_STATES
 
 
-def final(meta: ResultMeta | None, task_id: str, timeout: float) -> ResultMeta:
+def require_final(meta: ResultMeta | None, task_id: str, timeout: float) -> ResultMeta:
     """Return ``meta``, the state found after waiting, if it is final. Otherwise raise ResultTimeoutError."""
     if meta is not None and is_final(meta):
         return meta

@@ -27,7 +27,7 @@ from typing import IO, Protocol
 
 from greenworker.base.threads import QueueThread
 from greenworker.errors import ResultsError
-from greenworker.results.record import Record, RefusedRecordError, stand_in
+from greenworker.results.record import Record, RefusedRecordError, replacement_for
 
 logger = logging.getLogger(__name__)
 
@@ -42,10 +42,10 @@ JOIN_TIMEOUT = 1.0  # seconds to wait for the thread to exit if the store does n
 
 SPILL_FOLDER_MODE = 0o750
 SPILL_RETRY_INTERVAL = 10.0  # seconds before the spill file is retried after a write error
-SMALLEST_COUNT_BYTES = 4_096  # the minimum that a spilled document counts for, as a few KB of its task stay in memory
+MIN_SPILL_BYTES = 4_096  # the minimum that a spilled document counts for, as a few KB of its task stay in memory
 
 
-class Backend(Protocol):
+class BatchSink(Protocol):
     """The part of a store that the writer calls, always from the writer's thread."""
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
@@ -55,18 +55,18 @@ class Backend(Protocol):
         written, raise any exception.
         """
 
-    def upkeep(self) -> float:
+    def maintain(self) -> float:
         """Do the store's periodic maintenance. Return the number of seconds until the next call."""
 
 
 class ResultsWriter:
     """Accepts records from any greenlet or thread. ``full`` is written here and read by the consumer's loop."""
 
-    def __init__(self, backend: Backend, place: str, serializer: str, buffer_limit: int, spill: Spill) -> None:
+    def __init__(self, backend: BatchSink, location: str, serializer: str, buffer_limit: int, spill: Spill) -> None:
         """``location`` names the store in logs, without secrets. ``buffer_limit`` counts records in memory."""
         self.full = False
         self._backend = backend
-        self._location = place
+        self._location = location
         self._serializer = serializer
         self._buffer_limit = buffer_limit
         self._changed = threading.Condition(threading.Lock())  # guards the attributes down to _stopped
@@ -77,11 +77,11 @@ class ResultsWriter:
         self._thread = QueueThread(
             "results-writer",
             self._work,
-            most=BATCH,
+            max_batch=BATCH,
             weigh=attrgetter("size"),
-            most_weight=BATCH_BYTES,
+            max_weight=BATCH_BYTES,
             retry_delays=(RETRY_DELAY, RETRY_DELAY_MAX),
-            upkeep=self._maintain,
+            maintenance=self._maintain,
         )
         self._failing_since: float | None = None  # used only by the writer's thread
         self._logged_at = 0.0  # monotonic time of the last log message about unwritten results, from any thread
@@ -215,7 +215,7 @@ class ResultsWriter:
 
     def _maintain(self) -> float:
         try:
-            return min(self._backend.upkeep(), IDLE_LIMIT)
+            return min(self._backend.maintain(), IDLE_LIMIT)
         except Exception:  # the thread must survive, because all acks depend on it
             logger.exception("Maintenance of %s failed", self._location)
             return IDLE_LIMIT
@@ -273,7 +273,7 @@ class ResultsWriter:
             self._failing_since = None
 
     def _replace_rejected(self, record: Record, reason: Exception) -> Record | None:
-        replacement = stand_in(record, reason, self._serializer)
+        replacement = replacement_for(record, reason, self._serializer)
         logger.error(
             "The result of task %s (%s, %d bytes) cannot be stored in %s: %s. %s",
             *(record.task_id, record.meta.status, record.size, self._location, reason),
@@ -333,7 +333,7 @@ class Spill:
 
     def put(self, document: bytes) -> int | None:
         """Append a document and return its offset, or None if the file is full or unavailable."""
-        weight = max(len(document), SMALLEST_COUNT_BYTES)
+        weight = max(len(document), MIN_SPILL_BYTES)
         if self._counted + weight > self._limit_bytes or time.monotonic() < self._usable_at:
             return None
         try:

@@ -13,33 +13,33 @@ import signal
 from types import FrameType
 
 # Sent by timers, profilers and operators. The other fatal signals are either meant to kill or indicate a crash.
-HARMLESS = (signal.SIGUSR2, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPOLL)
-END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
-KEPT = (signal.SIGHUP, signal.SIGUSR1, *HARMLESS)
+HARMLESS_SIGNALS = (signal.SIGUSR2, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPOLL)
+SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+DEFERRED_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, *HARMLESS_SIGNALS)
 
 
 class EarlySignals:
     """The signal handler used until the worker installs its own. It records signals in ``received``."""
 
     def __init__(self) -> None:
-        self.came: set[int] = set()
+        self.received: set[int] = set()
 
     def __call__(self, signum: int, frame: FrameType | None) -> None:
-        self.came.add(signum)
+        self.received.add(signum)
 
 
-def note_early_signals() -> None:
+def record_early_signals() -> None:
     """Start recording signals. Signals that were ignored when the process started (``nohup``) stay ignored."""
     handler = EarlySignals()
-    for signum in KEPT:
+    for signum in DEFERRED_SIGNALS:
         if signal.getsignal(signum) is signal.SIG_DFL and not (signum is signal.SIGHUP and on_terminal()):
             signal.signal(signum, handler)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, KEPT)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, DEFERRED_SIGNALS)
 
 
-def hold_signals() -> None:
+def block_signals() -> None:
     """Block these signals across an exec, until the new program calls ``record_early_signals``."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, KEPT)
+    signal.pthread_sigmask(signal.SIG_BLOCK, DEFERRED_SIGNALS)
 
 
 def on_terminal() -> bool:

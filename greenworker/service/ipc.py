@@ -26,17 +26,17 @@ from dataclasses import asdict, replace
 from typing import Any, Protocol
 
 from greenworker.base.records import record
-from greenworker.base.threads import keep_running
+from greenworker.base.threads import run_with_restart
 from greenworker.errors import GreenworkerError
-from greenworker.settings.early import PLACE, has_place
+from greenworker.settings.early import WORKER_IDENTITY_VARIABLE, is_supervised
 from greenworker.settings.kinds import SlotRange
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
-FAMILY = "_GREENWORKER_FAMILY"  # environment variable: an id shared by all workers of one supervisor
+FAMILY_VARIABLE = "_GREENWORKER_FAMILY"  # environment variable: an id shared by all workers of one supervisor
 REPORT_INTERVAL = 1.0  # seconds
-SHORTEST_RELOAD = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
+MIN_RELOAD_TIME = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
 START_INTERVAL = 0.1  # the report interval until the worker is ready, so that readiness is noticed quickly
 WORKER_EXITED = "worker_exited"  # another worker process exited and may have left tasks behind
 MAX_QUERIES = 20  # queries answered concurrently
@@ -67,25 +67,25 @@ class Report:
 
 
 @record
-class Place:
+class WorkerIdentity:
     """A worker's zero-based ``index`` among ``count`` workers. ``descriptor`` is its end of the socket pair.
 
     ``count`` is 0 if the supervisor exists only to serve HTTP. The worker then behaves like an unsupervised one.
     """
 
-    number: int
+    index: int
     count: int
     descriptor: int
 
     @classmethod
-    def of_this_process(cls, environ: Mapping[str, str]) -> Place | None:
+    def from_environ(cls, environ: Mapping[str, str]) -> WorkerIdentity | None:
         """Return the identity that a supervisor assigned to this process, or None if it is unsupervised."""
-        return cls(*map(int, environ[PLACE].split())) if has_place(environ) else None
+        return cls(*map(int, environ[WORKER_IDENTITY_VARIABLE].split())) if is_supervised(environ) else None
 
     def environ(self) -> dict[str, str]:
         """Return the environment variables that pass this identity to the worker."""
         # Only the supervisor notifies systemd.
-        return {PLACE: f"{self.number} {self.count} {self.descriptor}", "NOTIFY_SOCKET": ""}
+        return {WORKER_IDENTITY_VARIABLE: f"{self.index} {self.count} {self.descriptor}", "NOTIFY_SOCKET": ""}
 
     @property
     def alone(self) -> bool:
@@ -94,9 +94,9 @@ class Place:
 
     def share_of(self, total: int) -> int:
         """Return this worker's share of ``total``, at least 1."""
-        return max(1, total // self.count + (self.number < total % self.count))
+        return max(1, total // self.count + (self.index < total % self.count))
 
-    def shared_out(self, settings: Settings) -> Settings:
+    def apportion(self, settings: Settings) -> Settings:
         """Return ``settings`` with the slots reduced to this worker's share."""
         if self.alone:
             return replace(settings, worker=replace(settings.worker, processes=None))
@@ -104,7 +104,7 @@ class Place:
         span = worker.autoscale and SlotRange(*map(self.share_of, worker.autoscale))
         return replace(settings, worker=replace(worker, concurrency=self.share_of(worker.concurrency), autoscale=span))
 
-    def report(
+    def start_reporting(
         self, get_report: Callable[[], Report], on_lost: Callable[[], None], inspector: Inspector | None = None
     ) -> SupervisorChannel:
         """Start sending the result of ``get_report`` to the supervisor every second. Call ``on_lost`` if it dies.
@@ -113,7 +113,7 @@ class Place:
         """
         channel = SupervisorChannel(self.descriptor, get_report, inspector)
         for name, loop in ("reports", channel.serve), ("queries", lambda: channel.listen(on_lost)):
-            threading.Thread(target=keep_running, args=(name, loop), name=name, daemon=True).start()
+            threading.Thread(target=run_with_restart, args=(name, loop), name=name, daemon=True).start()
         return channel
 
 
@@ -161,7 +161,7 @@ class SupervisorChannel:
                 self._write({"measures": measures})
         return report.interval
 
-    def on_look(self, thread: int, now: float, due: float) -> None:
+    def on_sample(self, thread: int, now: float, due: float) -> None:
         """Report what is blocking this worker, since ``serve`` cannot run. Called by the watchdog: see BlockPolicy."""
         if self._inspector is None or now - due < REPORT_INTERVAL or now < self._next_block_report:
             return

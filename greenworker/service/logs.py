@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
-from greenworker.green.base import Library
-from greenworker.protocol.display import shortened
+from greenworker.green.base import Backend
+from greenworker.protocol.display import shorten
 from greenworker.protocol.tracebacks import traceback_text
 from greenworker.settings.model import LogSettings
 
@@ -97,7 +97,7 @@ def _journal_field(name: str, value: object) -> bytes:
     return name.encode() + b"\n" + len(content).to_bytes(8, "little") + content + b"\n"
 
 
-class Handler(logging.StreamHandler[TextIO]):
+class LogHandler(logging.StreamHandler[TextIO]):
     """A StreamHandler with a lock from ``make_lock``. If ``journal`` is given, lines go there when possible."""
 
     def __init__(self, stream: TextIO, make_lock: Callable[[], Any], journal: Journal | None = None) -> None:
@@ -121,9 +121,9 @@ class Handler(logging.StreamHandler[TextIO]):
     def createLock(self) -> None:  # noqa: N802 - logging's name
         self.lock = self._make_lock()
 
-    def twin(self) -> Handler:
+    def clone(self) -> LogHandler:
         """Return a second handler for the same stream, whose formatter can be changed independently."""
-        other = Handler(self.stream, lambda: self.lock, self._journal)
+        other = LogHandler(self.stream, lambda: self.lock, self._journal)
         other.setFormatter(self.formatter)
         other.filters = list(self.filters)
         return other
@@ -154,7 +154,7 @@ class _Formatter(logging.Formatter):
 
     def message_of(self, record: logging.LogRecord) -> str:
         """Return the record's message, truncated to MAX_MESSAGE_CHARS."""
-        return shortened(record.getMessage(), MAX_MESSAGE_CHARS)
+        return shorten(record.getMessage(), MAX_MESSAGE_CHARS)
 
 
 class TextFormatter(_Formatter):
@@ -246,7 +246,7 @@ def _protect_own_loggers() -> None:
             logger.__class__ = _always_enabled(logger_class)
 
 
-def lock_handlers_of_the_app(backend: Library) -> None:
+def use_native_handler_locks(backend: Backend) -> None:
     """Give the handlers that the app created native locks too, for the reason explained in ``set_up``.
 
     This applies only to stream and file handlers. A network handler may switch to another green thread while it holds
@@ -255,16 +255,16 @@ def lock_handlers_of_the_app(backend: Library) -> None:
     make_lock = backend.original("_thread", "RLock")
     for reference in tuple(logging._handlerList):  # type: ignore[attr-defined]
         handler = reference()
-        if isinstance(handler, logging.StreamHandler) and not isinstance(handler, Handler):
+        if isinstance(handler, logging.StreamHandler) and not isinstance(handler, LogHandler):
             handler.lock = make_lock()
 
 
-def colored(settings: LogSettings, stream: TextIO) -> bool:
+def use_color(settings: LogSettings, stream: TextIO) -> bool:
     """Return True if output to ``stream`` should be coloured."""
     return settings.color == "yes" or (settings.color == "auto" and stream.isatty())
 
 
-def set_up(settings: LogSettings, backend: Library, stream: TextIO | None = None) -> None:
+def set_up(settings: LogSettings, backend: Backend, stream: TextIO | None = None) -> None:
     """Configure logging to ``stream`` (default: stderr) according to ``[log]``, replacing the root logger's handlers.
 
     The handler is also the last resort for unhandled records, even if the app removes it from the root logger.
@@ -277,8 +277,8 @@ def set_up(settings: LogSettings, backend: Library, stream: TextIO | None = None
     logging._lock = make_lock()  # type: ignore[attr-defined]  # shared by all loggers
     as_text = settings.format == "text" or (settings.format == "auto" and stream.isatty())
     to_journal = leads_to_journal(stream, os.environ)
-    handler = Handler(stream, make_lock, Journal(backend.original("socket", "socket")) if to_journal else None)
-    handler.setFormatter(TextFormatter(color=colored(settings, stream)) if as_text else JsonFormatter())
+    handler = LogHandler(stream, make_lock, Journal(backend.original("socket", "socket")) if to_journal else None)
+    handler.setFormatter(TextFormatter(color=use_color(settings, stream)) if as_text else JsonFormatter())
     handler.addFilter(TaskFilter())
     _protect_own_loggers()
     root = logging.getLogger()

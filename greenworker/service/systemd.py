@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from greenworker.green.base import Library
-from greenworker.green.stacks import keep_running_natively
+from greenworker.green.base import Backend
+from greenworker.green.stacks import run_with_restart_native
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 
 SOCKET_VARIABLE = "NOTIFY_SOCKET"
@@ -23,7 +23,7 @@ STOP_TIMEOUT_EXTENSION = 30.0
 
 
 @dataclass
-class Service:
+class SystemdNotifier:
     """Sends notifications to systemd's socket at ``address``, which is empty if systemd is not listening."""
 
     address: str
@@ -32,11 +32,11 @@ class Service:
     _make_socket: Callable[..., Any] = socket.socket
 
     @classmethod
-    def of_this_process(cls, environ: Mapping[str, str]) -> Service:
+    def from_environ(cls, environ: Mapping[str, str]) -> SystemdNotifier:
         """Create a notifier for the socket that systemd named in the environment."""
         return cls(environ.get(SOCKET_VARIABLE, ""))
 
-    def follow(self, get_report: Callable[[], Report], is_watched: Callable[[], bool], library: Library) -> None:
+    def start(self, get_report: Callable[[], Report], is_watched: Callable[[], bool], library: Backend) -> None:
         """Start a native thread that sends the result of ``get_report`` to systemd every second.
 
         ``is_watched`` returns whether a hung loop would be detected. Both functions are called in that thread.
@@ -49,12 +49,12 @@ class Service:
         def serve() -> None:
             while True:
                 report = get_report()
-                self.tell(report, alive=is_watched())
+                self.notify(report, alive=is_watched())
                 sleep(report.interval)
 
-        library.original("_thread", "start_new_thread")(keep_running_natively, (library, "systemd", serve))
+        library.original("_thread", "start_new_thread")(run_with_restart_native, (library, "systemd", serve))
 
-    def tell(self, report: Report, *, alive: bool = True) -> None:
+    def notify(self, report: Report, *, alive: bool = True) -> None:
         """Send the status, and with ``alive`` ping systemd's watchdog. Call this every second."""
         if not self.address:
             return

@@ -9,13 +9,13 @@ from collections.abc import Set as AbstractSet
 from greenworker.base.records import record
 from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
-from greenworker.settings.named import LONGEST_NAME_BYTES, PeriodicSettings, QueueSettings
-from greenworker.settings.sources import Given, Problem
+from greenworker.settings.named import MAX_NAME_BYTES, PeriodicSettings, QueueSettings
+from greenworker.settings.sources import RawValue, SettingsProblem
 
 Name = tuple[str, str]
 
 _TLS_FILES = ("tls_ca", "tls_cert", "tls_key")
-LONGEST_QUEUE_NAME_BYTES = 250  # AMQP allows 255, and ".dead" must fit
+MAX_QUEUE_NAME_BYTES = 250  # AMQP allows 255, and ".dead" must fit
 _ARGUMENTS_WITH_A_SETTING = {"x-queue-type": "type", "x-max-priority": "max_priority"}
 
 
@@ -27,7 +27,9 @@ class Violation:
     text: str
 
 
-def find_problems(settings: Settings, effective: Mapping[Name, Given], invalid: AbstractSet[Name]) -> list[Problem]:
+def find_problems(
+    settings: Settings, effective: Mapping[Name, RawValue], invalid: AbstractSet[Name]
+) -> list[SettingsProblem]:
     """Return a problem for each failed check, located where the first of its settings was set.
 
     Checks that involve ``invalid`` settings are skipped, because those have been replaced by their defaults.
@@ -73,7 +75,7 @@ def _not_greater(settings: Settings, lower: Name, upper: Name) -> Iterator[Viola
 
 
 def _excluded_queues(settings: Settings) -> Iterator[Violation]:
-    if not settings.worker.taken_queues:
+    if not settings.worker.consumed_queues:
         text = "[worker] exclude_queues excludes all of [worker] queues; expected at least one queue to consume from"
         yield Violation((("worker", "exclude_queues"), ("worker", "queues")), text)
 
@@ -127,8 +129,8 @@ def _queue(section: str, name: str, queue: QueueSettings) -> Iterator[Violation]
     def violation(text: str, *keys: str) -> Violation:
         return Violation(tuple((section, key) for key in keys or _keys(table.QUEUE)), f"[{section}] {text}")
 
-    if len(name.encode()) > LONGEST_QUEUE_NAME_BYTES:
-        yield violation(f"the queue name is longer than {LONGEST_QUEUE_NAME_BYTES} bytes")
+    if len(name.encode()) > MAX_QUEUE_NAME_BYTES:
+        yield violation(f"the queue name is longer than {MAX_QUEUE_NAME_BYTES} bytes")
     if queue.type == "quorum" and queue.max_priority is not None:
         yield violation(
             "max_priority: quorum queues do not support it; remove it, or set type = classic", "max_priority", "type"
@@ -164,8 +166,8 @@ def _periodic(name: str, periodic: PeriodicSettings) -> Iterator[Violation]:
         yield Violation(names, f"[{section}] task is missing; expected task = NAME, the task to send")
     if periodic.schedule is None and periodic.task is not None:
         yield Violation(names, f"[{section}] schedule is missing; expected one such as every 30s or 0 3 * * *")
-    if len(name.encode()) > LONGEST_NAME_BYTES:
-        yield Violation(names, f"[{section}] the name is longer than {LONGEST_NAME_BYTES} bytes")
+    if len(name.encode()) > MAX_NAME_BYTES:
+        yield Violation(names, f"[{section}] the name is longer than {MAX_NAME_BYTES} bytes")
 
 
 def _keys(section: table.Section) -> Iterator[str]:

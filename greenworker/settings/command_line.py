@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from greenworker.settings import table
-from greenworker.settings.early import is_celerys_pool
+from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
 from greenworker.settings.kinds import Boolean
 from greenworker.settings.load import load_settings
@@ -109,7 +109,7 @@ def add_arguments(parser: argparse.ArgumentParser, shown: Collection[str] | None
                 )
 
 
-def _help(row: table.Row) -> str:
+def _help(row: table.SettingRow) -> str:
     return f"{row.help} Default: {row.default_text or 'none'}.".replace("%", "%%")
 
 
@@ -144,7 +144,7 @@ def _unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
 def settings_from(namespace: argparse.Namespace, environ: Mapping[str, str] | None = None) -> Settings:
     """Return the settings for a command line parsed with the flags of :func:`add_arguments`, or raise SettingsError."""
     given = vars(namespace)
-    if is_celerys_pool(given.get(_POOL)):
+    if is_prefork_pool(given.get(_POOL)):
         given = {name: value for name, value in given.items() if name != _POOL}
     return load_settings(
         overrides={
@@ -170,7 +170,7 @@ def process_list_warnings(settings: Settings) -> tuple[str, ...]:
     )
 
 
-def warnings_of(settings: Settings) -> tuple[str, ...]:
+def settings_warnings(settings: Settings) -> tuple[str, ...]:
     """Return warnings about valid but probably unintended settings: exposed secrets and options with no effect."""
     urls = (("[broker] url", settings.broker.url), ("[results] url", (settings.results.url or "",)))
     ignored = tuple(
@@ -187,5 +187,5 @@ def warnings_of(settings: Settings) -> tuple[str, ...]:
     return (*process_list_warnings(settings), *ignored)
 
 
-def _destination(row: table.Row) -> str:
+def _destination(row: table.SettingRow) -> str:
     return f"{row.section}.{row.key}"

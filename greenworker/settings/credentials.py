@@ -25,7 +25,7 @@ def with_password(settings: Settings, environ: Mapping[str, str]) -> Settings:
     given, urls = settings.broker.password, settings.broker.url
     if given is None or not urls or is_embedded(urls):
         return settings
-    password = quote(secret("[broker] password", given, environ), safe="")
+    password = quote(resolve_secret("[broker] password", given, environ), safe="")
     return replace(settings, broker=replace(settings.broker, url=tuple(_add_password(url, password) for url in urls)))
 
 
@@ -35,7 +35,7 @@ def _add_password(url: str, password: str) -> str:
     return url if ":" in user or "/" in user else f"{scheme}://{user}:{password}@{location}"
 
 
-def secret(setting: str, given: str, environ: Mapping[str, str]) -> str:
+def resolve_secret(setting: str, given: str, environ: Mapping[str, str]) -> str:
     """Return the value given for ``setting``, or the content of the credential that it names.
 
     Raise SettingsError if the credential cannot be read.

@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
 from greenworker.settings.ini import CONFIG_FLAGS, read_files, read_ini
-from greenworker.settings.table import ROW_BY_NAME, Row
+from greenworker.settings.table import ROW_BY_NAME, SettingRow
 from greenworker.settings.worker import PROCESS_POOLS
 
-PLACE = "_GREENWORKER_PLACE"  # set for a supervised worker: index, count, file descriptor
+WORKER_IDENTITY_VARIABLE = "_GREENWORKER_PLACE"  # set for a supervised worker: index, count, file descriptor
 _POOL = ROW_BY_NAME["worker", "pool"]
 _PROCESSES = ROW_BY_NAME["worker", "processes"]
 _LISTEN = ROW_BY_NAME["http", "listen"]
@@ -36,26 +36,26 @@ def wants_supervisor(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
     return any(_value(row, argv, environ) is not None for row in (_PROCESSES, _LISTEN))
 
 
-def has_place(environ: Mapping[str, str]) -> bool:
+def is_supervised(environ: Mapping[str, str]) -> bool:
     """Return whether a supervisor started this process (see service/ipc.py)."""
     try:
         # A worker started by a task inherits the variable too, but not the descriptor.
-        return stat.S_ISSOCK(os.fstat(place_descriptor(environ)).st_mode)
+        return stat.S_ISSOCK(os.fstat(supervisor_descriptor(environ)).st_mode)
     except (KeyError, OSError):
         return False
 
 
-def place_descriptor(environ: Mapping[str, str]) -> int:
+def supervisor_descriptor(environ: Mapping[str, str]) -> int:
     """Return the worker's end of the socket pair to its supervisor. Raise KeyError if it is not supervised."""
-    return int(environ[PLACE].split()[-1])
+    return int(environ[WORKER_IDENTITY_VARIABLE].split()[-1])
 
 
-def is_celerys_pool(text: str | None) -> bool:
+def is_prefork_pool(text: str | None) -> bool:
     """Return whether a flag names Celery's prefork pool. greenworker has no such pool and ignores the flag."""
     return text is not None and text.strip().lower() in PROCESS_POOLS
 
 
-def _value(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Any:
+def _value(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> Any:
     try:
         text = next(_raw_values(row, argv, environ), None)
         return row.default if text is None or not text.strip() else row.kind.parse(text.strip())
@@ -63,13 +63,13 @@ def _value(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Any:
         return row.default
 
 
-def _raw_values(row: Row, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
+def _raw_values(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the raw values given for the setting, highest precedence first."""
     flags = _FlagParser(allow_abbrev=False, add_help=False)
     flags.add_argument(*row.flags, dest="value")
     flags.add_argument(*CONFIG_FLAGS, dest="config_files", action="append", default=[])
     known = flags.parse_known_args(list(argv))[0]
-    if known.value is not None and not (row is _POOL and is_celerys_pool(known.value)):
+    if known.value is not None and not (row is _POOL and is_prefork_pool(known.value)):
         yield known.value
     if row.variable in environ:
         yield environ[row.variable]

@@ -90,7 +90,7 @@ def _cannot_read(error: OSError | ValueError) -> str:
 
 
 @dataclass(slots=True)
-class Entry:
+class IniEntry:
     """One ``key = value``. ``continued`` holds the number and text of each continuation line."""
 
     section: str
@@ -111,11 +111,11 @@ class Document:
     """The entries of an INI file in order, and its syntax errors as (line, message)."""
 
     sections: list[tuple[int, str]] = field(default_factory=list)
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[IniEntry] = field(default_factory=list)
     problems: list[tuple[int, str]] = field(default_factory=list)
 
 
-def normal_key(key: str) -> str:
+def normalize_key(key: str) -> str:
     """Normalize a key to the spelling used in the settings table."""
     return key.lower().replace("-", "_")
 
@@ -134,7 +134,7 @@ class _IniParser:
     def __init__(self) -> None:
         self.document = Document()
         self._section: str | None = None
-        self._entry: Entry | None = None
+        self._entry: IniEntry | None = None
         self._skipping = False
         self._section_lines: dict[str, int] = {}
         self._key_lines: dict[tuple[str, str], int] = {}
@@ -188,10 +188,10 @@ class _IniParser:
             if not self._skipping:
                 self._problem(number, f"key {written!r} before any [section]")
             return
-        key = normal_key(written)
+        key = normalize_key(written)
         first = self._key_lines.setdefault((self._section, key), number)
         if first != number:
             self._problem(number, f"duplicate key {written!r} in section [{self._section}] (first on line {first})")
             return
-        self._entry, self._skipping = Entry(self._section, key, written, number, [value.strip()]), False
+        self._entry, self._skipping = IniEntry(self._section, key, written, number, [value.strip()]), False
         self.document.entries.append(self._entry)

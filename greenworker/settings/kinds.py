@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from greenworker.base import units
-from greenworker.base.cgroups import processors
+from greenworker.base.cgroups import cpu_count
 from greenworker.base.records import record
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ _TRUE = ("yes", "true", "on", "1")
 _FALSE = ("no", "false", "off", "0")
 
 
-class Kind(Protocol[T]):
+class ValueKind(Protocol[T]):
     """Parses, formats and describes the values of a setting."""
 
     @property
@@ -108,7 +108,7 @@ class ProcessCount(Integer):
     def parse(self, text: str) -> int:
         if text.lower() != "auto":
             return Integer.parse(self, text)
-        return min(processors(), self.maximum)
+        return min(cpu_count(), self.maximum)
 
 
 @record
@@ -189,7 +189,7 @@ class Size(_OneLine):
         return units.format_size(value)
 
 
-MOST_SLOTS = 1_000_000
+MAX_SLOTS = 1_000_000
 
 
 class SlotRange(NamedTuple):
@@ -204,14 +204,14 @@ class SlotRanges(_OneLine):
     """The maximum and minimum number of slots, in either order, as in Celery. A minimum of 0, or none, means 1."""
 
     metavar: str = "MAX,MIN"
-    expected: str = f"the maximum and minimum number of slots, such as 500,10, each from 1 to {MOST_SLOTS}"
+    expected: str = f"the maximum and minimum number of slots, such as 500,10, each from 1 to {MAX_SLOTS}"
 
     def parse(self, text: str) -> SlotRange:
         found = re.fullmatch(r"([0-9]{1,7})(?:\s*,\s*([0-9]{1,7}))?", text)
         if found is None:
             raise ValueError(self.expected)
         numbers = int(found[1]), int(found[2] or 0)
-        if not 1 <= max(numbers) <= MOST_SLOTS:
+        if not 1 <= max(numbers) <= MAX_SLOTS:
             raise ValueError(self.expected)
         return SlotRange(max(numbers), max(1, min(numbers)))
 
@@ -220,7 +220,7 @@ class SlotRanges(_OneLine):
 
 
 @record
-class Address:
+class SocketAddress:
     """A server's listen address: ``host`` and ``port``, or the Unix socket ``path`` if that is not empty."""
 
     host: str = ""
@@ -252,15 +252,15 @@ class ListenAddress(_OneLine):
     metavar: str = "ADDRESS"
     expected: str = "HOST:PORT, such as 127.0.0.1:9270 or [::1]:9270, or unix:/PATH for a Unix socket"
 
-    def parse(self, text: str) -> Address:
+    def parse(self, text: str) -> SocketAddress:
         if re.fullmatch(r"unix:/[^\0\n]{1,106}", text):  # the length limit of a socket path
-            return Address(path=text.removeprefix("unix:"))
+            return SocketAddress(path=text.removeprefix("unix:"))
         found = re.fullmatch(r"(?:\[([0-9A-Fa-f:.%]+)\]|([\w.\-]*)):([0-9]{1,5})", text)
         if found is None or int(found[3]) > 65_535:
             raise ValueError(self.expected)
-        return Address(found[1] or found[2], int(found[3]))
+        return SocketAddress(found[1] or found[2], int(found[3]))
 
-    def format(self, value: Address) -> str:
+    def format(self, value: SocketAddress) -> str:
         return str(value)
 
 
@@ -387,10 +387,10 @@ Switches = tuple[tuple[str, str], ...]  # flags that take no argument, each with
 
 
 @record
-class Column:
+class SettingSpec:
     """The description of a setting, apart from its name and default, which come from the dataclass field."""
 
-    kind: Kind[Any]
+    kind: ValueKind[Any]
     help: str
     flags: tuple[str, ...] = ()  # in addition to --section-key, which every setting has
     switches: Switches = ()
@@ -400,7 +400,7 @@ class Column:
 
 def setting(
     default: T,
-    kind: Kind[T],
+    kind: ValueKind[T],
     help: str,
     *,
     flags: tuple[str, ...] = (),
@@ -409,15 +409,15 @@ def setting(
     default_note: str = "",
 ) -> T:
     """Declare a setting that always has a value."""
-    column = Column(kind, help, flags, switches, secret, default_note)
+    column = SettingSpec(kind, help, flags, switches, secret, default_note)
     if isinstance(default, Mapping):
         return field(default_factory=lambda: default, metadata={"column": column})
     return field(default=default, repr=not secret, metadata={"column": column})
 
 
 def optional(
-    kind: Kind[T], help: str, *, flags: tuple[str, ...] = (), secret: bool = False, default_note: str = "not set"
+    kind: ValueKind[T], help: str, *, flags: tuple[str, ...] = (), secret: bool = False, default_note: str = "not set"
 ) -> T | None:
     """Declare a setting that is None if it is unset or empty."""
-    column = Column(kind, help, flags, (), secret, default_note)
+    column = SettingSpec(kind, help, flags, (), secret, default_note)
     return field(default=None, repr=not secret, metadata={"column": column})

@@ -18,14 +18,21 @@ from greenworker.errors import SettingsError
 from greenworker.settings import checks, table
 from greenworker.settings.ini import SourceFile, read_files, read_ini
 from greenworker.settings.model import Settings
-from greenworker.settings.sources import Given, Place, Problem, from_environment, from_file, from_overrides
+from greenworker.settings.sources import (
+    RawValue,
+    SettingsLayer,
+    SettingsProblem,
+    from_environment,
+    from_file,
+    from_overrides,
+)
 from greenworker.settings.state import with_urls
 
 # ConfigArgParse's names for the sources, up to the '|'
 _LAYERS = {
-    "config_file": Place.FILES,
-    "environment_variables": Place.ENVIRONMENT,
-    "command_line": Place.OVERRIDES,
+    "config_file": SettingsLayer.FILES,
+    "environment_variables": SettingsLayer.ENVIRONMENT,
+    "command_line": SettingsLayer.OVERRIDES,
 }
 
 
@@ -61,10 +68,10 @@ def _gather(
     files: Sequence[SourceFile],
     environ: Mapping[str, str],
     overrides: Mapping[tuple[str, str], str],
-) -> tuple[list[Given], list[Problem]]:
+) -> tuple[list[RawValue], list[SettingsProblem]]:
     """Return all raw values, lowest precedence first, along with syntax errors and unknown names."""
-    given: list[Given] = []
-    problems: list[Problem] = []
+    given: list[RawValue] = []
+    problems: list[SettingsProblem] = []
     for order, source in enumerate(files):
         more_given, more_problems = from_file(source, order)
         given += more_given
@@ -75,14 +82,14 @@ def _gather(
 
 
 def _effective(
-    given: Iterable[Given], files: Sequence[SourceFile], environ: Mapping[str, str]
-) -> dict[tuple[str, str], Given]:
+    given: Iterable[RawValue], files: Sequence[SourceFile], environ: Mapping[str, str]
+) -> dict[tuple[str, str], RawValue]:
     """Return the effective value of each setting. In named sections, which only files have, the last value wins."""
-    last = {(value.place, value.row.flag): value for value in given}
+    last = {(value.layer, value.row.flag): value for value in given}
     effective = {value.name: value for value in given if table.split_section(value.section)[1]}
     merger = _merger({value.row.flag for value in given})
     merger.parse_args(
-        [f"{flag}={value.text}" for (place, flag), value in last.items() if place is Place.OVERRIDES],
+        [f"{flag}={value.text}" for (place, flag), value in last.items() if place is SettingsLayer.OVERRIDES],
         # Within one text the first duplicate key wins, so the last file goes first. "[]" closes a file's last section.
         config_file_contents="\n[]\n".join(source.text for source in reversed(files) if source.text is not None),
         env_vars=environ,
@@ -94,8 +101,8 @@ def _effective(
     return effective
 
 
-def _flags(place: Place, decided: Mapping[str, tuple[Any, Any]]) -> list[str]:
-    if place is Place.OVERRIDES:
+def _flags(place: SettingsLayer, decided: Mapping[str, tuple[Any, Any]]) -> list[str]:
+    if place is SettingsLayer.OVERRIDES:
         return [argument.partition("=")[0] for argument in decided[""][1]]
     return [action.option_strings[0] for action, _ in decided.values()]
 
@@ -127,7 +134,7 @@ def _merger(flags: Collection[str]) -> _Merger:
     return merger
 
 
-def _settings(effective: Mapping[tuple[str, str], Given]) -> Settings:
+def _settings(effective: Mapping[tuple[str, str], RawValue]) -> Settings:
     """Build Settings from the effective values, replacing invalid ones with their defaults."""
     values: dict[str, dict[str, Any]] = {section.name: {} for section in table.SECTIONS}
     for (section, _), value in effective.items():

@@ -15,7 +15,6 @@ from typing import Any, Literal
 from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.settings.kinds import (
-    Address,
     Boolean,
     Choice,
     Duration,
@@ -23,6 +22,7 @@ from greenworker.settings.kinds import (
     ListenAddress,
     Names,
     Size,
+    SocketAddress,
     Text,
     one_word,
     optional,
@@ -343,7 +343,7 @@ class HttpSettings:
     it.
     """
 
-    listen: Address | None = optional(  # noqa: RUF009 - immutable
+    listen: SocketAddress | None = optional(  # noqa: RUF009 - immutable
         ListenAddress(),
         "Address to listen on. An address that is reachable from other machines requires a token.",
         default_note="off",
@@ -411,7 +411,7 @@ class Origin:
         return self.kind == "default"
 
     @property
-    def is_operators(self) -> bool:
+    def is_set_by_operator(self) -> bool:
         """Whether the operator set the value, in a file, the environment or on the command line."""
         return self.kind not in {"default", "project"}
 

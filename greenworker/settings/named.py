@@ -18,7 +18,7 @@ from greenworker.base.records import record
 from greenworker.schedules import Schedule
 from greenworker.settings.kinds import Arguments, Boolean, Choice, Duration, Integer, Text, one_word, optional, setting
 
-LONGEST_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
+MAX_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
 
 
 @record

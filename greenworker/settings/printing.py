@@ -48,7 +48,7 @@ def sections(settings: Settings) -> Iterator[tuple[str, table.Section, Any]]:
 
 
 def _value_lines(
-    row: table.Row, section: str, value: Any, settings: Settings, *, may_mask: bool = True
+    row: table.SettingRow, section: str, value: Any, settings: Settings, *, may_mask: bool = True
 ) -> Iterator[str]:
     shown = _masked_lines(row, value) if may_mask else _plain_lines(row, value)
     masked = shown != _plain_lines(row, value)
@@ -68,20 +68,20 @@ def shown_values(settings: Settings, *, with_defaults: bool) -> dict[str, str]:
     }
 
 
-def masked_rows(settings: Settings) -> tuple[table.Row, ...]:
+def masked_rows(settings: Settings) -> tuple[table.SettingRow, ...]:
     """Return the settings whose current values contain a secret and are therefore masked."""
     values = ((row, row.value_in(getattr(settings, row.section))) for row in table.ROWS)
     return tuple(row for row, value in values if _masked_lines(row, value) != _plain_lines(row, value))
 
 
-def _masked_lines(row: table.Row, value: Any) -> list[str]:
+def _masked_lines(row: table.SettingRow, value: Any) -> list[str]:
     written = _plain_lines(row, value)
     if not row.secret or value is None:
         return written
     return [mask_url(line) if row.key == "url" else MASK if line else "" for line in written]
 
 
-def _plain_lines(row: table.Row, value: Any) -> list[str]:
+def _plain_lines(row: table.SettingRow, value: Any) -> list[str]:
     """Return the lines of a value as written in a file. None is written as an empty value."""
     if value is None:
         return [urls.NO_RESULTS if row.kind is urls.RESULTS_URL else ""]

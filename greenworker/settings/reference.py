@@ -60,7 +60,7 @@ def page_text() -> str:
     return "\n".join(parts)
 
 
-def _ini_lines(row: table.Row) -> Iterator[str]:
+def _ini_lines(row: table.SettingRow) -> Iterator[str]:
     yield from _comment(row.help)
     yield from _comment(f"Value: {row.kind.expected}. Default: {row.default_text or 'empty'}.")
     default = "" if row.default is None else row.kind.format(row.default)
@@ -76,7 +76,7 @@ def _comment(text: str) -> list[str]:
     return textwrap.wrap(text, _WIDTH, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
 
 
-def _page_row(row: table.Row) -> str:
+def _page_row(row: table.SettingRow) -> str:
     flags = "".join(f" `{flag}`" for flag in (*row.short_flags, *(switch for switch, _ in row.switches)))
     explained = isinstance(row.kind, _PLAIN) or row.kind.expected == Names.expected
     values = "" if explained else f" Value: {row.kind.expected}."
@@ -84,7 +84,7 @@ def _page_row(row: table.Row) -> str:
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
-def _default_on_page(row: table.Row) -> str:
+def _default_on_page(row: table.SettingRow) -> str:
     if row.default_note:
         return row.default_note
     text = row.kind.format(row.default)

@@ -14,14 +14,14 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.settings import table
-from greenworker.settings.ini import COMMENT, CONTROL, Document, Entry, SourceFile, normal_key, read_ini
+from greenworker.settings.ini import COMMENT, CONTROL, Document, IniEntry, SourceFile, normalize_key, read_ini
 from greenworker.settings.model import Origin
 from greenworker.settings.secrets import HIDDEN, mask_url
 
 _MAX_SHOWN_CHARS = 80
 
 
-class Place(enum.IntEnum):
+class SettingsLayer(enum.IntEnum):
     """The sources of values. Later ones override earlier ones."""
 
     FILES = 0
@@ -30,10 +30,10 @@ class Place(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Problem:
+class SettingsProblem:
     """One configuration error. Errors sort by source: files in reading order, the environment, the command line."""
 
-    rank: tuple[Place, int]
+    rank: tuple[SettingsLayer, int]
     where: str
     line: int
     text: str
@@ -43,18 +43,18 @@ class Problem:
 
 
 @record
-class Given:
+class RawValue:
     """The unparsed value of a setting. ``section`` includes the NAME of sections such as ``queue NAME``."""
 
-    row: table.Row
+    row: table.SettingRow
     section: str
     text: str
-    rank: tuple[Place, int]
+    rank: tuple[SettingsLayer, int]
     where: str
     line: int = 0
 
     @property
-    def place(self) -> Place:
+    def layer(self) -> SettingsLayer:
         """The source of the value."""
         return self.rank[0]
 
@@ -66,16 +66,16 @@ class Given:
     @property
     def origin(self) -> Origin:
         """The origin, as ``Settings.origin`` returns it."""
-        if self.place is Place.FILES:
+        if self.layer is SettingsLayer.FILES:
             return Origin("file", f"{self.where}:{self.line}")
-        return Origin("environment" if self.place is Place.ENVIRONMENT else "override", self.where)
+        return Origin("environment" if self.layer is SettingsLayer.ENVIRONMENT else "override", self.where)
 
-    def problem(self, text: str) -> Problem:
+    def problem(self, text: str) -> SettingsProblem:
         """Return a problem located where this value was set."""
-        where = f"environment: {self.where}" if self.place is Place.ENVIRONMENT else self.where
-        return Problem(self.rank, where, self.line, text)
+        where = f"environment: {self.where}" if self.layer is SettingsLayer.ENVIRONMENT else self.where
+        return SettingsProblem(self.rank, where, self.line, text)
 
-    def convert(self) -> tuple[Any, Problem | None]:
+    def convert(self) -> tuple[Any, SettingsProblem | None]:
         """Return (value, None), or (default, problem) if the text is invalid. Empty text means the default."""
         if not self.text and _may_be_empty(self.row):
             return self.row.default, None
@@ -94,50 +94,50 @@ class Given:
         return "; comments must be on their own line" if self.line and COMMENT.search(self.text) else ""
 
 
-def from_file(source: SourceFile, order: int) -> tuple[list[Given], list[Problem]]:
+def from_file(source: SourceFile, order: int) -> tuple[list[RawValue], list[SettingsProblem]]:
     """Return the values and problems of a file; ``order`` is its position among the files."""
-    where, rank = str(source.path), (Place.FILES, order)
+    where, rank = str(source.path), (SettingsLayer.FILES, order)
     if source.text is None:
-        return [], [Problem(rank, where, source.line or 0, source.problem)]
+        return [], [SettingsProblem(rank, where, source.line or 0, source.problem)]
     document = read_ini(source.text)
-    problems = [Problem(rank, where, line, text) for line, text in _document_problems(document)]
+    problems = [SettingsProblem(rank, where, line, text) for line, text in _document_problems(document)]
     given = [
-        Given(row, entry.section, entry.value, rank, where, entry.line)
+        RawValue(row, entry.section, entry.value, rank, where, entry.line)
         for entry in document.entries
         if (row := table.find_row(entry.section, entry.key)) is not None
     ]
     return given, problems
 
 
-def from_environment(environ: Mapping[str, str]) -> tuple[list[Given], list[Problem]]:
+def from_environment(environ: Mapping[str, str]) -> tuple[list[RawValue], list[SettingsProblem]]:
     """Return the values and problems of the GREENWORKER_ variables. An unknown variable is a problem."""
-    rank = (Place.ENVIRONMENT, 0)
-    given: list[Given] = []
-    problems: list[Problem] = []
+    rank = (SettingsLayer.ENVIRONMENT, 0)
+    given: list[RawValue] = []
+    problems: list[SettingsProblem] = []
     for variable in sorted(environ):
         row = table.ROW_BY_VARIABLE.get(variable)
         if row is not None:
-            given.append(Given(row, row.section, environ[variable].strip(), rank, variable))
+            given.append(RawValue(row, row.section, environ[variable].strip(), rank, variable))
         elif variable.startswith(table.PREFIX) and variable not in table.OTHER_VARIABLES:
             problems.append(
-                Problem(rank, "environment", 0, f"unknown variable {variable!a}; {_variable_hint(variable)}")
+                SettingsProblem(rank, "environment", 0, f"unknown variable {variable!a}; {_variable_hint(variable)}")
             )
     return given, problems
 
 
-def from_overrides(overrides: Mapping[tuple[str, str], str]) -> list[Given]:
+def from_overrides(overrides: Mapping[tuple[str, str], str]) -> list[RawValue]:
     """Return the values from the command line. Raise KeyError for an unknown setting, which would be a bug."""
     return [
-        Given(table.ROW_BY_NAME[name], name[0], text.strip(), (Place.OVERRIDES, 0), "command line")
+        RawValue(table.ROW_BY_NAME[name], name[0], text.strip(), (SettingsLayer.OVERRIDES, 0), "command line")
         for name, text in overrides.items()
     ]
 
 
-def _may_be_empty(row: table.Row) -> bool:
+def _may_be_empty(row: table.SettingRow) -> bool:
     return row.default in (None, (), "", {})
 
 
-def _syntax_error(given: Given) -> str:
+def _syntax_error(given: RawValue) -> str:
     """Return why the text is invalid for any kind, or an empty string."""
     if CONTROL.search(given.text):
         return "expected text, got a control character or bytes that are not UTF-8"
@@ -151,7 +151,7 @@ def _syntax_error(given: Given) -> str:
     return ""
 
 
-def _quoted(given: Given) -> str:
+def _quoted(given: RawValue) -> str:
     if given.row.secret:
         return HIDDEN
     # Show only the first line: the others may be a secret that was accidentally indented into this value.
@@ -208,7 +208,7 @@ def _variable_hint(variable: str) -> str:
     return f"did you mean {table.PREFIX}{hint}?" if hint else "variables are named GREENWORKER_SECTION_KEY"
 
 
-def _unknown_key(entry: Entry) -> str:
+def _unknown_key(entry: IniEntry) -> str:
     problem = f"unknown key {entry.written!r} in section [{entry.section}]"
     sections = (*table.SECTIONS, *table.NAMED_SECTIONS)
     owners = [section.title for section in sections if entry.key in _keys(section)]
@@ -230,12 +230,12 @@ def _unknown_key(entry: Entry) -> str:
     return f"{problem}; valid keys are {', '.join(_keys(current))}"
 
 
-def _misindented_lines(entry: Entry) -> Iterator[tuple[int, str]]:
+def _misindented_lines(entry: IniEntry) -> Iterator[tuple[int, str]]:
     """Yield an error for each continuation line that looks like an accidentally indented key or section."""
     for line, text in entry.continued:
         key, equals, _ = text.partition("=")
         header = text[1:-1].strip() if text.startswith("[") and text.endswith("]") else ""
-        if equals and table.find_row(entry.section, normal_key(key.strip())) is not None:
+        if equals and table.find_row(entry.section, normalize_key(key.strip())) is not None:
             yield (
                 line,
                 f"key {key.strip()!r} is indented, which makes it part of {entry.key!r} above; remove the indentation",

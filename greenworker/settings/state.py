@@ -16,7 +16,7 @@ from greenworker.settings.model import Settings
 DIRECTORY_NAME = "greenworker"
 BROKER_FILE = "broker.db"
 RESULTS_FILE = "results.db"
-NO_FOLDER = Path("/dev/null/greenworker")  # cannot be created, so code that needs the directory fails and reports it
+NO_DIRECTORY = Path("/dev/null/greenworker")  # cannot be created, so code that needs the directory fails and reports it
 STARTS_FILE = "starts.db"
 
 
@@ -38,7 +38,7 @@ def state_directory(settings: Settings, environ: Mapping[str, str] | None = None
     except SettingsError:
         if urls.is_embedded(settings.broker.url):
             raise
-        return NO_FOLDER
+        return NO_DIRECTORY
 
 
 def has_shared_broker(settings: Settings) -> bool:

@@ -45,7 +45,7 @@ BROKER_FILE = Purpose("embedded broker", "[broker] url", has_consumers=True)
 RESULTS_FILE = Purpose("results store", "[results] url")
 
 
-def wake_folder(path: Path) -> Path:
+def wakeup_directory(path: Path) -> Path:
     """Return the wakeup directory for the consumers of the file ``path``."""
     return path.with_name(path.name + WAKE_SUFFIX)
 
@@ -63,7 +63,7 @@ def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
         _create_directory(path.parent, gid)
         _create_file(path, gid)
         if purpose.has_consumers:
-            _create_directory(wake_folder(path), gid)
+            _create_directory(wakeup_directory(path), gid)
     except OSError as exc:
         if gid is not None and isinstance(exc, PermissionError) and gid not in {os.getegid(), *os.getgroups()}:
             raise StateFolderError(

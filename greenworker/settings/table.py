@@ -10,7 +10,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.settings.ini import CONFIG_VARIABLE
-from greenworker.settings.kinds import Column, Kind, Switches
+from greenworker.settings.kinds import SettingSpec, Switches, ValueKind
 from greenworker.settings.model import (
     AgentSettings,
     BeatSettings,
@@ -38,12 +38,12 @@ OTHER_VARIABLES = {
 
 
 @record
-class Row:
+class SettingRow:
     """One setting. ``default`` is None if the setting is disabled or computed by default."""
 
     section: str
     key: str
-    kind: Kind[Any]
+    kind: ValueKind[Any]
     default: Any
     help: str
     secret: bool
@@ -60,7 +60,7 @@ class Row:
         """Return the setting's value in ``values``, an instance of the section's dataclass."""
         return getattr(values, self.attribute)
 
-    def can_be_written(self, value: Any) -> bool:
+    def is_representable(self, value: Any) -> bool:
         """Return whether an INI file can express ``value``. A Celery project may have values that only Celery
         accepts.
         """
@@ -124,7 +124,7 @@ class Section:
         return f"[{self.name} {name}]" if name else f"[{self.name}]"
 
     @property
-    def rows(self) -> tuple[Row, ...]:
+    def rows(self) -> tuple[SettingRow, ...]:
         """The settings, in field order."""
         return tuple(_rows(self))
 
@@ -151,10 +151,10 @@ PERIODIC = Section("beat", PeriodicSettings, "NAME", "periodic", "nightly")
 NAMED_SECTIONS = (QUEUE, ROUTE, LIMIT, PERIODIC)
 
 
-def _rows(section: Section) -> Iterator[Row]:
+def _rows(section: Section) -> Iterator[SettingRow]:
     for field in fields(section.model):
-        column: Column = field.metadata["column"]
-        yield Row(
+        column: SettingSpec = field.metadata["column"]
+        yield SettingRow(
             section.name,
             field.name.rstrip("_"),
             column.kind,
@@ -189,7 +189,7 @@ def split_section(section: str) -> tuple[str, str]:
     return (word, name.strip()) if is_named and name.strip() else (section, "")
 
 
-def find_row(section: str, key: str) -> Row | None:
+def find_row(section: str, key: str) -> SettingRow | None:
     """Return the row for ``[section] key``, or None. ``section`` may be a named one, such as ``queue NAME``."""
     word, name = split_section(section)
     return NAMED_ROW_BY_NAME.get((word, key)) if name else ROW_BY_NAME.get((word, key))

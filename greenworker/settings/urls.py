@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import parse_qsl, quote, unquote
 
 from greenworker.base.records import record
-from greenworker.settings.kinds import Kind
+from greenworker.settings.kinds import ValueKind
 from greenworker.settings.secrets import MASK
 
 EMBEDDED = "sqlite"
@@ -195,8 +195,8 @@ class ResultsURL:
         return value
 
 
-BROKER_URLS: Kind[tuple[str, ...]] = BrokerURLs()
-RESULTS_URL: Kind[str] = ResultsURL()
+BROKER_URLS: ValueKind[tuple[str, ...]] = BrokerURLs()
+RESULTS_URL: ValueKind[str] = ResultsURL()
 
 
 def broker_of(url: str) -> BrokerKind:

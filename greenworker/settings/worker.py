@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.settings.kinds import (
-    MOST_SLOTS,
+    MAX_SLOTS,
     Boolean,
     Choice,
     Duration,
@@ -28,7 +28,7 @@ from greenworker.settings.kinds import (
 
 POOLS = ("gevent", "eventlet", "threads", "solo")
 PROCESS_POOLS = ("prefork", "processes")  # Celery's
-NO_PROCESSES = (
+NO_PREFORK_POOL = (
     "greenworker has no prefork pool. One process runs thousands of tasks at once; "
     "set [worker] processes to use more cores"
 )
@@ -57,7 +57,7 @@ class PoolName(Choice):
         if name in self.choices:
             advice = f": use {name} instead of that class"
         elif name in PROCESS_POOLS:
-            advice = f": {NO_PROCESSES}"
+            advice = f": {NO_PREFORK_POOL}"
         elif name == "custom" or re.search(r"[:.]", name):
             advice = (
                 ". Custom pool classes and CELERY_CUSTOM_WORKER_POOL are not supported. The default, gevent, runs "
@@ -90,7 +90,7 @@ class WorkerSettings:
     )
     concurrency: int = setting(
         1_000,
-        SlotCount(1, MOST_SLOTS),
+        SlotCount(1, MAX_SLOTS),
         "Number of tasks that run at once (slots in the pool).",
         flags=("-c", "--concurrency"),
     )
@@ -212,7 +212,7 @@ class WorkerSettings:
     )
 
     @property
-    def taken_queues(self) -> tuple[str, ...]:
+    def consumed_queues(self) -> tuple[str, ...]:
         """The queues to consume from: ``queues`` without ``exclude_queues``, in order."""
         return tuple(name for name in self.queues if name not in self.exclude_queues)
 

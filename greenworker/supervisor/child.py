@@ -19,11 +19,11 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from greenworker.service.ipc import REPORT_INTERVAL, Place, Report
+from greenworker.service.ipc import REPORT_INTERVAL, Report, WorkerIdentity
 
 logger = logging.getLogger(__name__)
 
-MOST_UNREAD = 256 * 1024  # bytes of requests buffered for a worker that is not reading
+MAX_UNSENT_BYTES = 256 * 1024  # bytes of requests buffered for a worker that is not reading
 BUSY_CPU_FRACTION = 0.1  # a silent process that uses this fraction of a CPU is CPU-bound, not hung
 _REPORT_FIELDS = {
     field.name for field in fields(Report)
@@ -32,7 +32,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 # Starts a worker process, given extra environment variables and the file descriptors to inherit.
-Begin = Callable[[Mapping[str, str], Sequence[int]], "subprocess.Popen[bytes]"]
+Spawn = Callable[[Mapping[str, str], Sequence[int]], "subprocess.Popen[bytes]"]
 
 
 class Child:
@@ -47,18 +47,18 @@ class Child:
 
     def __init__(
         self,
-        number: int,
+        index: int,
         count: int,
-        spawn: Begin,
+        spawn: Spawn,
         environ: Mapping[str, str],
         on_measures: Callable[[Mapping[str, Any]], None] = lambda measures: None,
     ) -> None:
         """Start the process. Raise OSError if that fails."""
-        self.number = number
+        self.index = index
         self.report = Report()
         self.measured: Mapping[str, Any] = {}
         self.blocked: Mapping[str, Any] | None = None
-        self.told = self.suspected = False
+        self.stopping = self.suspected = False
         self.retired_at = math.inf
         self._on_measures = on_measures
         self._pending: dict[int, Future[Any]] = {}  # by request id
@@ -69,7 +69,7 @@ class Child:
         self.socket.setblocking(False)
         with child_socket:
             self._process = spawn(
-                {**environ, **Place(number, count, child_socket.fileno()).environ()}, (child_socket.fileno(),)
+                {**environ, **WorkerIdentity(index, count, child_socket.fileno()).environ()}, (child_socket.fileno(),)
             )
         self.pid = self._process.pid
         self.started_at = self.busy_at = self.reported_at = time.monotonic()
@@ -122,7 +122,7 @@ class Child:
         """
         number, future = next(self._request_ids), Future[Any]()
         with self._write_lock:
-            if len(self._unsent) > MOST_UNREAD:
+            if len(self._unsent) > MAX_UNSENT_BYTES:
                 raise OSError(f"{self} is not reading requests")
             self._pending[number] = future
             future.add_done_callback(lambda _: self._pending.pop(number, None))
@@ -139,14 +139,14 @@ class Child:
             while self._unsent:
                 self._unsent = self._unsent[self.socket.send(self._unsent) :]
 
-    def send(self, signum: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         """Send the process a signal. Do nothing if it has exited."""
         self._process.send_signal(signum)
 
     def retire(self) -> None:
         """Tell the worker to stop consuming and to finish its running tasks, however long they take."""
-        self.told, self.retired_at = True, time.monotonic()
-        self.send(signal.SIGTSTP)
+        self.stopping, self.retired_at = True, time.monotonic()
+        self.send_signal(signal.SIGTSTP)
 
     @property
     def draining(self) -> bool:
@@ -154,19 +154,19 @@ class Child:
         return self.retired_at < math.inf
 
     @property
-    def done(self) -> bool:
+    def drained(self) -> bool:
         """Whether it is retired and has since reported, at least a second later, that no task is running."""
         return self.reported_at > self.retired_at + REPORT_INTERVAL and not self.report.running
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Start a warm shutdown: running tasks get [worker] shutdown_timeout to finish."""
-        self.told, self.retired_at = True, math.inf
-        self.send(signal.SIGTERM)
+        self.stopping, self.retired_at = True, math.inf
+        self.send_signal(signal.SIGTERM)
 
     def silent_for(self, now: float) -> float:
         """Return the seconds since the worker last reported or used the CPU. Call regularly: this samples CPU time."""
         if now - self.busy_at > 5.0 and now - self._sampled_at >= 1.0:
-            previous, self._cpu_time = self._cpu_time, self.processor_time()
+            previous, self._cpu_time = self._cpu_time, self.cpu_time()
             if self._cpu_time - previous > BUSY_CPU_FRACTION * (now - self._sampled_at) or self._is_suspended():
                 self.busy_at = now
             self._sampled_at = now
@@ -188,7 +188,7 @@ class Child:
             with contextlib.suppress(InvalidStateError):  # the caller has stopped waiting
                 future.set_exception(OSError(f"{self} has exited"))
 
-    def processor_time(self) -> float:
+    def cpu_time(self) -> float:
         """Return the CPU time used in seconds, or 0 if the process has exited."""
         fields = self._stat()
         return (int(fields[11]) + int(fields[12])) / _TICKS if fields else 0.0

@@ -26,11 +26,11 @@ from uuid import uuid4
 
 from greenworker.base.units import format_duration, format_size
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, SettingsError
-from greenworker.service.early_signals import END_SIGNALS, HARMLESS, EarlySignals, on_terminal
-from greenworker.service.ipc import FAMILY, REPORT_INTERVAL, SHORTEST_RELOAD, WORKER_EXITED, Report
-from greenworker.service.systemd import Service
+from greenworker.service.early_signals import HARMLESS_SIGNALS, SHUTDOWN_SIGNALS, EarlySignals, on_terminal
+from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPORT_INTERVAL, WORKER_EXITED, Report
+from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
-from greenworker.supervisor.child import Begin, Child
+from greenworker.supervisor.child import Child, Spawn
 
 logger = logging.getLogger(__name__)
 
@@ -69,14 +69,14 @@ class Supervisor:
     """
 
     settings: Settings
-    begin: Begin
+    spawn: Spawn
     read_settings: Callable[[], Settings]
     on_ready: Callable[[], None]
-    later: dict[str, str]
-    service: Service
+    later_environ: dict[str, str]
+    service: SystemdNotifier
     on_measures: Callable[[Mapping[str, Any]], None] = lambda measures: None  # see Child
-    told: Report = field(default_factory=Report)  # this and the next two may be read by any thread
-    turned_at: float = 0.0
+    last_report: Report = field(default_factory=Report)  # this and the next two may be read by any thread
+    last_iteration_at: float = 0.0
     exits: int = 0  # worker processes that have exited
     _reload_requested: bool = False
     _single_worker: bool = field(init=False)
@@ -103,13 +103,13 @@ class Supervisor:
         self._stop_on_hangup = on_terminal()  # check now: the terminal may be gone later
         with _signals() as signal_fd:
             while self._children or not self._stopping:
-                self.turn(signal_fd)
+                self.run_once(signal_fd)
         return self._exit_code
 
-    def turn(self, signal_fd: int) -> None:
+    def run_once(self, signal_fd: int) -> None:
         """Run one loop iteration, waiting at most POLL_INTERVAL. Signal numbers are read from ``signal_fd``."""
-        self.turned_at = time.monotonic()
-        self._maintain(self.turned_at)
+        self.last_iteration_at = time.monotonic()
+        self._maintain(self.last_iteration_at)
         self._notify_systemd()
         if self._reload_requested:
             self._reload_requested = False
@@ -117,12 +117,12 @@ class Supervisor:
         readers: list[Any] = [signal_fd, *(child.socket for child in self._children)]
         if signal_fd in select.select(readers, [], [], POLL_INTERVAL)[0]:
             for number in os.read(signal_fd, 64):
-                self.act(signal.Signals(number))
+                self.handle_signal(signal.Signals(number))
         for child in tuple(self._children):
             was_ready = child.report.ready
             child.read()
             if self._paused and child.report.ready and not was_ready:
-                child.send(signal.SIGTSTP)
+                child.send_signal(signal.SIGTSTP)
             if child.exit_code is not None:
                 self._on_exit(child, child.exit_code)
 
@@ -141,14 +141,14 @@ class Supervisor:
         now = time.monotonic()
         if now >= self._report_at:
             self._report_at = now + REPORT_INTERVAL
-            self.told = self.report()
-            self.service.tell(self.told)
+            self.last_report = self.report()
+            self.service.notify(self.last_report)
 
     @property
     def _reloading(self) -> bool:
         """Whether a requested reload is in progress. Recycling because of a limit does not count."""
         since = time.monotonic() - self._reload_at
-        return since < SHORTEST_RELOAD or any(record.child in self._outdated for record in self._records)
+        return since < MIN_RELOAD_TIME or any(record.child in self._outdated for record in self._records)
 
     def report(self) -> Report:
         """Return the combined report of all workers."""
@@ -176,28 +176,28 @@ class Supervisor:
         )
         return record.exits, record.last_exit
 
-    def renew(self) -> None:
+    def request_reload(self) -> None:
         """Schedule a reload, as SIGHUP does."""
         self._reload_requested = True
 
     # --- signals --------------------------------------------------------------------------------------------------
 
-    def act(self, signum: signal.Signals) -> None:
+    def handle_signal(self, signum: signal.Signals) -> None:
         """Handle a signal."""
         if signum in FORWARDED_SIGNALS:
             self._signal_all(signum)
             self._paused = signum is signal.SIGTSTP or (self._paused and signum is not signal.SIGCONT)
         elif signum is signal.SIGHUP and not self._stop_on_hangup:
             self._reload()
-        elif signum in (*END_SIGNALS, signal.SIGHUP):
+        elif signum in (*SHUTDOWN_SIGNALS, signal.SIGHUP):
             if not self._single_worker:  # a single worker logs this itself
                 logger.info("Received %s: stopping the workers", signum.name)
             self._stop(signal.SIGTERM if signum is signal.SIGHUP else signum)
 
     def _signal_all(self, signum: signal.Signals) -> None:
         for child in self._children:
-            if signum is not signal.SIGCONT or not child.told:  # a retired worker must not resume consuming
-                child.send(signum)
+            if signum is not signal.SIGCONT or not child.stopping:  # a retired worker must not resume consuming
+                child.send_signal(signum)
 
     def _stop(self, signum: signal.Signals) -> None:
         self._stopping = True
@@ -232,7 +232,7 @@ class Supervisor:
                 other.ask(WORKER_EXITED)
         self.exits += 1
         self._started_by_exited += child.report.started
-        record = self._records[child.number] if child.number < len(self._records) else WorkerRecord()
+        record = self._records[child.index] if child.index < len(self._records) else WorkerRecord()
         record.exits, record.last_exit = (
             record.exits + 1,
             f"{_describe_exit(code)}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC",
@@ -246,7 +246,7 @@ class Supervisor:
             self._recycle_queue.clear()
             self._outdated = ()
             logger.error("The new %s exited during start-up (%s); keeping the old workers", child, _describe_exit(code))
-        elif self._stopping or child.told:
+        elif self._stopping or child.stopping:
             if code == EXIT_PUT_BACK or (self._single_worker and code > 0):
                 self._exit_code = code
         elif child.report.remote_shutdown and code in (EXIT_OK, EXIT_PUT_BACK):
@@ -279,8 +279,8 @@ class Supervisor:
         if self._stopping:
             return
         for child in self._children:
-            if child.done:
-                child.end()
+            if child.drained:
+                child.stop()
         for number, record in enumerate(self._records):
             if record.child is None and now >= record.start_at:
                 record.child = self._start(number, record)
@@ -323,9 +323,9 @@ class Supervisor:
 
     def _start(self, number: int, record: WorkerRecord) -> Child | None:
         try:
-            later = self.later if self._children or self._ready else {}
+            later = self.later_environ if self._children or self._ready else {}
             count = 0 if self._single_worker else self._count
-            child = Child(number, count, self.begin, {FAMILY: self._family, **later}, self.on_measures)
+            child = Child(number, count, self.spawn, {FAMILY_VARIABLE: self._family, **later}, self.on_measures)
         except OSError as exc:
             record.failures += 1
             record.start_at = time.monotonic() + MAX_RESTART_DELAY
@@ -355,7 +355,7 @@ class Supervisor:
             logger.error(
                 "The new %s is still not consuming after %s; killing it", successor, format_duration(START_TIMEOUT)
             )
-            successor.send(signal.SIGKILL)
+            successor.send_signal(signal.SIGKILL)
 
     def _recycle_reason(self, child: Child, now: float) -> str:
         """Return why the worker must be recycled, or an empty string."""
@@ -397,7 +397,7 @@ class Supervisor:
             blocked = child.blocked or {}
             because = f" because of task {blocked['name']}[{blocked['id']}]" if blocked.get("id") else ""
             logger.error("The %s is hung%s; killing it. Its late-acked tasks will be redelivered", child, because)
-            child.send(signal.SIGKILL)
+            child.send_signal(signal.SIGKILL)
         elif silent <= limit:
             child.suspected = False
         elif not child.suspected:
@@ -407,7 +407,7 @@ class Supervisor:
                 "unless it recovers",
                 *(child, format_duration(round(silent))),
             )
-            child.send(signal.SIGUSR1)
+            child.send_signal(signal.SIGUSR1)
 
 
 def _describe_exit(code: int) -> str:
@@ -426,11 +426,11 @@ def _signals() -> Iterator[int]:
         os.set_blocking(end, False)
     previous_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     pending: set[int] = set()
-    for signum in (*END_SIGNALS, *FORWARDED_SIGNALS, signal.SIGHUP, signal.SIGCHLD, *HARMLESS):
+    for signum in (*SHUTDOWN_SIGNALS, *FORWARDED_SIGNALS, signal.SIGHUP, signal.SIGCHLD, *HARMLESS_SIGNALS):
         old = signal.getsignal(signum)
         if old is signal.SIG_IGN:
             continue  # for example under ``nohup``
-        pending |= old.came & {signum} if isinstance(old, EarlySignals) else set()
+        pending |= old.received & {signum} if isinstance(old, EarlySignals) else set()
         signal.signal(signum, _ignore)
     os.write(writer, bytes(pending))
     try:

@@ -9,7 +9,7 @@ from typing import Self
 from greenworker.app.app import App
 from greenworker.settings import Settings
 from greenworker.worker.controller import WorkController
-from greenworker.worker.process.signals import End
+from greenworker.worker.process.signals import ShutdownMode
 from greenworker.worker.shutdown import HANG_TIMEOUT
 from greenworker.worker.steps import STEPS
 
@@ -82,7 +82,7 @@ class InProcessWorker:
 
     def _stop(self) -> None:
         if self._controller is not None:
-            self._controller.shutdown.ask(End.WARM)
+            self._controller.shutdown.request(ShutdownMode.WARM)
         self._thread.join(self._settings.worker.shutdown_timeout + HANG_TIMEOUT)
         if self._thread.is_alive():
             raise RuntimeError("the in-process worker did not stop: a task from this test is still running")

@@ -34,28 +34,28 @@ from greenworker.base.records import record
 from greenworker.base.threads import RESTART_DELAY
 from greenworker.execution.interruption import NEVER
 from greenworker.execution.request import Request
-from greenworker.green.base import Library
+from greenworker.green.base import Backend
 from greenworker.green.stacks import (
     STANDARD_ERROR,
-    describe,
+    blocking_hint,
+    blocking_location,
     describe_task,
-    keep_running_natively,
+    format_frame,
     log_without_locks,
-    place_of,
-    remedy,
-    stack_of,
+    run_with_restart_native,
+    thread_stack,
 )
 from greenworker.watchdog.lag import BEAT_INTERVAL, IDLE_INTERVAL, Lag
-from greenworker.watchdog.preemption import SIGNAL, body_on
+from greenworker.watchdog.preemption import SIGNAL, find_request
 
 logger = logging.getLogger(__name__)
 
 TOLERANCE = 0.02  # seconds that a beat may be late before the thread starts sampling
-LOOK_INTERVAL = 0.01  # seconds between samples during a block
+SAMPLE_INTERVAL = 0.01  # seconds between samples during a block
 SIGNAL_INTERVAL = 0.1  # seconds; a signal that arrives just before a system call does not interrupt it, so repeat it
 MAX_PAUSE = 2 * IDLE_INTERVAL  # seconds between checks while there are no beats
 LONG_BLOCK = 0.25  # seconds; during a longer block, heartbeats are sent to the broker at this interval
-LONGEST_BLOCK = 300.0  # seconds; after that the process counts as hung, and other workers get its messages
+MAX_BLOCK = 300.0  # seconds; after that the process counts as hung, and other workers get its messages
 BUSY_CPU_SHARE = 0.1  # share of a CPU that shows the loop's thread was computing, not suspended; some get no more
 STOP_TIMEOUT = 1.0
 STALLED_AFTER = 10.0  # seconds without a check
@@ -76,11 +76,11 @@ class BlockPolicy:
     on_held: Callable[[float], None]
     # Called in the native thread for every sample during a block, with the loop's thread, the current time, and the
     # time at which the beat was due (both monotonic).
-    on_look: Callable[[int, float, float], None] = lambda thread, now, due: None
+    on_sample: Callable[[int, float, float], None] = lambda thread, now, due: None
 
 
 @record
-class Block:
+class BlockRecord:
     """A period in which one task, or other code, blocked the loop.
 
     ``id`` is the task's id, or empty if ``task`` is NO_TASK. ``place`` is the line in the task's body, plus the
@@ -118,14 +118,14 @@ class BlockWatch:
     native thread writes these three, ``_unlogged`` and ``_held``. The caller of ``stop`` writes ``_stopping``.
     """
 
-    def __init__(self, library: Library, lag: Lag, clock: Clock, policy: BlockPolicy) -> None:
-        self.longest: dict[str, Block] = {}
+    def __init__(self, library: Backend, lag: Lag, clock: Clock, policy: BlockPolicy) -> None:
+        self.longest: dict[str, BlockRecord] = {}
         self.count, self.seconds = 0, 0.0
         self._policy = policy
         self._library = library
         self._lag = lag
         self._clock = clock
-        self._unlogged: deque[Block] = deque(maxlen=100)  # logged by ``log_finished``
+        self._unlogged: deque[BlockRecord] = deque(maxlen=100)  # logged by ``log_finished``
         self._ongoing: OngoingBlock | None = None
         self._free_at = 0.0  # when the last block was seen to end; this and the next two are monotonic
         self._signal_at = self._keep_alive_at = 0.0
@@ -134,7 +134,7 @@ class BlockWatch:
         self._wakeup = library.original("_thread", "allocate_lock")()  # released to wake the native thread
         self._wakeup.acquire()
         self._wake_at = 0.0  # monotonic; when the native thread should wake up
-        self._interpreter = HeldInterpreter(policy.block_after)
+        self._interpreter = GilWatch(policy.block_after)
         self._stopping = False
         self._running = False
 
@@ -149,7 +149,7 @@ class BlockWatch:
             self._running, self._stopping = True, False
             self._library.original("_thread", "start_new_thread")(self._serve, (loop_thread,))
 
-    def hurry(self) -> None:
+    def wake(self) -> None:
         """Wake the native thread. Call this in the loop's thread when an idle worker gets work."""
         self._wake_at = time.monotonic()
         self._interpreter.expect(self._wake_at)  # done here, because the native thread may not get the GIL again
@@ -159,24 +159,24 @@ class BlockWatch:
     def stop(self) -> None:
         """Stop the native thread and wait for it. Call this in the loop's thread. Idempotent."""
         self._stopping = True
-        self.hurry()
+        self.wake()
         deadline = time.monotonic() + STOP_TIMEOUT
         while self._running and time.monotonic() < deadline:
-            time.sleep(LOOK_INTERVAL)  # poll, because a native thread cannot wake a greenlet
+            time.sleep(SAMPLE_INTERVAL)  # poll, because a native thread cannot wake a greenlet
         self._interpreter.stop()
 
     @property
-    def looks(self) -> bool:
+    def responsive(self) -> bool:
         """False if the native thread was started but has stalled. Thread-safe."""
         return self._stopping or not self._wake_at or time.monotonic() - self._wake_at < STALLED_AFTER
 
-    def tell(self) -> None:
+    def log_finished(self) -> None:
         """Log long blocks that have ended. Call this in a greenlet: the native thread must not take logging's locks."""
         while self._unlogged:
             block = self._unlogged.popleft()
             logger.warning(
                 "Event loop was blocked for %.1f s while %s was at %s: it is CPU-bound, or makes a blocking call%s",
-                *(block.seconds, describe_task(block.task, block.id), block.place, remedy(block.place)),
+                *(block.seconds, describe_task(block.task, block.id), block.place, blocking_hint(block.place)),
             )
         if self._held:
             self._policy.on_held(self._held.popleft())
@@ -184,7 +184,7 @@ class BlockWatch:
     # --- in the native thread -----------------------------------------------------------------------------------
 
     def _serve(self, loop_thread: int) -> None:
-        keep_running_natively(self._library, "watchdog", lambda: self._watch(loop_thread))
+        run_with_restart_native(self._library, "watchdog", lambda: self._watch(loop_thread))
         self._running = False
 
     def _watch(self, loop_thread: int) -> None:
@@ -206,11 +206,11 @@ class BlockWatch:
                     pause = min(TOLERANCE - late, MAX_PAUSE)
                 else:
                     self._sample(loop_thread, now, long=late > LONG_BLOCK)
-                    if LONG_BLOCK < late < LONGEST_BLOCK and now >= self._keep_alive_at:
+                    if LONG_BLOCK < late < MAX_BLOCK and now >= self._keep_alive_at:
                         self._keep_alive_at = now + LONG_BLOCK
                         self._policy.keep_alive()
-                    self._policy.on_look(loop_thread, now, due)
-                    pause = LOOK_INTERVAL
+                    self._policy.on_sample(loop_thread, now, due)
+                    pause = SAMPLE_INTERVAL
                 self._wake_at = now + pause
                 self._interpreter.expect(self._wake_at)
                 used = time.clock_gettime(cpu_clock)
@@ -219,7 +219,7 @@ class BlockWatch:
             self._interpreter.expect(time.monotonic() + RESTART_DELAY)  # the wait before a restart is not a held GIL
 
     def _sample(self, loop_thread: int, now: float, *, long: bool) -> None:
-        task, id, started_at, place, limit_at, expired = self._inspect_stack(stack_of(loop_thread), long=long)
+        task, id, started_at, place, limit_at, expired = self._inspect_stack(thread_stack(loop_thread), long=long)
         # A signal makes system calls fail with EINTR, so none is sent before a deadline. Once the shutdown timeout has
         # passed, one is sent for every sample, because each of many CPU-bound tasks needs its own.
         if expired or now >= max(self._signal_at, limit_at):
@@ -243,16 +243,16 @@ class BlockWatch:
         They are its name, id, start time and location, when its next limit is due (monotonic), and, in a ``long``
         block, whether its shutdown timeout has passed. The name is empty if the loop itself is running or waiting.
         """
-        body = body_on(stack)
+        body = find_request(stack)
         if body is not None:
             request, executor = body
             limits = request.limits
             limit_at = NEVER if limits is None else limits.due_at
-            place, expired = place_of(stack[: executor + 1]), long and self._policy.expire(request)
+            place, expired = blocking_location(stack[: executor + 1]), long and self._policy.expire(request)
             return request.task.name, request.id, request.started_at, place, limit_at, expired
         if not stack or str(stack[0].f_globals.get("__name__")).partition(".")[0] == self._library.name:
             return "", "", 0.0, "", NEVER, False
-        return NO_TASK, "", 0.0, describe(stack[0]), NEVER, long and self._policy.expire(None)
+        return NO_TASK, "", 0.0, format_frame(stack[0]), NEVER, long and self._policy.expire(None)
 
     def _log_ongoing(self, ongoing: OngoingBlock) -> None:
         """Log a long block while it is in progress, since it may never end."""
@@ -278,7 +278,7 @@ class BlockWatch:
         if before is not None and seconds <= before.seconds:
             return
         at = self._clock.utcnow() - timedelta(seconds=now - ongoing.began)
-        block = Block(ongoing.task, ongoing.id, ongoing.place, at, seconds)
+        block = BlockRecord(ongoing.task, ongoing.id, ongoing.place, at, seconds)
         self.longest[ongoing.task] = block
         if seconds >= max(self._policy.block_after, 2 * before.seconds if before is not None else 0.0):
             self._unlogged.append(block)
@@ -315,7 +315,7 @@ class TimerSetting(ctypes.Structure):
     )
 
 
-class HeldInterpreter:
+class GilWatch:
     """Reports C code that holds the GIL for long. No Python thread can run then, not even the watchdog.
 
     So a kernel timer signals the loop's thread unless it is postponed in time, and faulthandler's C signal handler

@@ -24,9 +24,15 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from greenworker.errors import EXIT_PUT_BACK
-from greenworker.green.base import Library
-from greenworker.green.stacks import describe_task, keep_running_natively, log_without_locks, stack_of, text_of
-from greenworker.watchdog.preemption import body_on
+from greenworker.green.base import Backend
+from greenworker.green.stacks import (
+    describe_task,
+    format_stack,
+    log_without_locks,
+    run_with_restart_native,
+    thread_stack,
+)
+from greenworker.watchdog.preemption import find_request
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +51,7 @@ class Guardian:
     code is known. Any thread may set the deadline, under ``_lock``, but only to an earlier time.
     """
 
-    def __init__(self, library: Library, timeout_for: TimeoutFor) -> None:
+    def __init__(self, library: Backend, timeout_for: TimeoutFor) -> None:
         """``timeout_for`` returns the seconds within which a signal must stop the process, or None if it need not.
 
         It is called in the native thread.
@@ -64,14 +70,14 @@ class Guardian:
         self._write_fd = -1
 
     @property
-    def counting(self) -> bool:
+    def has_deadline(self) -> bool:
         """Whether a deadline is set, which means that the process has been asked to exit."""
         return self._deadline is not None
 
     def start(self, pass_on: int) -> int:
         """Start listening, and return the descriptor for ``signal.set_wakeup_fd``.
 
-        The guardian forwards signal numbers to the descriptor ``pass_on``, and closes it when it stops.
+        The guardian forwards signal numbers to the descriptor ``inject``, and closes it when it stops.
         """
         read_fd, self._write_fd = os.pipe()
         os.set_blocking(self._write_fd, False)
@@ -79,17 +85,17 @@ class Guardian:
         self._start_thread(self._serve, (read_fd, pass_on, self._thread_ident()))
         return self._write_fd
 
-    def end_within(self, seconds: float) -> None:
+    def exit_within(self, seconds: float) -> None:
         """Kill the process unless it exits within ``seconds``. Safe to call from any thread, at any time."""
         self._bring_forward(time.monotonic() + seconds)
         if self._write_fd >= 0:
             self._write(self._write_fd, NO_SIGNAL)
 
-    def heard(self) -> None:
+    def listener_ran(self) -> None:
         """Record that the signal listener has been able to run."""
         self._usr1_at = None
 
-    def pass_on(self, signum: int) -> None:
+    def inject(self, signum: int) -> None:
         """Act as if the signal had just arrived. Takes no lock, so signal handlers may call it."""
         if self._write_fd >= 0:
             with contextlib.suppress(BlockingIOError):  # the pipe is full of other signals, which will do
@@ -97,7 +103,7 @@ class Guardian:
 
     def stop(self) -> None:
         """Stop the thread, unless a deadline is set: then it runs until the process exits. Idempotent."""
-        if self._write_fd >= 0 and not self.counting:
+        if self._write_fd >= 0 and not self.has_deadline:
             write_fd, self._write_fd = self._write_fd, -1
             os.close(write_fd)
 
@@ -108,7 +114,7 @@ class Guardian:
     # --- in the native thread -----------------------------------------------------------------------------------
 
     def _serve(self, read_fd: int, pass_on: int, main_thread: int) -> None:
-        keep_running_natively(self._library, "guardian", lambda: self._listen(read_fd, pass_on, main_thread))
+        run_with_restart_native(self._library, "guardian", lambda: self._listen(read_fd, pass_on, main_thread))
         os.close(read_fd)
         os.close(pass_on)
 
@@ -137,12 +143,12 @@ class Guardian:
         if remaining > 0:
             return remaining
         self._usr1_at = None
-        stack = stack_of(main_thread)
-        found = body_on(stack)
+        stack = thread_stack(main_thread)
+        found = find_request(stack)
         who = describe_task("", "") if found is None else describe_task(found[0].name, found[0].id)
         log_without_locks(
             *(self._poll, logger, logging.WARNING, "Event loop blocked by %s. The main thread is at:\n%s"),
-            *(who, text_of(stack)),
+            *(who, format_stack(stack)),
         )
         return MAX_WAIT
 
@@ -172,7 +178,7 @@ def end_process(exit_code: int, main_thread: int, poll: Callable[[], Any]) -> No
             logger,
             logging.CRITICAL,
             "The worker did not exit in time: terminating the process. The main thread is at:\n%s",
-            text_of(stack_of(main_thread)),
+            format_stack(thread_stack(main_thread)),
         )
     finally:
         os._exit(exit_code)

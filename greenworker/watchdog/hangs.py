@@ -20,9 +20,16 @@ from pathlib import Path
 from types import FrameType
 
 from greenworker.errors import EXIT_PUT_BACK
-from greenworker.green.base import Library
-from greenworker.green.stacks import describe, describe_task, log_without_locks, remedy, stack_of, text_of
-from greenworker.watchdog.preemption import SIGNAL, Occupant, TaskRun, body_on
+from greenworker.green.base import Backend
+from greenworker.green.stacks import (
+    blocking_hint,
+    describe_task,
+    format_frame,
+    format_stack,
+    log_without_locks,
+    thread_stack,
+)
+from greenworker.watchdog.preemption import SIGNAL, Blocker, TaskRun, find_request
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +44,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 class HangWatch:
     """The state of the current hang. Only the native thread uses it."""
 
-    def __init__(self, library: Library, limit: float, occupant: Occupant, blame: Callable[[str], None]) -> None:
+    def __init__(self, library: Backend, limit: float, occupant: Blocker, blame: Callable[[str], None]) -> None:
         """``limit`` is how many seconds the loop may hang. The handler of SIGNAL fills in ``occupant``.
 
         ``blame`` records that this process exits because of the task with the given id. It is called in a separate
@@ -53,7 +60,7 @@ class HangWatch:
         self._checked_at = self._check_at = self._started_at = self._idle_since = self._log_at = 0.0
         self._used = 0.0  # CPU seconds used up to the last check
 
-    def look(self, thread: int, now: float, due: float) -> None:
+    def check(self, thread: int, now: float, due: float) -> None:
         """Check for a hang. Called repeatedly while the loop, which runs in ``thread``, is blocked.
 
         ``due`` is when its next beat was due. A busy loop is always late too, but its ``due`` advances.
@@ -64,7 +71,7 @@ class HangWatch:
             self._started_at = self._idle_since = now
             self._check_at, self._log_at = now + CHECK_INTERVAL, now + FIRST_LOG_DELAY
             self._used = _cpu_seconds()
-            self._occupant.forget()
+            self._occupant.reset()
             return
         if now < self._check_at:
             return
@@ -72,8 +79,8 @@ class HangWatch:
         used, self._used = self._used, _cpu_seconds()
         if self._used - used > BUSY_CPU_SHARE * CHECK_INTERVAL:
             self._idle_since = now
-        stack = stack_of(thread)
-        found = body_on(stack)
+        stack = thread_stack(thread)
+        found = find_request(stack)
         if found is not None:
             self._occupant.run = TaskRun.of(found[0])
             stack = stack[: found[1]]
@@ -95,12 +102,12 @@ class HangWatch:
         signal.pthread_kill(thread, SIGNAL)
 
     def _log_hang(self, stack: Sequence[FrameType], seconds: float) -> None:
-        location = next(map(describe, stack), "an unknown location")
+        location = next(map(format_frame, stack), "an unknown location")
         text = (
             "%s has blocked the event loop for {:.0f} s, at {}{}. Set a time_limit to stop such a task. "
             "After {:g} s without CPU activity, the process exits"
         )
-        self._log(logging.WARNING, text.format(seconds, location, remedy(location), self._limit))
+        self._log(logging.WARNING, text.format(seconds, location, blocking_hint(location), self._limit))
 
     def _exit_process(self, stack: Sequence[FrameType], seconds: float) -> None:
         run = self._occupant.run
@@ -110,7 +117,7 @@ class HangWatch:
             "or run it in a worker with the pool 'threads'. It is at:\n{}"
         )
         try:
-            self._log(logging.CRITICAL, text.format(seconds, EXIT_PUT_BACK, text_of(stack).replace("%", "%%")))
+            self._log(logging.CRITICAL, text.format(seconds, EXIT_PUT_BACK, format_stack(stack).replace("%", "%%")))
             if run is not None:
                 self._record_blame(run.id)
         finally:

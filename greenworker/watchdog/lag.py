@@ -63,7 +63,7 @@ class Lag:
         if self._entry is not None:
             self._entry.cancel()
 
-    def hurry(self) -> None:
+    def wake(self) -> None:
         """Return to the normal interval, because there is work. Call this in the loop's thread."""
         self._worked_at = self._clock.monotonic()
         due = self._worked_at + BEAT_INTERVAL
@@ -72,7 +72,7 @@ class Lag:
             self._weight = 1
             self._schedule(due)
 
-    def late(self, seconds: float = WINDOW) -> list[float]:
+    def delays(self, seconds: float = WINDOW) -> list[float]:
         """Return the delays, in seconds, of the beats in the last ``seconds``, newest first."""
         return list(islice(reversed(list(self._delays)), round(seconds / BEAT_INTERVAL)))
 

@@ -12,11 +12,11 @@ from typing import Any
 from greenworker.base.clock import Clock, Timer
 from greenworker.base.threads import without_gc
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.execution.executor import AROUND_BODIES
+from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
-from greenworker.green.base import Library
-from greenworker.green.stacks import local_of, stack_from
+from greenworker.green.base import Backend
+from greenworker.green.stacks import get_local, stack_from
 from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import WINDOW, Lag, percentile
 
@@ -29,7 +29,7 @@ NO_LOOP = "not known: only the gevent and eventlet pools have an event loop to w
 class LoopWatch:
     """Watches the hub of the thread that starts it. Does nothing if the pool is not green."""
 
-    def __init__(self, library: Library, ledger: Ledger, timer: Timer, clock: Clock, block_policy: BlockPolicy) -> None:
+    def __init__(self, library: Backend, ledger: Ledger, timer: Timer, clock: Clock, block_policy: BlockPolicy) -> None:
         self._green = library.green
         self._ledger = ledger
         self._clock = clock
@@ -48,9 +48,9 @@ class LoopWatch:
         self.blocks.stop()
 
     @property
-    def looks(self) -> bool:
+    def responsive(self) -> bool:
         """False if the watchdog thread has stalled, so that a hang would go unnoticed. Thread-safe."""
-        return self.blocks.looks
+        return self.blocks.responsive
 
     def snapshot(self) -> dict[str, Any]:
         """Return the last minute's lag and each task's longest block, in seconds, as JSON-compatible data.
@@ -59,7 +59,7 @@ class LoopWatch:
         """
         if not self._green:
             return {"lag": None, "blocks": [], "note": NO_LOOP}
-        late = self.lag.late()
+        late = self.lag.delays()
         blocks = sorted(self.blocks.longest.copy().values(), key=lambda block: -block.seconds)
         return {
             "lag": {
@@ -113,7 +113,7 @@ class LoopWatch:
             logger.warning("%s%s:\n%s", names, f" and {more} more" if more > 0 else "", stack)
 
     def _on_beat(self) -> None:
-        self.blocks.tell()
+        self.blocks.log_finished()
 
     def _was_busy(self) -> bool:
         """Return whether there was a task since the last call."""
@@ -124,17 +124,17 @@ class LoopWatch:
         self._ledger.on_work = self._wake
 
     def _wake(self) -> None:
-        self.lag.hurry()
-        self.blocks.hurry()
+        self.lag.wake()
+        self.blocks.wake()
 
 
 def _stack(request: Request) -> list[tuple[FrameType, int]]:
     """Return the frames and line numbers of a running task's own code, innermost first."""
     frames = stack_from(None if request.run is None else request.run.frame())
-    own = takewhile(lambda frame: frame.f_code.co_filename not in AROUND_BODIES, frames)
+    own = takewhile(lambda frame: frame.f_code.co_filename not in BODY_CALLER_FILES, frames)
     stack = [(frame, frame.f_lineno) for frame in own]
     runner = next((each for each, _ in stack if each.f_code is CoroutineRunner.run.__code__), None)
-    return stack if runner is None else _awaited(local_of(runner, "body")) or stack
+    return stack if runner is None else _awaited(get_local(runner, "body")) or stack
 
 
 def _awaited(coroutine: Any) -> list[tuple[FrameType, int]]:

@@ -28,9 +28,9 @@ from greenworker.app.context import CURRENT
 from greenworker.errors import StopTask
 from greenworker.execution import executor as executing
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.outcome import PutBack
+from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
-from greenworker.green.stacks import local_of
+from greenworker.green.stacks import get_local
 from greenworker.pool.base import Run
 
 SIGNAL = signal.SIGURG  # rarely used by other code, and ignored by default
@@ -57,7 +57,7 @@ class TaskRun(NamedTuple):
         return cls(request.name, request.id, request.time_limit)
 
 
-class Occupant:
+class Blocker:
     """The task whose code blocks the loop: ``run``, or None if it is unknown.
 
     hangs.py sets ``unwanted`` to permanently suspend the blocking greenlet that this task spawned. ``expired`` means
@@ -66,16 +66,16 @@ class Occupant:
 
     def __init__(self) -> None:
         self.expired = False
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset after the loop has run."""
         self.run: TaskRun | None = None
         self.unwanted: TaskRun | None = None
 
 
 @contextlib.contextmanager
-def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> Iterator[None]:
+def preemption(ending: Callable[[], bool], occupant: Blocker | None = None) -> Iterator[None]:
     """Install the handler of SIGNAL for the duration of the block, which must be entered in the main thread.
 
     ``ending`` returns whether the worker is about to exit. If the blocking greenlet is not a task's own, the task that
@@ -84,7 +84,7 @@ def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> 
 
     def interrupt(signum: int, frame: FrameType | None) -> None:
         stack = [each for each, _ in traceback.walk_stack(frame)]
-        found = body_on(stack)
+        found = find_request(stack)
         if found is None:
             if occupant is not None:
                 _interrupt_spawned(stack, occupant)
@@ -98,7 +98,7 @@ def preemption(ending: Callable[[], bool], occupant: Occupant | None = None) -> 
             return
         if isinstance(run.interrupted, StopTask):
             _yield_to_others(request, run)
-        elif ending() and isinstance(request.stopping, PutBack):  # see Shutdown.expire
+        elif ending() and isinstance(request.stopping, Requeued):  # see Shutdown.expire
             run.raise_here(StopTask(request.stopping))
 
     previous = signal.signal(SIGNAL, interrupt)
@@ -113,13 +113,13 @@ def _yield_to_others(request: Request, run: Run) -> None:
     run.interruptible = False  # another StopTask would only wake it up
     try:
         time.sleep(YIELD_TIME)
-        while isinstance(request.stopping, PutBack) and request.stage is not Stage.RUNNING:
+        while isinstance(request.stopping, Requeued) and request.stage is not Stage.RUNNING:
             time.sleep(STUCK_INTERVAL)
     finally:
         run.interruptible = True
 
 
-def _interrupt_spawned(stack: Sequence[FrameType], occupant: Occupant) -> None:
+def _interrupt_spawned(stack: Sequence[FrameType], occupant: Blocker) -> None:
     """Handle SIGNAL in a greenlet that is not a task's own, or in the loop.
 
     The greenlet may be working for any task, as the threads of a shared executor do. A shutdown therefore suspends it
@@ -134,7 +134,7 @@ def _interrupt_spawned(stack: Sequence[FrameType], occupant: Occupant) -> None:
             time.sleep(STUCK_INTERVAL)
 
 
-def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
+def find_request(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
     """Return the request whose task is on ``stack`` (innermost first) and the index of the executor's frame, or
     None.
     """
@@ -143,14 +143,14 @@ def body_on(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
     codes = {id(executor.execute.__code__) for executor in executors}
     for index, frame in enumerate(stack):
         if id(frame.f_code) in codes:
-            return local_of(frame, "request"), index
+            return get_local(frame, "request"), index
     return None
 
 
 def is_interruptible(request: Request, frame: FrameType | None) -> bool:
     """Return whether the body of ``request`` is on the stack of ``frame``, and can be interrupted there."""
     stack = [each for each, _ in traceback.walk_stack(frame)]
-    found = body_on(stack)
+    found = find_request(stack)
     if found is None or found[0] is not request or request.run is None:
         return False
     return request.run.interruptible and not any(map(_is_locking, stack[: found[1]]))

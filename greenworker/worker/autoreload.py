@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import Step
 from greenworker.errors import SettingsError
-from greenworker.worker.process.restart import Trial
+from greenworker.worker.process.restart import Preflight
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL = 0.25  # seconds; long enough for an editor that writes a file in several steps
+RELOAD_POLL_INTERVAL = 0.25  # seconds; long enough for an editor that writes a file in several steps
 STOP_TIMEOUT = 5.0
 
 
@@ -63,7 +63,7 @@ class FileWatcher:
         return {path for path in changed if path in files or (new_modules and path.endswith(".py"))}
 
 
-def changes_below(folder: str) -> Iterator[Any]:
+def watch_tree(folder: str) -> Iterator[Any]:
     """Watch the Python files under ``folder``. Each item is the set of changes since the previous one, maybe empty.
 
     Raise OSError or RuntimeError if the OS does not allow watching.
@@ -99,7 +99,7 @@ class Autoreload(Step["WorkController"]):
         logging.getLogger("watchfiles").setLevel(logging.WARNING)  # it logs every changed file
         self._watch = FileWatcher()
         self._thread = LoopThread("autoreload", lambda: self._serve(parent))
-        self._preflight = Trial(parent.try_anew)
+        self._preflight = Preflight(parent.spawn_preflight)
 
     def start(self, parent: WorkController) -> None:
         try:
@@ -116,7 +116,7 @@ class Autoreload(Step["WorkController"]):
     def _serve(self, parent: WorkController) -> None:
         changed: set[str] = set()
         failed = False  # the new code cannot be imported; the error may be in a new module
-        while not self._thread.pause(LOOK_INTERVAL):
+        while not self._thread.pause(RELOAD_POLL_INTERVAL):
             try:
                 found = self._watch.poll(new_modules=failed)
             except (OSError, RuntimeError):
@@ -132,7 +132,7 @@ class Autoreload(Step["WorkController"]):
 
     def _reload(self, parent: WorkController, changed: str) -> bool:
         """Restart the worker if the new code can be imported. Return True if this worker is stopping."""
-        problem = self._preflight.fault()
+        problem = self._preflight.run()
         if self._thread.stopping:
             return True
         if problem is not None:

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL = 0.1  # seconds
-CALM = 30.0  # seconds without growth before the pool shrinks
+CHECK_INTERVAL = 0.1  # seconds
+SHRINK_DELAY = 30.0  # seconds without growth before the pool shrinks
 GROWTH = 2  # factor by which the pool grows when all slots are busy
 HEADROOM = 3.0  # spare slots for random variation, as a multiple of the square root of the recent peak
 SHRINK_THRESHOLD = 0.8  # shrink only to this fraction or less: on quorum queues, every resize creates a new consumer
@@ -39,7 +39,7 @@ class ScalingRule:
     """Decides the number of slots. It has no clock, so ``slots_for`` must be called every CHECK_INTERVAL."""
 
     def __init__(self) -> None:
-        self._used: deque[int] = deque(maxlen=round(CALM / LOOK_INTERVAL))  # samples since the pool last grew
+        self._used: deque[int] = deque(maxlen=round(SHRINK_DELAY / CHECK_INTERVAL))  # samples since the pool last grew
 
     def slots_for(self, slots: int, used: int, lag: float, span: SlotRange) -> int:
         """Return the new number of slots, given ``used`` running or queued jobs and a loop lag of ``lag`` seconds."""
@@ -71,7 +71,7 @@ class Autoscaler:
     def start(self) -> None:
         """Start resizing. Idempotent."""
         if self._ticker is None:
-            self._ticker = Ticker(self._timer, LOOK_INTERVAL, self._check)
+            self._ticker = Ticker(self._timer, CHECK_INTERVAL, self._check)
 
     def stop(self) -> None:
         """Stop resizing. Idempotent, and safe before ``start``."""
@@ -83,7 +83,7 @@ class Autoscaler:
         size, span = self._size, self._size.span
         assert span is not None  # the step is included only if a range is set
         if size.ceiling is None or size.wanted < size.ceiling:  # otherwise the throttle agent is capping the pool
-            lag = percentile(self._watch.lag.late(1.0), 0.5)
+            lag = percentile(self._watch.lag.delays(1.0), 0.5)
             slots = self._rule.slots_for(size.wanted, self._pool.busy + self._pool.waiting, lag, span)
             if slots != size.wanted:
                 logger.debug("Autoscale: from %d slots to %d", size.wanted, slots)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.bootsteps import Step
-from greenworker.consumer.consumer import Consumer as BrokerConsumer
+from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ConsumerNode
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.steps import STEPS
 from greenworker.worker.execution import Execution
-from greenworker.worker.hub import waiter_maker
+from greenworker.worker.hub import waiter_factory
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
 
 
-class Consumer(Step["WorkController"]):
+class ConsumerBootStep(Step["WorkController"]):
     """Provides ``worker.consumer``, which owns the Consumer blueprint and runs once all worker steps have started."""
 
     name: ClassVar[str] = "consumer"
@@ -31,11 +31,11 @@ class Consumer(Step["WorkController"]):
         parent.blame = self._execution.blame
         parent.recover = self._execution.recover
 
-        def on_ready(consumer: BrokerConsumer) -> None:
+        def on_ready(consumer: Consumer) -> None:
             self._execution.connected()
             parent.on_ready(consumer)
 
-        parent.consumer = BrokerConsumer(
+        parent.consumer = Consumer(
             worker_parts(parent, self._execution),
             STEPS,
             make_node=ConsumerNode,
@@ -67,7 +67,7 @@ def worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
         worker=worker,
         timer=worker.timer,
         hub=worker.hub,
-        make_waiter=waiter_maker(worker.library, worker.hub),
+        make_waiter=waiter_factory(worker.backend, worker.hub),
         pool=worker.pool,
         pool_size=worker.pool_size,
         loop_watch=worker.loop_watch,
@@ -77,7 +77,7 @@ def worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
         results=execution.results,
         revocations=worker.revocations,
         paused_queues=worker.paused_queues,
-        told=worker.told,
+        changed_at=worker.changed_at,
         task_limits=execution.task_limits,
         logical_clock=worker.logical_clock,
         broadcasts=execution.broadcasts,

@@ -17,9 +17,9 @@ from kombu.clocks import LamportClock
 
 from greenworker.app.app import App
 from greenworker.base.clock import Clock, SystemClock, Timer
-from greenworker.base.memory import bytes_left, resident_bytes
+from greenworker.base.memory import available_bytes, resident_bytes
 from greenworker.bootsteps import Blueprint, Step
-from greenworker.bootsteps.order import user_steps
+from greenworker.bootsteps.order import load_user_steps
 from greenworker.broker.delivery import QueueSpec
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
@@ -29,21 +29,27 @@ from greenworker.execution.request import Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.state_table import StateTable
-from greenworker.green.backends import library
-from greenworker.green.base import Library
-from greenworker.middleware.metrics import Measures
+from greenworker.green.backends import get_backend
+from greenworker.green.base import Backend
+from greenworker.middleware.metrics import TaskMetrics
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
-from greenworker.service.early_signals import END_SIGNALS
+from greenworker.service.early_signals import SHUTDOWN_SIGNALS
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.signals import worker_init, worker_ready, worker_shutdown, worker_shutting_down
 from greenworker.watchdog.guardian import Guardian
 from greenworker.watchdog.loop_monitor import LoopWatch
-from greenworker.watchdog.preemption import Occupant, preemption
+from greenworker.watchdog.preemption import Blocker, preemption
 from greenworker.worker.engine import Engine
 from greenworker.worker.process.restart import Restarter, SpawnPreflight
-from greenworker.worker.process.signals import WORK_SIGNALS, End, EndSignals, Hangup, SignalListener
+from greenworker.worker.process.signals import (
+    PAUSE_SIGNALS,
+    HangupAction,
+    ShutdownMode,
+    ShutdownSignals,
+    SignalListener,
+)
 from greenworker.worker.shutdown import Shutdown
 
 logger = logging.getLogger(__name__)
@@ -76,7 +82,7 @@ class WorkController:
     loop_watch: LoopWatch
     revocations: Revocations
     paused_queues: StateTable
-    told: StateTable  # see consumer/control_state
+    changed_at: StateTable  # see consumer/control_state
     changed_limits: StateTable
     logical_clock: LamportClock
     consumer: Consumer
@@ -92,7 +98,7 @@ class WorkController:
         steps: Sequence[type[Step[WorkController]]],
         *,
         on_ready: Callable[[str], None] | None = None,
-        try_anew: SpawnPreflight | None = None,
+        spawn_preflight: SpawnPreflight | None = None,
         family: str | None = None,
     ) -> None:
         """Build the worker from ``steps`` (see worker/steps).
@@ -107,11 +113,11 @@ class WorkController:
         self.engine: Engine = app.engine or Engine()
         self.hostname = node_name(settings.worker.name, socket.gethostname())
         self.family = family or self.hostname
-        self.library: Library = library(settings.worker.pool)
+        self.backend: Backend = get_backend(settings.worker.pool)
         self.capabilities = CAPABILITIES[settings.worker.pool]
         self.clock: Clock = SystemClock()
         prefetch_bytes = settings.worker.prefetch_bytes or max(
-            MIN_PREFETCH_BYTES, bytes_left() // PREFETCH_MEMORY_DIVISOR
+            MIN_PREFETCH_BYTES, available_bytes() // PREFETCH_MEMORY_DIVISOR
         )
         self.prefetch_bytes = prefetch_bytes // (settings.worker.processes or 1)
         prefetched = math.ceil(settings.worker.slots.maximum * settings.worker.prefetch_multiplier)
@@ -120,45 +126,45 @@ class WorkController:
             unproven_age=max(UNPROVEN_AGE, 3 * settings.broker.heartbeat),
         )
         self.hub: Any = None
-        self.consumer_steps = user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
+        self.consumer_steps = load_user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
         self._announce = on_ready
         self._was_ready = False  # written by the consumer loop
         self._fresh_memory = 0  # resident bytes when the worker started consuming
         self._remote_shutdown = False
         self._stalled = False  # shutting down because C code held the GIL for too long
         self.restart_wanted = False  # whether to start another worker once this one has stopped
-        self.try_anew = try_anew
-        self._restarter = Restarter(try_anew, self.restart)
-        self._hangup = Hangup.now()
-        self._guardian_signals = EndSignals(self._hangup)
-        self._listener_signals = EndSignals(self._hangup)
+        self.spawn_preflight = spawn_preflight
+        self._restarter = Restarter(spawn_preflight, self.restart)
+        self._hangup = HangupAction.detect()
+        self._guardian_signals = ShutdownSignals(self._hangup)
+        self._listener_signals = ShutdownSignals(self._hangup)
         self.blueprint: Blueprint[WorkController] = Blueprint(
-            "Worker", steps, user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
+            "Worker", steps, load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
         )
-        self.occupant = Occupant()
+        self.occupant = Blocker()
         self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy
         self.report_now: Callable[[], None] = lambda: None  # reports to the supervisor, if there is one
         http = settings.http
-        self.measures = None if http.listen is None else Measures(texts=http.token is not None)
+        self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)
         self.blueprint.apply(self)
-        self.guardian = Guardian(self.library, self._grace_period)
+        self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
             self.running,
             self.ledger,
             timeout=settings.worker.shutdown_timeout,
             acked_timeout=self._acked_timeout(),
-            end_within=self.guardian.end_within,
+            exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
         )
 
     def run(self) -> int:
         """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""
         freeze_and_trim_memory()
-        hangup = () if self._hangup is Hangup.IGNORED else (signal.SIGHUP,)
-        signals = (*END_SIGNALS, *WORK_SIGNALS, *hangup)
-        with preemption(self.is_ending, self.occupant), SignalListener(signals, self._act, self.guardian):
+        hangup = () if self._hangup is HangupAction.IGNORED else (signal.SIGHUP,)
+        signals = (*SHUTDOWN_SIGNALS, *PAUSE_SIGNALS, *hangup)
+        with preemption(self.is_ending, self.occupant), SignalListener(signals, self._handle_signal, self.guardian):
             exit_code = self.work()
             if not self.restart_wanted:  # after exit code 0, systemd would not replace a hung restart
                 self.guardian.exit_code = exit_code
@@ -177,16 +183,16 @@ class WorkController:
         """Start a warm shutdown and set ``restart_wanted``, so that the caller of ``run`` starts another worker."""
         if not self.shutdown.begun:
             self.restart_wanted = True
-            self._shut_down(End.WARM)
+            self._shut_down(ShutdownMode.WARM)
 
-    def renew(self) -> None:
+    def request_reload(self) -> None:
         """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""
         self._restarter.request()
 
-    def end(self) -> None:
+    def request_shutdown(self) -> None:
         """Shut down as on SIGTERM, along with the supervisor and its other workers, if any. Does not wait."""
         self._remote_shutdown = True
-        self._act(signal.SIGTERM)
+        self._handle_signal(signal.SIGTERM)
 
     @property
     def active_requests(self) -> Sequence[Request]:
@@ -196,7 +202,7 @@ class WorkController:
     def report(self) -> Report:
         """Return the status for a supervisor or systemd. Thread-safe."""
         lag = self.loop_watch.lag
-        late = max(0.0, self.clock.monotonic() - lag.due, *lag.late(REPORT_INTERVAL))
+        late = max(0.0, self.clock.monotonic() - lag.due, *lag.delays(REPORT_INTERVAL))
         running = len(self.ledger.at(Stage.RUNNING))
         return Report(
             ready=self._was_ready and not self.shutdown.begun,
@@ -216,45 +222,45 @@ class WorkController:
     def _stop(self) -> None:
         """Stop all steps, without waiting for tasks whose messages were requeued."""
         self._restarter.stop()
-        if self.shutdown.put_back:
+        if self.shutdown.requeued:
             self.blueprint.terminate(self)
-            logger.warning("Stopped; %d running task(s) requeued", self.shutdown.put_back)
+            logger.warning("Stopped; %d running task(s) requeued", self.shutdown.requeued)
         else:
             self.blueprint.stop(self)
             if self.shutdown.begun:
                 logger.info("Stopped; all running tasks finished")
         worker_shutdown.send(self)
-        if self.guardian.counting:
-            self.guardian.end_within(EXIT_TIMEOUT)
+        if self.guardian.has_deadline:
+            self.guardian.exit_within(EXIT_TIMEOUT)
 
     def _exit_code(self) -> int:
-        if self.shutdown.put_back or self._stalled:
+        if self.shutdown.requeued or self._stalled:
             return EXIT_PUT_BACK
         return EXIT_OK if self.shutdown.begun else EXIT_SOFTWARE
 
-    def _act(self, signum: signal.Signals) -> None:
+    def _handle_signal(self, signum: signal.Signals) -> None:
         if signum is signal.SIGTSTP:
             self.consumer.quiet()
         elif signum is signal.SIGCONT:
-            self.consumer.go_on()
+            self.consumer.resume_consuming()
         elif signum is signal.SIGUSR1:
             self.loop_watch.log_stacks()
-        elif signum is signal.SIGHUP and self._hangup is Hangup.RESTARTS:
-            self.renew()
-        mode = self._listener_signals.asks_for(signum)
+        elif signum is signal.SIGHUP and self._hangup is HangupAction.RESTARTS:
+            self.request_reload()
+        mode = self._listener_signals.mode_for(signum)
         if mode is not None:
             self.restart_wanted = False
             self._shut_down(mode, signum)
 
-    def _shut_down(self, mode: End, signum: signal.Signals = signal.SIGTERM) -> None:
+    def _shut_down(self, mode: ShutdownMode, signum: signal.Signals = signal.SIGTERM) -> None:
         """Start the shutdown and send ``worker_shutting_down``, without waiting for either.
 
         Receivers may block, so they run in their own thread: the signal listener must stay free for the next signal.
         """
-        self.shutdown.ask(mode)
+        self.shutdown.request(mode)
         if not worker_shutting_down.receivers:
             return
-        exit_code = EXIT_PUT_BACK if mode is End.COLD or self._stalled else EXIT_OK
+        exit_code = EXIT_PUT_BACK if mode is ShutdownMode.COLD or self._stalled else EXIT_OK
         fields = {"sig": signum.name, "how": mode.value.title(), "exitcode": exit_code}
         threading.Thread(
             target=worker_shutting_down.send, args=(self.hostname,), kwargs=fields, name="shutting-down", daemon=True
@@ -266,8 +272,8 @@ class WorkController:
 
         The guardian counts signals itself, because a task may be blocking the signal listener.
         """
-        mode = self._guardian_signals.asks_for(signum)
-        return None if mode is None else self.shutdown.patience(mode)
+        mode = self._guardian_signals.mode_for(signum)
+        return None if mode is None else self.shutdown.start_deadline(mode)
 
     def on_ready(self, consumer: Consumer) -> None:
         """Handle the consumer starting to consume, for the first time or after a reconnect."""
@@ -293,7 +299,7 @@ class WorkController:
 
     def is_ending(self) -> bool:
         """Return True if a signal or remote control has asked the process to shut down."""
-        return self.guardian.counting
+        return self.guardian.has_deadline
 
     def keep_alive(self) -> None:
         """Send the broker a heartbeat. Called from a native thread while the loop is blocked."""
@@ -301,9 +307,9 @@ class WorkController:
 
     def on_gil_held(self, seconds: float) -> None:
         """Schedule a recycle, because C code held the GIL for longer than the broker's heartbeat timeout."""
-        self.timer.call_later(SETTLE_TIMEOUT, functools.partial(self._give_way, seconds))
+        self.timer.call_later(SETTLE_TIMEOUT, functools.partial(self._recycle_after_stall, seconds))
 
-    def _give_way(self, seconds: float) -> None:
+    def _recycle_after_stall(self, seconds: float) -> None:
         """Shut down, so that a new process replaces this one."""
         if self.shutdown.begun:
             return
@@ -313,7 +319,7 @@ class WorkController:
             *(seconds, EXIT_PUT_BACK),
         )
         self._stalled = True
-        self._shut_down(End.WARM)
+        self._shut_down(ShutdownMode.WARM)
 
     def wake(self) -> None:
         """Wake the consumer loop."""

@@ -9,7 +9,7 @@ from greenworker.app.app import App
 from greenworker.app.services import results_store
 from greenworker.base.records import record
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.links import Links
+from greenworker.execution.links import LinkBuilder
 from greenworker.execution.settlement import Settler
 from greenworker.middleware.task_log import TaskLog
 from greenworker.results.store import ResultStore
@@ -26,7 +26,7 @@ class Engine:
 
     executor: type[TaskExecutor] = TaskExecutor
     settler: type[Settler] = Settler
-    links: type[Links] = Links
+    links: type[LinkBuilder] = LinkBuilder
     task_log: type[TaskLog] = TaskLog
     results: Callable[[Any], ResultStore] = own_results
     releases_django: bool = True  # release Django's connections after every task by default (middleware/release.py)

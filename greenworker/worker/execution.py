@@ -22,17 +22,17 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.links import ERRBACK_TIMEOUT
-from greenworker.execution.middleware import Companion, Companions
+from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
 from greenworker.green.aio.hub_calls import HubCalls
-from greenworker.limits.client import LimitCalls
+from greenworker.limits.client import LimitClient
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.middleware.events import TaskEvents
 from greenworker.middleware.hooks import Hooks
-from greenworker.middleware.max_running import Places
-from greenworker.middleware.poison import Crashes
+from greenworker.middleware.max_running import MaxRunningLimiter
+from greenworker.middleware.poison import PoisonDetector
 from greenworker.middleware.release import DJANGO, Releases, find_releases, uses_django
 from greenworker.middleware.side_queues import RemovedLimits
 from greenworker.middleware.signals import Signals
@@ -60,9 +60,9 @@ class Execution:
             released = (*released, DJANGO)  # last, since the others may use its connections
         self._releases = Releases(find_releases(released), worker.timer, limits=worker.capabilities.limits)
         self._coroutines = CoroutineRunner(
-            worker.library, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
+            worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
-        self._hub_calls = HubCalls(worker.library)
+        self._hub_calls = HubCalls(worker.backend)
         self._replacer = Replacer(app.publisher)
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
@@ -71,16 +71,16 @@ class Execution:
         app.use_worker(
             self._coroutines.run,
             lambda kind, fields: self._hub_calls.call(lambda: self.events.send(kind, fields)),
-            self._hub_calls.reach,
+            self._hub_calls.proxy,
         )
 
-        self._middleware = Companions()
+        self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
         self.running = RunningTasks(worker.ledger, worker.pool, self._settler)
         self._limit_calls = _limit_calls(worker)
         self._limiter = self._make_limiter()
-        self._poison_detector = Crashes(
+        self._poison_detector = PoisonDetector(
             start_log(worker.settings),
             worker.timer,
             worker.settings.task.max_crashes,
@@ -97,7 +97,9 @@ class Execution:
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self.results, self._replacer)
         dispatcher = self._make_dispatcher(executor, rates)
-        self.task_limits = TaskLimits(app.tasks, rates, dispatcher.rate_changed, worker.changed_limits, worker.told)
+        self.task_limits = TaskLimits(
+            app.tasks, rates, dispatcher.rate_changed, worker.changed_limits, worker.changed_at
+        )
         self._removed_limits = RemovedLimits(
             app,
             worker.timer,
@@ -108,10 +110,10 @@ class Execution:
             dispatcher=dispatcher,
             settler=self._settler,
             dead_letters=dead_letters,
-            companions=self._middleware,
+            middleware=self._middleware,
             clock=worker.clock,
             set_aside=None if self._limiter is None else self._limiter.set_aside,
-            deaths=lambda: self._poison_detector.deaths,
+            crash_count=lambda: self._poison_detector.deaths,
         )
 
     def start(self) -> None:
@@ -154,7 +156,7 @@ class Execution:
         """Record that this task is about to take the process down: see PoisonDetector.blame. For native threads."""
         self._poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
 
-    def _ordered_middleware(self) -> Iterator[Companion]:
+    def _ordered_middleware(self) -> Iterator[Middleware]:
         """Yield the middleware for every task run, outermost first. Add new middleware here.
 
         Middleware that can prevent a task from starting comes before middleware that reports the start. Middleware that
@@ -187,7 +189,7 @@ class Execution:
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,
-            companions=self._middleware,
+            middleware=self._middleware,
         )
 
     def _make_executor(self) -> TaskExecutor:
@@ -197,7 +199,7 @@ class Execution:
             timer=worker.timer,
             clock=worker.clock,
             coroutines=self._coroutines,
-            companions=self._middleware,
+            middleware=self._middleware,
             settler=self._settler,
             ledger=worker.ledger,
             revocations=worker.revocations,
@@ -217,7 +219,7 @@ class Execution:
             ledger=worker.ledger,
             revocations=worker.revocations,
             rates=rates,
-            companions=self._middleware,
+            middleware=self._middleware,
             timer=worker.timer,
             clock=worker.clock,
             call_soon=worker.call_soon,
@@ -227,13 +229,13 @@ class Execution:
             queues=worker.queues,
         )
 
-    def _make_limiter(self) -> Places | None:
+    def _make_limiter(self) -> MaxRunningLimiter | None:
         """Create the limiter for ``max_running``, or return None if no task uses it."""
         worker = self._worker
         limited = {task.name: limits_of(task) for task in self._app.tasks.values()}
         if self._limit_calls is None or not any(limits.max_running for limits in limited.values()):
             return None
-        limiter = Places(
+        limiter = MaxRunningLimiter(
             calls=self._limit_calls,
             settler=self._settler,
             consumer=lambda: worker.consumer,
@@ -281,7 +283,7 @@ class Execution:
     def _release_permit(self, request: Request) -> None:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
         if self._limiter is not None:
-            self._limiter.left(request)
+            self._limiter.on_release(request)
 
 
 def _refresh_prefetch() -> None:
@@ -291,7 +293,7 @@ def _refresh_prefetch() -> None:
 def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDispatcher:
     settings = worker.settings.events
     # A native lock costs a tenth of a green one. It is safe here because no greenlet switches while it holds the lock.
-    make_lock = worker.library.original("_thread", "allocate_lock")
+    make_lock = worker.backend.original("_thread", "allocate_lock")
     return EventDispatcher(
         broadcasts,
         worker.settings.broker.url[0],
@@ -302,7 +304,7 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDis
     )
 
 
-def _limit_calls(worker: WorkController) -> LimitCalls | None:
+def _limit_calls(worker: WorkController) -> LimitClient | None:
     """Return the client of the shared limit store, or None if no task needs one or there is no store.
 
     Without a store, rate limits of scope cluster are divided among the live workers; other limits raise AppError.
@@ -322,4 +324,4 @@ def _limit_calls(worker: WorkController) -> LimitCalls | None:
         )
         return None
     worker.app.use_limits(store)
-    return LimitCalls(store, settings.broker.lease_timeout)
+    return LimitClient(store, settings.broker.lease_timeout)

@@ -14,30 +14,30 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.bootsteps import Step
-from greenworker.broker.drivers import driver_of
-from greenworker.green.base import Library, LoopWaiter
+from greenworker.broker.drivers import driver_class_for
+from greenworker.green.base import Backend, LoopWaiter
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
 
 
-def why_no_hub(pool_is_green: bool, broker_url: str) -> str | None:
+def reason_for_no_hub(pool_is_green: bool, broker_url: str) -> str | None:
     """Return a short reason why the worker has no hub, or None if it has one."""
     if pool_is_green:
         return "the pool is green"
-    if not driver_of(broker_url).has_hub:
+    if not driver_class_for(broker_url).has_hub:
         return "the broker's transport is not asynchronous"
     return None
 
 
-class Hub(Step["WorkController"]):
+class HubStep(Step["WorkController"]):
     """Provides kombu's event loop as ``worker.hub``, if the pool is not green and the broker supports it."""
 
     name: ClassVar[str] = "hub"
     requires: ClassVar[tuple[str, ...]] = ("timer",)
 
     def include_if(self, parent: WorkController) -> bool:
-        return why_no_hub(parent.capabilities.green, parent.settings.broker.url[0]) is None
+        return reason_for_no_hub(parent.capabilities.green, parent.settings.broker.url[0]) is None
 
     def create(self, parent: WorkController) -> None:
         from kombu.asynchronous import Hub as KombuHub
@@ -58,7 +58,7 @@ class Hub(Step["WorkController"]):
         set_event_loop(None)
 
 
-def waiter_maker(backend: Library, hub: Any) -> Callable[[], LoopWaiter]:
+def waiter_factory(backend: Backend, hub: Any) -> Callable[[], LoopWaiter]:
     """Return the factory for each connection's LoopWaiter. ``hub`` is None if the worker has no hub."""
     return backend.make_waiter if hub is None else partial(KombuWaiter, hub)
 
@@ -92,14 +92,14 @@ class KombuWaiter:
         self._notified = False
         return self._readable
 
-    def give_way(self) -> None:
+    def yield_now(self) -> None:
         """Run the hub once if it has not run since the last call. Threads need no explicit yield."""
         if not self._hub_ran:
             self._run_once(0.0)
             self._notified = False
         self._hub_ran = False
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         if not self._notified:
             self._notified = True
             self._write()

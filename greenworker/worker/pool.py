@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from greenworker.bootsteps import Step
 from greenworker.errors import StopTask
 from greenworker.execution.request import Request
-from greenworker.green.base import Library
-from greenworker.pool.base import CAPABILITIES
-from greenworker.pool.base import Pool as PoolProtocol
+from greenworker.green.base import Backend
+from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
 from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.pool.solo import SoloPool
@@ -30,13 +29,13 @@ DEFAULT_HEARTBEAT = 30.0  # seconds; assumed when heartbeats are disabled
 
 def make_pool(
     name: str,
-    backend: Library,
+    backend: Backend,
     size: int,
     *,
     reuse: bool = True,
     wake: Callable[[], None],
     keep_alive: Callable[[], None] = lambda: None,
-) -> PoolProtocol:
+) -> Pool:
     """Create the pool ``name`` (gevent, eventlet, threads, solo) with ``size`` slots, in the calling thread's hub.
 
     With ``reuse``, a greenlet runs one job after another. Without it each job gets a new greenlet, for code that relies
@@ -50,7 +49,7 @@ def make_pool(
     return pool_class(backend.make_runner(), size, capabilities, reuse=reuse)
 
 
-class Pool(Step["WorkController"]):
+class PoolStep(Step["WorkController"]):
     """Provides the slots that tasks run in: ``worker.pool``, ``worker.pool_size`` and ``worker.loop_watch``."""
 
     name: ClassVar[str] = "pool"
@@ -58,11 +57,11 @@ class Pool(Step["WorkController"]):
 
     def create(self, parent: WorkController) -> None:
         worker = parent.settings.worker
-        parent.library.install_context_inheritance()
-        parent.library.note_timeouts()
+        parent.backend.install_context_inheritance()
+        parent.backend.track_timeouts()
         parent.pool = make_pool(
             worker.pool,
-            parent.library,
+            parent.backend,
             worker.slots.minimum,
             reuse=worker.reuse_greenlets,
             wake=parent.wake,
@@ -70,11 +69,11 @@ class Pool(Step["WorkController"]):
         )
         parent.pool_size = PoolSize(parent.pool, worker.autoscale, parent.wake)
         hang_after = parent.settings.guardian.hang_after
-        hangs = HangWatch(parent.library, hang_after, parent.occupant, parent.blame_task)
+        hangs = HangWatch(parent.backend, hang_after, parent.occupant, parent.blame_task)
 
         def on_sample(thread: int, now: float, due: float) -> None:
             parent.on_block(thread, now, due)
-            hangs.look(thread, now, due)  # may terminate the process
+            hangs.check(thread, now, due)  # may terminate the process
 
         def expire(request: Request | None) -> bool:
             expired = parent.shutdown.expire(request)
@@ -88,9 +87,9 @@ class Pool(Step["WorkController"]):
             held_limit=2
             * (parent.settings.broker.heartbeat or DEFAULT_HEARTBEAT),  # the broker has disconnected us by then
             on_held=parent.on_gil_held,
-            on_look=on_sample,
+            on_sample=on_sample,
         )
-        parent.loop_watch = LoopWatch(parent.library, parent.ledger, parent.timer, parent.clock, block_policy)
+        parent.loop_watch = LoopWatch(parent.backend, parent.ledger, parent.timer, parent.clock, block_policy)
 
     def start(self, parent: WorkController) -> None:
         parent.pool.start()

@@ -20,7 +20,7 @@ from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.consumer.strategy import resolve
 from greenworker.errors import ResultsError, StateFolderError, WorkerLostError
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, Entry, InflightFile
+from greenworker.execution.inflight import ACK_STORED, SESSION, STARTED, InflightEntry, InflightFile
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request
 from greenworker.pool.base import Run
@@ -95,12 +95,12 @@ class Recovery:
         for session in sessions:
             source.release(session)
 
-    def _requeue(self, delivery: Delivery, entry: Entry) -> None:
+    def _requeue(self, delivery: Delivery, entry: InflightEntry) -> None:
         entry.mark(STARTED)  # after another crash, it may already be back on its queue
         outgoing = Outgoing(as_sent(delivery.envelope), delivery.queue)
         self._replacer.put(Replacement(delivery, outgoing), lambda fate: entry.remove())
 
-    def _fail(self, delivery: Delivery, entry: Entry, attempts: int) -> None:
+    def _fail(self, delivery: Delivery, entry: InflightEntry, attempts: int) -> None:
         if attempts >= MAX_REPORTS:
             raise WorkerLostError(f"{attempts} more processes died while trying")
         worker, settings = self._worker, self._worker.settings

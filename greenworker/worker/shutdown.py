@@ -17,10 +17,10 @@ from collections.abc import Callable
 
 from greenworker.consumer.consumer import Consumer
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.outcome import PutBack
+from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
-from greenworker.worker.process.signals import End
+from greenworker.worker.process.signals import ShutdownMode
 
 logger = logging.getLogger(__name__)
 
@@ -45,38 +45,38 @@ class Shutdown:
         *,
         timeout: float,
         acked_timeout: float,
-        end_within: Callable[[float], None],
+        exit_within: Callable[[float], None],
         close_steps: Callable[[], None],
     ) -> None:
         """``acked_timeout`` replaces ``timeout`` for early-acked tasks, which are lost if they do not finish.
 
         ``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint.
         """
-        self.put_back = 0
+        self.requeued = 0
         self._consumer = consumer
         self._running = running
         self._ledger = ledger
         self._timeout = timeout
         self._acked_timeout = acked_timeout
-        self._exit_within = end_within
+        self._exit_within = exit_within
         self._close_steps = close_steps
         self._lock = threading.Lock()
         self._begun = False
         self._cold = threading.Event()
         # When each mode was first requested (monotonic). Also written by the guardian's thread.
-        self._requested_at: dict[End, float] = {}
+        self._requested_at: dict[ShutdownMode, float] = {}
 
     @property
     def begun(self) -> bool:
         """Whether a shutdown was requested, even if a CPU-bound task is preventing it from starting."""
         return bool(self._requested_at)
 
-    def patience(self, mode: End) -> float:
+    def start_deadline(self, mode: ShutdownMode) -> float:
         """Start the timeouts for ``mode``, and return the seconds that the process has left. Takes no lock."""
         self._requested_at.setdefault(mode, time.monotonic())
         self._running.drain()  # the consumer needs several loop iterations to close, and each could start a task
         timeout = self._acked_timeout if self._count_acked() else self._timeout
-        return HANG_TIMEOUT + (timeout if mode is End.WARM else 0.0)
+        return HANG_TIMEOUT + (timeout if mode is ShutdownMode.WARM else 0.0)
 
     def expire(self, request: Request | None) -> bool:
         """Return True if time is up for ``request``, which is blocking the loop, or for all tasks if it is None.
@@ -90,29 +90,29 @@ class Shutdown:
             acked=self._count_acked() > 0 if request is None else request.delivery.settled is not None
         ):
             return False
-        if request is not None and not isinstance(request.stopping, PutBack):
-            request.stopping = PutBack()
-            self.put_back += 1
+        if request is not None and not isinstance(request.stopping, Requeued):
+            request.stopping = Requeued()
+            self.requeued += 1
         return True
 
     def _deadline(self, *, acked: bool) -> float:
         """Return when to interrupt early-acked tasks (``acked``), or the other tasks."""
-        warm = self._requested_at.get(End.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
-        return min(warm, self._requested_at.get(End.COLD, math.inf))
+        warm = self._requested_at.get(ShutdownMode.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
+        return min(warm, self._requested_at.get(ShutdownMode.COLD, math.inf))
 
     def _count_acked(self) -> int:
         """Return the number of early-acked tasks that would be lost: running, or with their result not yet stored."""
         unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)
         return sum(request.delivery.settled is not None for request in unsettled)
 
-    def ask(self, mode: End) -> None:
+    def request(self, mode: ShutdownMode) -> None:
         """Start shutting down, without waiting.
 
         Warm: stop consuming, wait for running tasks, and requeue those that exceed the timeout. Cold: requeue running
         tasks immediately, even if a warm shutdown is in progress.
         """
-        self._exit_within(self.patience(mode))
-        if mode is End.COLD:
+        self._exit_within(self.start_deadline(mode))
+        if mode is ShutdownMode.COLD:
             self._cold.set()
             self._begin("Cold shutdown: requeuing running tasks")
         else:
@@ -176,8 +176,8 @@ class Shutdown:
 
     def _requeue(self, *, acked: bool) -> None:
         """Requeue running tasks. With ``acked``, also terminate early-acked ones, which are then lost."""
-        count = self._running.put_back(acked=acked)
-        self.put_back += count
+        count = self._running.requeue(acked=acked)
+        self.requeued += count
         if count or acked:
             logger.warning("Requeuing %d running task(s)", count)
         if self._ledger.wait_empty(INTERRUPT_TIMEOUT):
@@ -186,5 +186,5 @@ class Shutdown:
         if abandoned:
             logger.warning("%d task(s) did not stop; requeuing their messages anyway", abandoned)
         if acked and not self._ledger.wait_empty(SETTLE_TIMEOUT):
-            self.put_back = max(self.put_back, len(self._ledger))
+            self.requeued = max(self.requeued, len(self._ledger))
             logger.error("%d task(s) could not be settled; the broker will redeliver them", len(self._ledger))

@@ -23,9 +23,9 @@ from urllib.parse import quote
 from kombu.clocks import LamportClock
 
 from greenworker.base.clock import Ticker
-from greenworker.base.threads import let_others_run
+from greenworker.base.threads import yield_to_hub
 from greenworker.bootsteps import Step
-from greenworker.broker.sqlite.database import DAMAGED, Database, Opening, Schema, primary_code
+from greenworker.broker.sqlite.database import DAMAGED, Database, DatabaseOptions, Schema, primary_code
 from greenworker.errors import StateFolderError
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
@@ -104,7 +104,7 @@ class StateFile:
             database.close()
 
     def _load(self) -> None:
-        opening = Opening(STATE_FILE, SCHEMA, StateFolderError, create=True, lock_timeout=LOCK_TIMEOUT)
+        opening = DatabaseOptions(STATE_FILE, SCHEMA, StateFolderError, create=True, lock_timeout=LOCK_TIMEOUT)
         database = Database(self.path, opening)
         try:
             (verdict,) = database.read("PRAGMA quick_check(1)")[0]
@@ -183,7 +183,7 @@ def _change(database: Database, removed: Sequence[tuple[str, str]], put: Iterato
         with database.transaction() as connection:
             connection.executemany("INSERT OR REPLACE INTO kept (name, key, value) VALUES (?, ?, ?)", chunk)
         if len(chunk) == CHUNK:
-            let_others_run()
+            yield_to_hub()
 
 
 class StateDB(Step["WorkController"]):
@@ -199,7 +199,7 @@ class StateDB(Step["WorkController"]):
         self._file = StateFile(state_file(state_directory(parent.settings), parent.hostname))
         parent.revocations = Revocations(self._file.table("revoked"), self._file.table("revoked_stamps"))
         parent.paused_queues = self._file.table("paused_queues")
-        parent.told = self._file.table("told")
+        parent.changed_at = self._file.table("told")
         parent.changed_limits = self._file.table("changed_limits")
         parent.logical_clock = LamportClock()
         self._saved_clock = self._file.table("logical_clock")

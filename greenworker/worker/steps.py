@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from greenworker.app.app import App
 from greenworker.app.periodic import OtherSchedulerError
 from greenworker.bootsteps import StartStopStep, Step
-from greenworker.bootsteps.order import in_order, user_steps
+from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.broker.delivery import QueueSpec
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.errors import SettingsError
 from greenworker.settings import Settings
 from greenworker.worker.autoreload import Autoreload
 from greenworker.worker.autoscale import Autoscale
-from greenworker.worker.consumer import Consumer
+from greenworker.worker.consumer import ConsumerBootStep
 from greenworker.worker.controller import WorkController
-from greenworker.worker.hub import Hub
-from greenworker.worker.pool import Pool
+from greenworker.worker.hub import HubStep
+from greenworker.worker.pool import PoolStep
 from greenworker.worker.state_db import StateDB
-from greenworker.worker.timer import Timer
+from greenworker.worker.timer import TimerStep
 
 if TYPE_CHECKING:
     from greenworker.beat.scheduler import Scheduler
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 def consumed_queues(app: App, settings: Settings) -> dict[str, QueueSpec]:
     """Return ``[worker] queues`` minus the excluded ones, in order. Raise SettingsError if none remain."""
-    wanted = settings.worker.taken_queues
+    wanted = settings.worker.consumed_queues
     if not wanted:
         raise SettingsError(
             [
@@ -42,7 +42,7 @@ def consumed_queues(app: App, settings: Settings) -> dict[str, QueueSpec]:
     return {name: app.queue_spec(name) for name in wanted}
 
 
-class Queues(Step[WorkController]):
+class QueuesStep(Step[WorkController]):
     """Resolves the queues to consume, as ``worker.queues``."""
 
     name: ClassVar[str] = "queues"
@@ -92,7 +92,9 @@ def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, I
     for section, named, builtin in blueprints:
         in_code = () if app is None else app.steps[section]
         try:
-            in_order(section.title(), builtin, user_steps(section, (*named, *in_code, *(more or {}).get(section, ()))))
+            order_steps(
+                section.title(), builtin, load_user_steps(section, (*named, *in_code, *(more or {}).get(section, ())))
+            )
         except SettingsError as exc:
             problems += exc.problems
     if problems:
@@ -101,4 +103,4 @@ def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, I
 
 # Each step uses what the earlier ones created. The consumer starts last and therefore stops first, so everything that
 # tasks need outlives them.
-STEPS = (Timer, Hub, Queues, Pool, StateDB, Autoreload, Beat, Autoscale, Consumer)
+STEPS = (TimerStep, HubStep, QueuesStep, PoolStep, StateDB, Autoreload, Beat, Autoscale, ConsumerBootStep)

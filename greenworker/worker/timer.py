@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.clock import Clock
-from greenworker.base.threads import keep_running, let_others_run
+from greenworker.base.threads import run_with_restart, yield_to_hub
 from greenworker.bootsteps import Step
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class HeapTimer(UserTimer):
                 return
             self._running = True
             self._thread = threading.Thread(
-                target=keep_running, args=("timer", self._run), name="greenworker-timer", daemon=True
+                target=run_with_restart, args=("timer", self._run), name="greenworker-timer", daemon=True
             )
         self._thread.start()
 
@@ -183,7 +183,7 @@ class HeapTimer(UserTimer):
     def _run(self) -> None:
         while self._wait():
             if self.run_due() == BATCH_SIZE:
-                let_others_run()
+                yield_to_hub()
 
     def _wait(self) -> bool:
         """Wait until a call is due. Return False if the timer was stopped."""
@@ -212,7 +212,7 @@ class HeapTimer(UserTimer):
             return None
 
 
-class Timer(Step["WorkController"]):
+class TimerStep(Step["WorkController"]):
     """Provides ``worker.timer``, which runs scheduled calls."""
 
     name: ClassVar[str] = "timer"

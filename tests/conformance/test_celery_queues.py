@@ -19,12 +19,12 @@ from greenworker.bridge.app import CeleryApp
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
-from greenworker.broker.drivers import driver_at, make_source
+from greenworker.broker.drivers import make_driver, make_source
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.replacer import Replacer
 from greenworker.broker.source import Source, SourceOptions
 from greenworker.execution.ledger import Ledger
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.settings import load_settings
 from tests.support.dead_letters import dead_letters
 from tests.support.polling import wait_until
@@ -60,10 +60,10 @@ def consuming(celery: Celery, on_delivery: Callable[[Delivery], None]) -> Iterat
     """A source of greenworker's that consumes the project's queues."""
     app = CeleryApp(celery, "shop")
     settings = app.use_settings(load_settings(environ={}))
-    waiter = library("threads").make_waiter()
+    waiter = get_backend("threads").make_waiter()
     source = make_source(settings.broker.url[0], ConnectionOptions(), on_delivery, waiter, SourceOptions())
     with closing(source):
-        source.start([app.queue_spec(name) for name in settings.worker.taken_queues], 10)
+        source.start([app.queue_spec(name) for name in settings.worker.consumed_queues], 10)
         yield source, app
 
 
@@ -122,7 +122,7 @@ def test_what_cannot_be_run_goes_to_the_dead_letter_exchange_of_its_queue(rabbit
             celery.send_task("shop.unknown", queue=queue)
         pump_until(source, lambda: len(got) == 2)
         for delivery in got:
-            buried.bury(delivery, "unknown", "no such task")
+            buried.dead_letter(delivery, "unknown", "no such task")
         pump_until(source, lambda: source.unsettled == 0)
         moved: list[Any] = []  # by the broker, which takes a moment
         wait_until(lambda: (letter := letters.get()) is not None and not moved.append(letter))
@@ -140,7 +140,7 @@ def test_a_broadcast_reaches_the_workers_and_leaves_no_queue_behind(rabbitmq: Ra
         project(url, (Broadcast("everybody", queue="of_worker"),)) as worker,
         project(url, (Broadcast("everybody", queue="of_sender"),)) as sender,
         consuming(worker, got.append) as (source, _),
-        closing(driver_at([url], ConnectionOptions()).publisher(PublisherOptions())) as publisher,
+        closing(make_driver([url], ConnectionOptions()).publisher(PublisherOptions())) as publisher,
     ):
         app = CeleryApp(sender, "shop")
         app.use_settings(load_settings(environ={}))
@@ -153,10 +153,10 @@ def test_a_broadcast_reaches_the_workers_and_leaves_no_queue_behind(rabbitmq: Ra
 
 @contextmanager
 def burying(url: str, app: CeleryApp) -> Iterator[DeadLetters]:
-    with closing(driver_at([url], ConnectionOptions()).publisher(PublisherOptions())) as publisher:
+    with closing(make_driver([url], ConnectionOptions()).publisher(PublisherOptions())) as publisher:
         replacer = Replacer(publisher)
         replacer.start()
-        queues = {name: app.queue_spec(name) for name in app.settings.worker.taken_queues}
+        queues = {name: app.queue_spec(name) for name in app.settings.worker.consumed_queues}
         yield DeadLetters(replacer, Ledger(), queues, SystemClock(), "worker@here")
         replacer.stop()
 

@@ -18,7 +18,7 @@ from typing import Any
 import celery
 import pytest
 
-from greenworker.control.mailbox import LIMIT
+from greenworker.control.mailbox import MAX_COMMANDS
 from tests.support.leftovers import leftovers
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -188,11 +188,11 @@ def test_what_cannot_be_answered_is_dropped_and_counted(node: Node, broadcast: C
 
 def test_a_command_that_hangs_holds_up_nobody(node: Node) -> None:
     gate = node.scene.folder / f"open {node.client.main} {time.monotonic()}"
-    for _ in range(LIMIT):
+    for _ in range(MAX_COMMANDS):
         node.client.control.broadcast("hang", {"path": str(gate)}, [OURS])
     try:
         assert node.ours("ping") == {"ok": "pong"}
-        assert node.ours("clock") == {"error": f"not started: {LIMIT} commands are still running (hang)"}
+        assert node.ours("clock") == {"error": f"not started: {MAX_COMMANDS} commands are still running (hang)"}
     finally:
         gate.touch()
     wait_until(lambda: "clock" in node.ours("clock"))

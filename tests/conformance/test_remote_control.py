@@ -206,7 +206,9 @@ def test_events_go_on_after_a_cut(peer: Peer) -> None:
         connections = proxy.accepted
         proxy.cut()
         again = next(event for event in received if proxy.accepted > connections)
-        assert again["type"] == "worker-heartbeat" and events.trouble is None, "the new connection asks for one, too"
+        assert again["type"] == "worker-heartbeat" and events.connection_error is None, (
+            "the new connection asks for one, too"
+        )
         wanted = peer.app.send_task("shop.add", [1, 2])
         assert any(event.get("uuid") == wanted.id for event in received)
 

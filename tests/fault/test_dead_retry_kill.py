@@ -11,7 +11,7 @@ import pytest
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.dead_letters import dead_letter_spec
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.polling import wait_until
@@ -25,9 +25,9 @@ MAIL = QueueSpec("mail")
 
 def ids(url: str, queue: str) -> list[str]:
     """What is there, once each time. Reading is the same for every queue."""
-    reader = driver_at([url], ConnectionOptions()).dead_queue(queue, PublisherOptions())
+    reader = make_driver([url], ConnectionOptions()).dead_queue(queue, PublisherOptions())
     try:
-        return [str(letter.envelope.headers["id"]) for letter in reader.letters()]
+        return [str(letter.envelope.headers["id"]) for letter in reader.browse()]
     finally:
         reader.close()
 
@@ -40,7 +40,7 @@ def test_no_letter_is_lost(kind: str, tmp_path: Path, request: pytest.FixtureReq
         Consumer(tmp_path / "state" / "broker.db", [MAIL]).close()  # makes the file, as a worker does
     else:
         url = request.getfixturevalue(f"{kind}_url")
-    publisher, spec = driver_at([url], ConnectionOptions()).publisher(PublisherOptions()), dead_letter_spec(MAIL)
+    publisher, spec = make_driver([url], ConnectionOptions()).publisher(PublisherOptions()), dead_letter_spec(MAIL)
     everything = {f"id-{number}" for number in range(LETTERS)}
     publisher.publish(
         [Outgoing(encode_task(TaskMessage(each, "shop.add")), spec.name, queue=spec) for each in everything]

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support import rabbitmq
 from tests.support.dead_letters import wait_dead_letters
-from tests.support.limits import LimitScene, most_at_once, open_limit_scene
+from tests.support.limits import LimitScene, open_limit_scene, peak_concurrency
 from tests.support.polling import wait_until
 from tests.support.redis_server import RedisServer
 
@@ -29,7 +29,7 @@ def test_within_a_lease_others_go_on(broker: str, request: pytest.FixtureRequest
         locked = scene.app.tasks["limits.once"].delay("locked")
         wait_until(lambda: len(scene.lines()) == 3, 10.0, "the first worker has all there is")
         scene.send_for("tenant", range(2, 12), 0.01)
-        wait_until(lambda: scene.waiting_aside("tenant") == 10, 10.0, "the rest is put aside")
+        wait_until(lambda: scene.waiting_in_side_queue("tenant") == 10, 10.0, "the rest is put aside")
         other.start()
         one.kill()
         killed_at = time.time()
@@ -39,7 +39,7 @@ def test_within_a_lease_others_go_on(broker: str, request: pytest.FixtureRequest
         )
         later = [line for line in scene.lines(tenant="tenant") if line["at"] > killed_at]
         assert min(line["at"] for line in later if line["number"] >= 2) - killed_at < LEASE + SLACK
-        assert most_at_once(later) <= 2
+        assert peak_concurrency(later) <= 2
         the_lock_is_free_or_its_task_runs_again(scene, locked.id, killed_at)
 
 
@@ -85,7 +85,7 @@ def test_tasks_wait_for_a_store_that_is_away(request: pytest.FixtureRequest, tmp
         assert not scene.lines(tenant="tenant")
         redis.start()
         wait_until(lambda: len(scene.lines(tenant="tenant", begins=False)) == 10, 30.0, "all have run")
-        assert most_at_once(scene.lines(tenant="tenant")) <= 2
+        assert peak_concurrency(scene.lines(tenant="tenant")) <= 2
         scene.workers[0].wait_for_line("limit store is available again")
 
 

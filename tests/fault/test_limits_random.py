@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.limits.store import Claim
-from tests.support.limits import LimitScene, Line, most_at_once, open_limit_scene
+from greenworker.limits.store import PermitClaim
+from tests.support.limits import LimitScene, Line, open_limit_scene, peak_concurrency
 from tests.support.polling import wait_until
 
 TASK = "limits.troubled"
@@ -48,7 +48,7 @@ def test_all_run_and_never_too_many_at_once(
         wait_until(lambda: len({line["number"] for line in scene.lines(done=True)}) == sent, 40.0, "all have run")
         for tenant in TENANTS:
             wait_until(lambda tenant=tenant: all_is_free(scene, tenant), 20.0, "nothing waits, and no place is taken")
-            assert most_at_once(with_ends(scene.lines(tenant=tenant), killed)) == 2
+            assert peak_concurrency(with_ends(scene.lines(tenant=tenant), killed)) == 2
 
 
 def send(scene: LimitScene, chance: random.Random, numbers: Sequence[int]) -> None:
@@ -72,6 +72,6 @@ def with_ends(lines: Sequence[Line], killed: Mapping[int, float]) -> list[Line]:
 
 
 def all_is_free(scene: LimitScene, tenant: str) -> bool:
-    claims = [Claim(scene.side_queue(tenant, TASK), holder, 0.1, places=2) for holder in ("one", "other")]
-    answers = scene.app.limits.take(claims)
-    return [answer.holder for answer in answers] == ["one", "other"] and not scene.waiting_aside(tenant, TASK)
+    claims = [PermitClaim(scene.side_queue(tenant, TASK), holder, 0.1, permits=2) for holder in ("one", "other")]
+    answers = scene.app.limits.acquire(claims)
+    return [answer.holder for answer in answers] == ["one", "other"] and not scene.waiting_in_side_queue(tenant, TASK)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.scene import OpenScene, Scene
-from tests.support.tasks import PLACES
+from tests.support.tasks import SLOTS
 
 
 @pytest.fixture(
@@ -23,7 +23,7 @@ from tests.support.tasks import PLACES
 def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Scene]:
     """A scene with one worker that serves all tests of a file."""
     pool, broker = request.param
-    worker = {"pool": pool, "concurrency": PLACES}
+    worker = {"pool": pool, "concurrency": SLOTS}
     with open_module_scene(broker, results=True, worker=worker, log={"format": "text"}) as scene:
         [started] = scene.start("worker")
         yield scene

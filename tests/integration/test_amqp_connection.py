@@ -52,7 +52,7 @@ def test_parameters_of_a_url_count(rabbitmq_url: str) -> None:
 
 def test_a_password_may_hold_anything(rabbitmq: RabbitMQ) -> None:
     password = "a;b#c/d?e:f%25[g]"
-    rabbitmq.let_in("odd", "a;b#c/d?e:f%[g]")
+    rabbitmq.set_password("odd", "a;b#c/d?e:f%[g]")
     rabbitmq.allow("odd", "/")
     run(
         "threads",

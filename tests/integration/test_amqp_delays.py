@@ -10,7 +10,7 @@ from kombu.transport.native_delayed_delivery import CELERY_DELAYED_DELIVERY_EXCH
 from greenworker.broker.amqp.delays import relay_of
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.amqp_process import run
@@ -22,14 +22,14 @@ from tests.support.rabbitmq import RabbitMQ
 
 def park(url: str, *queues: QueueSpec, delay: float = 1.0) -> None:
     """A task for each queue, whose id is the queue's name."""
-    publisher = driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
+    publisher = make_driver([url], ConnectionOptions()).publisher(PublisherOptions())
     tasks = [encode_task(TaskMessage(queue.name, "shop.add")) for queue in queues]
     publisher.publish([Outgoing(task, q.name, queue=q, delay=delay) for task, q in zip(tasks, queues, strict=True)])
     publisher.close()
 
 
 def counts(url: str, *queues: str) -> list[int | None]:
-    purger = driver_at([url], ConnectionOptions()).purger(PublisherOptions())
+    purger = make_driver([url], ConnectionOptions()).purger(PublisherOptions())
     try:
         return purger.count(queues)
     finally:
@@ -114,7 +114,7 @@ def test_what_is_due_while_its_queue_is_missing_comes_later_and_keeps_no_other_w
 def test_a_queue_that_can_have_no_relay_gets_what_is_parked_all_the_same(
     rabbitmq: RabbitMQ, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    rabbitmq.let_in("narrow", "narrow")
+    rabbitmq.set_password("narrow", "narrow")
     rabbitmq.allow("narrow", rabbitmq_url.rpartition("/")[2], declares="^(?!forbidden.+)")
     queues = [QueueSpec("forbidden"), QueueSpec("long" * 49), QueueSpec("temporary", arguments={"x-expires": 60_000})]
     park(rabbitmq_url.replace("guest:guest", "narrow:narrow"), *queues)

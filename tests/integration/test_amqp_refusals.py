@@ -18,7 +18,7 @@ from greenworker.broker.events import EventBuffer, EventDispatcher
 from greenworker.broker.publisher import Outgoing, Publisher, Replacement
 from greenworker.broker.replacer import Fate, Replacer
 from greenworker.execution.ledger import Ledger
-from greenworker.protocol.dead_letters import has_body, read_buried
+from greenworker.protocol.dead_letters import has_body, read_dead_letter
 from tests.support.amqp_scenes import envelope, open_publisher
 from tests.support.execution import RecordingSource, make_delivery
 from tests.support.polling import wait_until
@@ -77,14 +77,14 @@ def test_of_a_dead_letter_that_is_too_large_the_rest_is_kept(replacer: Replacer,
     delivery = make_delivery(dataclasses.replace(envelope(1), body=b"x" * (LIMIT + 1)), source)
     letters = DeadLetters(replacer, Ledger(), {}, SystemClock(), "here")
     replacer.start()
-    letters.bury(delivery, "malformed", "no JSON")
+    letters.dead_letter(delivery, "malformed", "no JSON")
     wait_until(lambda: source.settled == [(delivery.tag, Settlement.ACK)], what="the letter")
     with amqp_channel(rabbitmq_url) as channel:
         message = channel.basic_get(f"{delivery.queue}.dead")
     kept = dataclasses.replace(delivery.envelope, body=b"", headers=message.headers)
-    buried = read_buried(kept, delivery.queue)
-    assert (buried.id, buried.burial.kind) == ("1", "malformed")
-    assert f"no JSON (its body of {LIMIT + 1} bytes" in buried.burial.reason
+    buried = read_dead_letter(kept, delivery.queue)
+    assert (buried.id, buried.last_death.kind) == ("1", "malformed")
+    assert f"no JSON (its body of {LIMIT + 1} bytes" in buried.last_death.reason
     assert not has_body(kept)
 
 

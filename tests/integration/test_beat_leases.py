@@ -9,7 +9,7 @@ import pytest
 
 from greenworker.app.app import App
 from greenworker.app.signature import Signature
-from greenworker.beat.leases import Kind
+from greenworker.beat.leases import NodeProfile
 from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.broker.beat import Progress
 from greenworker.settings import load_settings
@@ -37,7 +37,7 @@ class Nodes:
         for name, task in tasks.items():
             app.schedule(name, task, every)
         self.all.append(Scheduler(app, beat_store(app, create=True), self.clock))
-        self.all[-1]._turn()
+        self.all[-1]._run_once()
         return self.all[-1]
 
     def stop(self, node: Scheduler) -> None:
@@ -48,10 +48,10 @@ class Nodes:
     def next(self, turns: int = 1) -> list[str]:
         """What they send in the next ten seconds, sorted; first each has ``turns`` to notice what the others do."""
         for node in self.all * turns:
-            node._turn()
+            node._run_once()
         self.clock.advance(10)
         for node in self.all:
-            node._turn()
+            node._run_once()
         return sorted(headers["task"] for headers in take_headers(self.url))
 
 
@@ -154,4 +154,4 @@ def test_an_argument_that_cannot_be_shown_keeps_nothing_from_being_sent(nodes: N
 
 def test_copied_projects_on_the_embedded_broker_are_told_apart_by_their_files(nodes: Nodes) -> None:
     task = nodes.start(tick="tasks.tick").tasks[0]
-    assert Kind("celery", "/one/tasks.py").digest(task) != Kind("celery", "/two/tasks.py").digest(task)
+    assert NodeProfile("celery", "/one/tasks.py").digest(task) != NodeProfile("celery", "/two/tasks.py").digest(task)

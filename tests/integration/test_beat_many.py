@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
-from greenworker.beat.scheduler import MOST_BATCHES, Scheduler, beat_store
+from greenworker.beat.scheduler import MAX_BATCHES, Scheduler, beat_store
 from greenworker.broker.amqp.beat import AmqpBeatStore
 from greenworker.settings import load_settings
 from tests.support.clocks import FakeClock
@@ -27,12 +27,12 @@ def test_the_progress_of_all_is_sent_a_few_times_and_not_with_every_hundred(rabb
         store = beat_store(app, create=True)
         assert isinstance(store, AmqpBeatStore)
         scheduler = Scheduler(app, store, clock)
-        scheduler._turn()
+        scheduler._run_once()
         begun = store._token.number
         clock.advance(10)
-        scheduler._turn()
+        scheduler._run_once()
         assert waiting_on(rabbitmq_url) == COUNT
-        assert store._token.number - begun <= MOST_BATCHES
+        assert store._token.number - begun <= MAX_BATCHES
         store.close()
 
 

@@ -10,7 +10,7 @@ import pytest
 from greenworker.broker.amqp import beat as amqp_beat
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError, PublishError
 from greenworker.protocol.redelivery import SENT_AGAIN
@@ -38,7 +38,7 @@ def make_store(url: str) -> Iterator[MakeStore]:
 
     def make(app: str = "shop") -> BeatStore:
         options = BeatOptions(app, lease_timeout=1.0, create=True)
-        stores.append(driver_at([url], ConnectionOptions()).beat_store(PublisherOptions(connections=1), options))
+        stores.append(make_driver([url], ConnectionOptions()).beat_store(PublisherOptions(connections=1), options))
         return stores[-1]
 
     yield make
@@ -123,7 +123,7 @@ def test_rabbitmq_returns_one_of_several_and_keeps_the_others(rabbitmq_url: str)
 def test_a_script_that_redis_runs_again_sends_nothing_again(redis_url: str) -> None:
     """So it is where the reply to the first was lost."""
     options = BeatOptions("shop", lease_timeout=5.0)
-    store = driver_at([redis_url], ConnectionOptions()).beat_store(PublisherOptions(), options)
+    store = make_driver([redis_url], ConnectionOptions()).beat_store(PublisherOptions(), options)
     store.lead()
     for _ in range(2):
         assert store.send([Tick("x", Progress(20, 20, SCHEDULE), [message("1")])])
@@ -207,4 +207,4 @@ def cut(transactions: amqp_beat._Transactions, messages: Sequence[Outgoing]) -> 
 
 def test_a_broker_without_a_store_is_named() -> None:
     with pytest.raises(BrokerError, match=r"beat needs RabbitMQ, Redis or the embedded broker; .* is memory://"):
-        driver_at(["memory://"], ConnectionOptions()).beat_store(PublisherOptions(), BeatOptions("shop"))
+        make_driver(["memory://"], ConnectionOptions()).beat_store(PublisherOptions(), BeatOptions("shop"))

@@ -13,7 +13,7 @@ import pytest
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.dead_letters import DeadQueue, dead_letter_spec
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import PublishError, UsageError
@@ -46,7 +46,7 @@ def opened(place: tuple[str, QueueSpec]) -> Iterator[Open]:
     queues: list[DeadQueue] = []
 
     def make() -> DeadQueue:
-        queues.append(driver_at([place[0]], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions()))
+        queues.append(make_driver([place[0]], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions()))
         return queues[-1]
 
     yield make
@@ -57,7 +57,7 @@ def opened(place: tuple[str, QueueSpec]) -> Iterator[Open]:
 def send(place: tuple[str, QueueSpec], count: int) -> None:
     """``count`` letters, and each third one more urgent than the others, which is nothing to a reader."""
     url, queue = place
-    publisher = driver_at([url], ConnectionOptions()).publisher(PublisherOptions())
+    publisher = make_driver([url], ConnectionOptions()).publisher(PublisherOptions())
     spec = dead_letter_spec(queue)
     publisher.publish([Outgoing(letter(number), spec.name, queue=spec) for number in range(count)])
     publisher.close()
@@ -74,12 +74,12 @@ def ids(place: tuple[str, QueueSpec], letters: Any) -> list[str]:
 
 
 def test_looking_changes_nothing(place: tuple[str, QueueSpec], opened: Open) -> None:
-    assert list(opened().letters()) == [], "no queue, no letters"
+    assert list(opened().browse()) == [], "no queue, no letters"
     send(place, 250)
     everything = [f"id-{number}" for number in range(250)]
     for _ in range(3):
         queue = opened()
-        found = list(queue.letters())
+        found = list(queue.browse())
         assert ids(place, found) == everything
         [third] = [each.envelope for each in found if each.envelope.headers["id"] == "id-3"]
         assert third.body in (letter(3).body, str(letter(3).body, "utf-8"))  # SQLite keeps text as text
@@ -91,20 +91,20 @@ def test_a_letter_leaves_only_for_where_it_goes(place: tuple[str, QueueSpec], op
     url, spec = place
     send(place, 10)
     queue, other = opened(), None
-    letters = list(queue.letters())
+    letters = list(queue.browse())
     moved = queue.move(letters[2:5], [Outgoing(each.envelope, "mail", queue=spec) for each in letters[2:5]])
     assert (moved, waiting_on(url, "mail")) == (3, 3)
     assert queue.drop(letters[7:9]) == 2
     queue.close()
     wait_until(lambda: waiting_on(url, "mail.dead") == 5, what="the others back at their places")
     other = opened()
-    assert ids(place, other.letters()) == ["id-0", "id-1", "id-5", "id-6", "id-9"]
+    assert ids(place, other.browse()) == ["id-0", "id-1", "id-5", "id-6", "id-9"]
 
 
 def test_letters_can_be_taken_out_while_they_are_read(place: tuple[str, QueueSpec], opened: Open) -> None:
     send(place, 250)
     queue, seen = opened(), []
-    reading = queue.letters()
+    reading = queue.browse()
     while chunk := list(itertools.islice(reading, 30)):
         seen += ids(place, chunk)
         assert queue.drop(chunk[::2]) == len(chunk[::2])
@@ -114,15 +114,15 @@ def test_letters_can_be_taken_out_while_they_are_read(place: tuple[str, QueueSpe
 def test_letters_that_were_put_back_are_found_again(place: tuple[str, QueueSpec], opened: Open) -> None:
     send(place, 30)
     queue, other = opened(), opened()
-    letters = {str(each.envelope.headers["id"]): each for each in itertools.islice(queue.letters(), 20)}
-    queue.put_back()
+    letters = {str(each.envelope.headers["id"]): each for each in itertools.islice(queue.browse(), 20)}
+    queue.release()
     wait_until(lambda: waiting_on(place[0], "mail.dead") == 30, what="all letters there for others")
-    assert other.drop([each for each in other.letters() if each.envelope.headers["id"] == "id-2"]) == 1
+    assert other.drop([each for each in other.browse() if each.envelope.headers["id"] == "id-2"]) == 1
     other.close()
     wait_until(lambda: waiting_on(place[0], "mail.dead") == 29, what="all but one back")
-    assert queue.drop(queue.find_again([letters["id-2"], letters["id-7"], letters["id-19"]])) == 2
+    assert queue.drop(queue.reacquire([letters["id-2"], letters["id-7"], letters["id-19"]])) == 2
     queue.close()
-    assert "id-7" not in ids(place, opened().letters())
+    assert "id-7" not in ids(place, opened().browse())
 
 
 @pytest.mark.timing
@@ -130,16 +130,16 @@ def test_letters_that_were_put_back_are_found_again(place: tuple[str, QueueSpec]
 def test_a_letter_is_found_at_once_among_many(rabbitmq_url: str) -> None:
     """And the others are there again, whoever reads them next."""
     count = 50_000
-    publisher = driver_at([rabbitmq_url], ConnectionOptions()).publisher(PublisherOptions(timeout=120.0))
+    publisher = make_driver([rabbitmq_url], ConnectionOptions()).publisher(PublisherOptions(timeout=120.0))
     spec = dead_letter_spec(QUEUES["classic"])
     publisher.publish(Outgoing(letter(number % 10), spec.name, queue=spec) for number in range(count))
     publisher.close()
-    queue = driver_at([rabbitmq_url], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions())
+    queue = make_driver([rabbitmq_url], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions())
     began = time.monotonic()
-    assert next(queue.letters()).envelope.headers["id"] == "id-0"
-    queue.put_back()
+    assert next(queue.browse()).envelope.headers["id"] == "id-0"
+    queue.release()
     assert time.monotonic() - began < 3.0
-    assert sum(1 for _ in queue.letters()) == count
+    assert sum(1 for _ in queue.browse()) == count
     queue.close()
     wait_until(lambda: waiting_on(rabbitmq_url, "mail.dead") == count, what="all back")
 
@@ -148,7 +148,7 @@ def test_two_who_take_the_same_letter_out_send_it_once(place: tuple[str, QueueSp
     url, spec = place
     send(place, 1)
     one, two = opened(), opened()
-    found = [list(one.letters()), list(two.letters())]  # RabbitMQ hands it to one of them only
+    found = [list(one.browse()), list(two.browse())]  # RabbitMQ hands it to one of them only
     moved = [
         queue.move(letters, [Outgoing(each.envelope, "mail", queue=spec) for each in letters])
         for queue, letters in zip((one, two), found, strict=True)
@@ -160,8 +160,8 @@ def test_two_who_take_the_same_letter_out_send_it_once(place: tuple[str, QueueSp
 def test_what_rabbitmq_does_not_take_stays(rabbitmq_url: str) -> None:
     place = (rabbitmq_url, QUEUES["classic"])
     send(place, 3)
-    queue = driver_at([rabbitmq_url], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions(timeout=2.0))
-    letters = list(queue.letters())
+    queue = make_driver([rabbitmq_url], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions(timeout=2.0))
+    letters = list(queue.browse())
     ways = [Outgoing(letters[0].envelope, "mail", queue=place[1]), Outgoing(letters[1].envelope, "nowhere")]
     with pytest.raises(PublishError, match="no queue is bound"):
         queue.move(letters[:2], ways)
@@ -173,7 +173,7 @@ def test_what_rabbitmq_does_not_take_stays(rabbitmq_url: str) -> None:
 
 def test_other_transports_are_told_apart() -> None:
     with pytest.raises(UsageError, match="not from memory://"):
-        driver_at(["memory://"], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions())
+        make_driver(["memory://"], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions())
 
 
 def test_looking_often_loses_nothing(rabbitmq: RabbitMQ) -> None:
@@ -184,12 +184,12 @@ def test_looking_often_loses_nothing(rabbitmq: RabbitMQ) -> None:
         f'rabbit_policy:set(<<"{vhost}">>, <<"limit">>, <<".*">>, {definition}, 0, <<"all">>, <<"tests">>).'
     )
     send((url, QueueSpec("mail")), 3)
-    driver = driver_at([url], ConnectionOptions())
+    driver = make_driver([url], ConnectionOptions())
     revokes = driver.revoke_store()
     revokes.add(RevokedTasks(["some-task"], []), 10.0)
     for _ in range(4):
         queue = driver.dead_queue("mail.dead", PublisherOptions())
-        assert len(list(queue.letters())) == 3
+        assert len(list(queue.browse())) == 3
         queue.close()
         wait_until(lambda: waiting_on(url, "mail.dead") == 3, what="all letters back")
         assert list(revokes.read(10.0).ids) == ["some-task"]

@@ -44,7 +44,7 @@ def test_a_thread_that_fails_is_restarted(pool: str, open_scene: OpenScene) -> N
         worker.wait_for_line("Thread 'watchdog' failed")
         worker.wait_for_line("Thread 'timer' failed")
 
-        for thread, kind, method in ("guardian", "Guardian", "_forward"), ("signals", "Guardian", "heard"):
+        for thread, kind, method in ("guardian", "Guardian", "_forward"), ("signals", "Guardian", "listener_ran"):
             scene.run("watchdog.fail_once", "greenworker.watchdog.guardian", kind, method)
             worker.send(signal.SIGUSR1)
             worker.wait_for_line(f"Thread '{thread}' failed")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.broker.sqlite.database import BATCH_BYTES
-from greenworker.broker.sqlite.store import QueueStore, Row, StoreOptions
+from greenworker.broker.sqlite.store import MessageRow, QueueStore, StoreOptions
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -78,7 +78,7 @@ def test_the_embedded_broker_expires_large_messages_in_batches_of_bounded_size(t
     store = QueueStore(tmp_path / "broker.db", StoreOptions(create=True))
     bodies = ["small", "small", "x" * (BATCH_BYTES + 1), *[b"x" * (BATCH_BYTES // 2)] * 3]
     with store.transaction() as tx:
-        store.put(tx, [Row("q", 0, "{}", body, time_to_live=0) for body in bodies])
+        store.put(tx, [MessageRow("q", 0, "{}", body, time_to_live=0) for body in bodies])
     left = []
     while store.has_expired():
         store.expire()

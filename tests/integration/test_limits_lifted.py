@@ -9,7 +9,7 @@ import pytest
 from greenworker.app.services import limit_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
-from greenworker.limits.store import EVER, SideQueue
+from greenworker.limits.store import ANY_AGE, SideQueue
 from greenworker.middleware.side_queues import CHUNK, RemovedLimits
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.worker.timer import HeapTimer
@@ -31,16 +31,16 @@ def test_they_go_back_to_their_queue(broker: str, request: pytest.FixtureRequest
         for side in (lifted, limited, deleted, elsewhere):
             messages = [encode_task(TaskMessage(f"id-{number}", side.task)) for number in range(COUNT)]
             scene.app.publisher.publish([Outgoing(each, side.name, queue=QueueSpec(side.name)) for each in messages])
-            scene.app.limits.put_aside(side)
+            scene.app.limits.mark_side_queue(side)
         discarded: list[QueueSpec] = []
         limits = RemovedLimits(scene.app, HeapTimer(FakeClock()), discarded.append)
         store = limit_store(scene.client.settings)
         assert store is not None
-        limits.give_back(store)
+        limits.drain_abandoned(store)
         assert waiting_on(url, lifted.name) == COUNT, "it was in use a moment ago"
         limits._abandoned_after = 0.0
-        limits.give_back(store)
-        assert {side.task for side in store.side_queues(EVER)} == {limited.task, elsewhere.task}
+        limits.drain_abandoned(store)
+        assert {side.task for side in store.side_queues(ANY_AGE)} == {limited.task, elsewhere.task}
         store.close()
         assert {queue.name for queue in discarded} == {lifted.name, deleted.name}
         waiting = [waiting_on(url, name) for name in ("celery", lifted.name, limited.name, elsewhere.name)]

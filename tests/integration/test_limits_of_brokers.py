@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from greenworker.app.services import limit_store
-from greenworker.limits.store import EVER, Claim, LimitStore, SideQueue
+from greenworker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue
 from greenworker.settings import Settings
 from tests.support.scene import OpenScene
 
@@ -32,11 +32,11 @@ def test_staging_and_production_have_limits_of_their_own(open_scene: OpenScene) 
 
     with closing(opened(staging.client.settings)) as ours, closing(opened(production.client.settings)) as theirs:
         for store in (ours, theirs):
-            assert store.take([Claim("place", "a", LONG)])[0].holder == "a"
-            assert store.take([Claim("place", "b", LONG)])[0].holder == "a"
-            assert store.starts("shop.add", 0.1, 5).count == 1  # the first is free for both
-        theirs.put_aside(NEW)
-        assert ours.side_queues(EVER) == []
+            assert store.acquire([PermitClaim("place", "a", LONG)])[0].holder == "a"
+            assert store.acquire([PermitClaim("place", "b", LONG)])[0].holder == "a"
+            assert store.reserve_starts("shop.add", 0.1, 5).count == 1  # the first is free for both
+        theirs.mark_side_queue(NEW)
+        assert ours.side_queues(ANY_AGE) == []
 
 
 def test_what_older_workers_have_put_aside_is_found_by_all(open_scene: OpenScene) -> None:
@@ -45,9 +45,9 @@ def test_what_older_workers_have_put_aside_is_found_by_all(open_scene: OpenScene
     production = open_scene("rabbitmq", results=staging.results_url)
     with closing(opened(staging.client.settings)) as ours, closing(opened(production.client.settings)) as theirs:
         for side in (OLD, NEW):
-            ours.put_aside(side)  # the first broker's list is theirs
-            assert side in theirs.side_queues(EVER)
-        [mark] = [answer.mark for answer in theirs.take([Claim("place", "a", LONG, side=OLD.entry)])]
+            ours.mark_side_queue(side)  # the first broker's list is theirs
+            assert side in theirs.side_queues(ANY_AGE)
+        [mark] = [answer.mark for answer in theirs.acquire([PermitClaim("place", "a", LONG, side=OLD.entry)])]
         assert theirs.forget(OLD, mark)
-        assert theirs.side_queues(EVER) == [NEW]  # it is taken over once
-        assert ours.side_queues(EVER) == [OLD, NEW]
+        assert theirs.side_queues(ANY_AGE) == [NEW]  # it is taken over once
+        assert ours.side_queues(ANY_AGE) == [OLD, NEW]

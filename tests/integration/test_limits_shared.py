@@ -12,7 +12,7 @@ import pytest
 from greenworker.base import units
 from greenworker.broker.redis.limits import SIDE_QUEUES
 from tests.support.limited_tasks import RATE
-from tests.support.limits import LimitScene, most_at_once, open_limit_scene
+from tests.support.limits import LimitScene, open_limit_scene, peak_concurrency
 from tests.support.polling import wait_until
 from tests.support.redis_server import client
 from tests.support.scene import BROKERS
@@ -38,7 +38,7 @@ def tenants_have_two_places_each(scene: LimitScene) -> None:
     scene.send_for("small", few, 0.02)
     wait_until(lambda: len(scene.lines(begins=False)) == 64, 20.0, "all have run", lambda: len(scene.lines()))
     large, small = scene.lines(tenant="large"), scene.lines(tenant="small")
-    assert most_at_once(large) == most_at_once(small) == 2
+    assert peak_concurrency(large) == peak_concurrency(small) == 2
     assert sorted(line["number"] for line in large if line["begins"]) == [*many]
     assert small[-1]["at"] < large[len(large) // 2]["at"]  # it did not stand behind the other's
 
@@ -46,7 +46,7 @@ def tenants_have_two_places_each(scene: LimitScene) -> None:
 def each_worker_has_places_of_its_own(scene: LimitScene) -> None:
     scene.send_for("here", range(40), 0.05, "limits.here")
     wait_until(lambda: len(scene.lines(tenant="here")) == 80, 20.0, "all have run")
-    assert 2 < most_at_once(scene.lines(tenant="here")) <= 4
+    assert 2 < peak_concurrency(scene.lines(tenant="here")) <= 4
 
 
 def one_of_many_equal_tasks_runs(scene: LimitScene) -> None:
@@ -84,7 +84,7 @@ def test_places_that_redis_has_lost_are_not_there_twice_for_long(
             def given_twice() -> bool:
                 for key in redis.keys("greenworker:places:*"):
                     redis.delete(key)
-                return most_at_once(scene.lines()) > 2
+                return peak_concurrency(scene.lines()) > 2
 
             wait_until(given_twice, 20.0, "others have got the places, too")
         wait_until(lambda: len(scene.lines(begins=False)) == 300, 30.0, "all have run")
@@ -100,7 +100,7 @@ def test_a_worker_that_ends_leaves_its_places_and_what_waits_for_them_to_others(
     with open_limit_scene("redis", tmp_path, request, workers=1) as scene, client(scene.url) as redis:
         [worker] = scene.workers
         scene.send_for("large", range(200), 0.05)
-        wait_until(lambda: scene.waiting_aside("large") > 150, 20.0, "most are put aside")
+        wait_until(lambda: scene.waiting_in_side_queue("large") > 150, 20.0, "most are put aside")
         wait_until(lambda: len(scene.lines()) > 20, 20.0, "it takes what waits aside")
         worker.stop()
         assert redis.keys("greenworker:places:*") == []
@@ -112,5 +112,5 @@ def test_a_worker_that_ends_leaves_its_places_and_what_waits_for_them_to_others(
         wait_until(lambda: scene.lines(tenant="here"), 20.0, "it works")
         wait_until(lambda: len(scene.lines(tenant="large")) > done + 10, 20.0, "it takes what waits aside")
         worker.stop()
-        assert scene.waiting_aside("large")
+        assert scene.waiting_in_side_queue("large")
         assert redis.zrange(SIDE_QUEUES, 0, -1) == [entry]

@@ -13,7 +13,7 @@ import kombu
 import pytest
 import redis
 
-from greenworker.app.remote.broadcast import Broadcast, make_mailbox, tell
+from greenworker.app.remote.broadcast import Broadcast, make_mailbox, send_command
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any, open_connection
 from greenworker.broker.listener import Listener, Subscription
@@ -50,7 +50,7 @@ def listener(url: str, on_back: Callable[[], None] = lambda: None) -> Iterator[t
 def speaker(url: str) -> Iterator[Callable[[], None]]:
     connection = open_connection(url, ConnectionOptions(heartbeat=0.0))
     try:
-        yield lambda: tell(connection, Broadcast("ping"))
+        yield lambda: send_command(connection, Broadcast("ping"))
     finally:
         connection.release()
 
@@ -101,7 +101,7 @@ def test_who_listens_again_hears_of_it(redis_url: str) -> None:
 def test_a_transport_that_asks_again_and_again_does_not_hold_up_a_stop(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("greenworker.broker.listener.TURN", 60.0)
+    monkeypatch.setattr("greenworker.broker.listener.POLL_TIMEOUT", 60.0)
     options = {"polling_interval": 60.0}
     ears = Listener(lambda: kombu.Connection("memory://", transport_options=options).ensure_connection())
     ears.subscribe(Subscription(lambda connection: make_mailbox().get_queue(NODE), lambda message: None))
@@ -144,7 +144,7 @@ def forbidden(broker: str, request: pytest.FixtureRequest) -> Iterator[tuple[str
         rights.acl_deluser("deaf")
     else:
         server: RabbitMQ = request.getfixturevalue("rabbitmq")
-        server.let_in("deaf", "deaf")
+        server.set_password("deaf", "deaf")
         server.allow("deaf", place, declares="^tasks$")
         yield (
             url.replace("guest:guest", "deaf:deaf"),

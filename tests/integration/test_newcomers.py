@@ -10,7 +10,7 @@ from sqlite3 import OperationalError, connect
 
 import pytest
 
-from greenworker.app.remote.broadcast import Broadcast, tell
+from greenworker.app.remote.broadcast import Broadcast, send_command
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
 from greenworker.settings.urls import database_path
@@ -71,7 +71,7 @@ def test_greenworkers_nodes_are_asked_on_the_embedded_broker(open_scene: OpenSce
     (neighbour,) = scene.start("neighbour", worker={"queues": "other"})
     assert ASKS not in neighbour.output, "it was alone"
     connection = open_any([scene.url], ConnectionOptions())
-    tell(connection, Broadcast("revoke", {"task_id": UNWANTED}))
+    send_command(connection, Broadcast("revoke", {"task_id": UNWANTED}))
     connection.release()
     wait_until(lambda: _forget(scene) == len(UNWANTED), what="the neighbour to store the revokes")
     newcomer = _start_among_revoked_tasks(scene)

@@ -13,7 +13,7 @@ import pytest
 from greenworker.app.app import App
 from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.app.services import connection_options
-from greenworker.broker.drivers import driver_over, open_connection
+from greenworker.broker.drivers import connection_driver_class, open_connection
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import NameTakenError
 from greenworker.settings import load_settings
@@ -78,7 +78,7 @@ def test_the_second_one_refuses_until_the_first_has_ended(make: Start) -> None:
 
     connection = first.listener._connection
     assert connection is not None
-    connection.hang_up()
+    connection.interrupt()
     wait_until(lambda: first.listener.listening and first.listener._connection is not connection, what="it is back")
     assert first.listener.listening
 
@@ -120,7 +120,7 @@ def test_a_mailbox_without_a_node_costs_half_a_second(make: Start, url: str) -> 
     connection = open_connection(url, connection_options(consumer.parts.settings))
     channel = connection.channel()
     queue = make_mailbox().get_queue("a@host")
-    assert driver_over(connection).listening(connection).claim(channel, queue)
+    assert connection_driver_class(connection).listening(connection).claim(channel, queue)
     queue(channel).declare()
     assert begin(consumer) < LEFTOVER_LIMIT
     connection.release()

@@ -17,7 +17,7 @@ from kombu.transport.native_delayed_delivery import (
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.cli.main import run
 from greenworker.limits.store import LimitStoreOptions, SideQueue
@@ -51,7 +51,7 @@ def test_all_that_waits_is_deleted_and_told(
         once = scene.app.tasks["limits.once"]
         once.apply_async(("one", False), countdown=50)
         once.apply_async(("two", False), countdown=3_000)
-        wait_until(lambda: scene.waiting_aside("large") == SENT - 2, what="all but two put aside")
+        wait_until(lambda: scene.waiting_in_side_queue("large") == SENT - 2, what="all but two put aside")
         wait_until(lambda: len(scene.lines()) == 2 + workers, what="what may run has begun")
         assert run(purge) == 0
         deleted = {told["place"]: int(told["count"]) for told in TOLD.finditer(capsys.readouterr().out)}
@@ -76,15 +76,15 @@ def test_many_side_queues_take_few_connections(
 ) -> None:
     redis_url, url = new_broker_url("redis", tmp_path, request), new_broker_url(broker, tmp_path, request)
     config = write_ini(tmp_path / "shop.ini", {"broker": {"url": url}, "results": {"url": redis_url}})
-    there = driver_at([url], ConnectionOptions())
-    store = (there if broker == "redis" else driver_at([redis_url], ConnectionOptions())).limit_store(
+    there = make_driver([url], ConnectionOptions())
+    store = (there if broker == "redis" else make_driver([redis_url], ConnectionOptions())).limit_store(
         LimitStoreOptions()
     )
     publisher = there.publisher(PublisherOptions())
     assert store is not None
     sides = [SideQueue("celery", "shop.add", str(number)) for number in range(60)]
     for side in sides:
-        store.put_aside(side)
+        store.mark_side_queue(side)
     envelope = encode_task(TaskMessage("id", "shop.add"))
     publisher.publish([Outgoing(envelope, side.name, queue=QueueSpec(side.name)) for side in sides])
     store.close()
@@ -104,7 +104,7 @@ def test_what_celerys_clients_have_delayed_is_known_by_its_routing_key(rabbitmq_
         producer = connection.Producer()
         for key in ("mail.out", "mail.in", "mail.out", "mail"):
             producer.publish({}, exchange=level_name(MAX_LEVEL), routing_key=calculate_routing_key(3_000, key))
-    there = driver_at([rabbitmq_url], ConnectionOptions())
+    there = make_driver([rabbitmq_url], ConnectionOptions())
     mail = QueueSpec("mail", exchange="mails", exchange_type="topic", routing_key="mail.out")
     purger = there.purger(PublisherOptions())
     assert purger.purge_delayed([mail]) == {"mail": 3}
@@ -115,7 +115,7 @@ def test_what_celerys_clients_have_delayed_is_known_by_its_routing_key(rabbitmq_
 
 def test_what_redis_holds_back_is_found_by_its_queues_key(redis_url: str) -> None:
     """Under the prefix that the project has, and for no queue whose name begins alike."""
-    there = driver_at([redis_url], ConnectionOptions(global_keyprefix="shop*:"))
+    there = make_driver([redis_url], ConnectionOptions(global_keyprefix="shop*:"))
     envelope = encode_task(TaskMessage("id", "shop.add"))
     urgent = dataclasses.replace(envelope, properties={**envelope.properties, "priority": 9})
     publisher = there.publisher(PublisherOptions())

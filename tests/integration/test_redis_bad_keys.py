@@ -14,7 +14,7 @@ def test_the_bell_rings_for_a_queue_that_cannot_be_bound(redis_url: str) -> None
     Keys(redis_url).redis.set("_kombu.binding.shop", "somebody's")
     with consuming(redis_url, [QueueSpec("q", exchange="shop")]) as consumer:
         publish(redis_url, [1])
-        wait_until(consumer.source._line.rang)
+        wait_until(consumer.source._connection.queues_changed)
 
 
 def test_what_is_no_message_is_delivered_as_a_malformed_one_and_can_be_given_back(redis_url: str) -> None:

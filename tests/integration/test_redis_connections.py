@@ -15,8 +15,8 @@ import pytest
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions, LoginRefusedError
 from greenworker.broker.drivers import open_connection
-from greenworker.broker.redis.connection import LINK_ERRORS, open_link
-from greenworker.broker.redis.consumer.session import Wanted
+from greenworker.broker.redis.connection import CONNECTION_ERRORS, open_redis_connection
+from greenworker.broker.redis.consumer.session import QueueQuota
 from greenworker.errors import BrokerError
 from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates
@@ -73,10 +73,10 @@ def test_tls_is_verified(tls_server: tuple[str, amqp_certificates.Certificates],
     round_trip(url, ConnectionOptions(tls_ca=str(made.ca)))
     round_trip(url, ConnectionOptions(tls_ca=str(made.ca), tls_cert=str(made.certificate), tls_key=str(made.key)))
     with pytest.raises(LoginRefusedError, match=r"its certificate is not trusted .*set \[broker\] tls_ca"):
-        open_link(url, ConnectionOptions())
+        open_redis_connection(url, ConnectionOptions())
     other = amqp_certificates.make_certificates(tmp_path / "other")
     with pytest.raises(LoginRefusedError, match="not trusted"):
-        open_link(url, ConnectionOptions(tls_ca=str(other.ca)))
+        open_redis_connection(url, ConnectionOptions(tls_ca=str(other.ca)))
     round_trip(url, ConnectionOptions(tls_verify=False))
     for parameters in ("ssl_cert_reqs=none", f"ssl_ca_certs={made.ca}&ssl_cert_reqs=required"):
         round_trip(f"{url}?{parameters}")
@@ -84,7 +84,7 @@ def test_tls_is_verified(tls_server: tuple[str, amqp_certificates.Certificates],
 
 def test_tls_to_a_port_without_it_is_told(redis_url: str) -> None:
     with pytest.raises(BrokerError, match="TLS port"):
-        open_link(redis_url.replace("redis://", "rediss://"), ConnectionOptions(connect_timeout=2.0))
+        open_redis_connection(redis_url.replace("redis://", "rediss://"), ConnectionOptions(connect_timeout=2.0))
 
 
 def test_ports_that_are_not_redis_are_told(
@@ -120,7 +120,7 @@ def test_what_answers_otherwise_is_told(answer: bytes, told: str) -> None:
         thread = threading.Thread(target=serve)
         thread.start()
         with pytest.raises(BrokerError, match=told):
-            open_link(f"redis://127.0.0.1:{server.getsockname()[1]}/0", ConnectionOptions())
+            open_redis_connection(f"redis://127.0.0.1:{server.getsockname()[1]}/0", ConnectionOptions())
         thread.join(5.0)
 
 
@@ -132,7 +132,7 @@ def test_a_unix_socket(tmp_path: Path) -> None:
     with RedisServer(tmp_path / "server", options={"unixsocket": str(path)}):
         round_trip(f"redis+socket://{path}?virtual_host=2")
         with pytest.raises(BrokerError, match="No such file"):
-            open_link(f"redis+socket://{tmp_path}/nothing.sock", ConnectionOptions())
+            open_redis_connection(f"redis+socket://{tmp_path}/nothing.sock", ConnectionOptions())
 
 
 def test_a_user_with_no_more_rights_than_are_asked_for(tmp_path: Path) -> None:
@@ -144,7 +144,7 @@ def test_a_user_with_no_more_rights_than_are_asked_for(tmp_path: Path) -> None:
         url = f"redis://worker:p%40ss%3Aword%2F1@127.0.0.1:{server.port}/1"
         round_trip(url)
         with pytest.raises(LoginRefusedError, match="login refused: check the user and password") as caught:
-            open_link(url.replace("word", "wrong"), ConnectionOptions())
+            open_redis_connection(url.replace("word", "wrong"), ConnectionOptions())
         assert "wrong" not in str(caught.value)
         assert "worker:***@" in str(caught.value)
 
@@ -200,7 +200,7 @@ def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> N
 )
 def test_what_cannot_be_reached_is_told(url: str, told: str) -> None:
     with pytest.raises(BrokerError, match=told):
-        open_link(url, ConnectionOptions(connect_timeout=2.0))
+        open_redis_connection(url, ConnectionOptions(connect_timeout=2.0))
 
 
 @pytest.mark.timing
@@ -208,13 +208,15 @@ def test_a_silent_port_is_given_up_in_time() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()
         with pytest.raises(BrokerError, match="connect_timeout"):
-            open_link(f"redis://:word@127.0.0.1:{silent.getsockname()[1]}/0", ConnectionOptions(connect_timeout=0.5))
+            open_redis_connection(
+                f"redis://:word@127.0.0.1:{silent.getsockname()[1]}/0", ConnectionOptions(connect_timeout=0.5)
+            )
         assert time.monotonic() - began < 3.0
 
 
 def test_a_database_that_is_not_there_is_told(redis_url: str) -> None:
     with pytest.raises(BrokerError, match="DB index is out of range"):
-        open_link(redis_url.rpartition("/")[0] + "/99999", ConnectionOptions())
+        open_redis_connection(redis_url.rpartition("/")[0] + "/99999", ConnectionOptions())
 
 
 # --- lines that break
@@ -257,10 +259,10 @@ def test_a_cut_line_is_mended_and_loses_and_doubles_nothing(
 
 
 def test_who_is_interrupted_leaves_no_reply_to_the_next_caller(redis_url: str) -> None:
-    link = open_link(redis_url, ConnectionOptions())
+    link = open_redis_connection(redis_url, ConnectionOptions())
     with pytest.raises(SystemExit):
         link.call([("ECHO", "for the first")], DEADLINE, meanwhile=sys.exit)
-    with pytest.raises(LINK_ERRORS):
+    with pytest.raises(CONNECTION_ERRORS):
         link.call([("ECHO", "for the second")], DEADLINE)
 
 
@@ -270,8 +272,8 @@ def test_an_idle_source_notices_a_cut_and_wakes_as_before(redis_url: str, proxie
     with consuming(url) as consumer:
         consumer.pump_for(0.3)
         proxy.cut()
-        consumer.pump_until(lambda: not consumer.source._line.up, timeout=2.0)
-        consumer.pump_until(lambda: consumer.source._line.up, timeout=3.0)
+        consumer.pump_until(lambda: not consumer.source._connection.up, timeout=2.0)
+        consumer.pump_until(lambda: consumer.source._connection.up, timeout=3.0)
         consumer.pump_for(0.3)
         publish(redis_url, [1])
         began = time.monotonic()
@@ -288,7 +290,7 @@ def test_a_frozen_line_is_given_up_and_mended(redis_url: str, proxied: tuple[Pro
         [delivery] = consumer.take(1)
         proxy.freeze()
         delivery.ack()
-        consumer.pump_until(lambda: not consumer.source._line.up, timeout=5.0)
+        consumer.pump_until(lambda: not consumer.source._connection.up, timeout=5.0)
         proxy.cut()
         proxy.resume()
         consumer.take(1)
@@ -300,8 +302,8 @@ def test_what_is_taken_after_its_line_was_given_up_is_delivered_all_the_same(red
     with consuming(redis_url) as consumer:
         consumer.pump_for(0.1)
         publish(redis_url, [1])
-        late = open_link(redis_url, ConnectionOptions())
-        late.ask(consumer.source._session.take([Wanted("q", 5)], 5, strict=False).call, 5.0)
+        late = open_redis_connection(redis_url, ConnectionOptions())
+        late.execute(consumer.source._session.take([QueueQuota("q", 5)], 5, strict=False).call, 5.0)
         late.drop()
         assert Keys(redis_url).unacked == 1
         consumer.take(1, timeout=10.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import PublisherOptions
 from tests.support.greenproc import run_python
 from tests.support.polling import wait_until
@@ -28,9 +28,9 @@ def test_a_worker_with_the_options_of_its_clients(open_scene: OpenScene) -> None
         assert len(celery.control.ping(timeout=5, limit=1)) == 1
         scene.send("work", 0.0, countdown=61)
         scene.send("missing")
-        driver = driver_at([scene.url], ConnectionOptions(**OPTIONS))
+        driver = make_driver([scene.url], ConnectionOptions(**OPTIONS))
         dead = driver.dead_queue("celery.dead", PublisherOptions())
-        wait_until(lambda: len(list(dead.letters())) == 1, what="the dead letter")
+        wait_until(lambda: len(list(dead.browse())) == 1, what="the dead letter")
         dead.close()
         [held] = scene.send("work", 30.0)
         wait_until(lambda: held in scene.ids("begin"), what="the long task to begin")

@@ -70,7 +70,7 @@ def test_a_solo_task_keeps_its_message_however_long_it_takes_also_if_the_connect
     with consuming(redis_url, lease_timeout=1.0) as busy, consuming(redis_url, lease_timeout=1.0) as other:
         [delivery] = busy.take(1)
         [(_, first)] = keys.redis.zrange(UNACKED_INDEX, 0, 0, withscores=True)
-        busy.source._line._commands.socket.shutdown(socket.SHUT_RDWR)
+        busy.source._connection._commands.socket.shutdown(socket.SHUT_RDWR)
         deadline = time.monotonic() + 3.0
         while time.monotonic() < deadline:
             busy.source.keep_alive()

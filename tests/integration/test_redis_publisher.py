@@ -321,7 +321,7 @@ def test_connections_are_bounded_and_a_caller_that_gets_none_is_told(redis_url: 
     busy = [threading.Thread(target=publisher.publish, args=([outgoing(99)], 20.0)) for _ in range(2)]
     for thread in busy:
         thread.start()
-    wait_until(lambda: publisher._links._idle.qsize() == 0)
+    wait_until(lambda: publisher._pool._idle.qsize() == 0)
     with pytest.raises(PublishError, match="all 2 connections are busy"):
         publisher.publish([outgoing(100)])
     proxy.cut()  # a frozen proxy has taken the connections, and goes on only with new ones

@@ -207,8 +207,8 @@ def test_acks_are_written_at_the_end_although_the_last_try_to_connect_has_failed
     publish(redis_url, [1])
     consumer = Consumer(redis_url)
     consumer.take(1)[0].ack()
-    consumer.source._line.broke("for a test")
-    assert not consumer.source._line.come_back(fail)
+    consumer.source._connection.disconnect("for a test")
+    assert not consumer.source._connection.reconnect(fail)
     consumer.close()
     assert Keys(redis_url).left() == set()
 

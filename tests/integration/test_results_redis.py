@@ -99,7 +99,7 @@ def test_a_wait_ends_with_the_message_and_states_on_the_way_do_not_end_it(make: 
     begun = time.monotonic()
     thread.start()
     stored(results, meta("1", status=STARTED))
-    wait_until(lambda: reader._channels._link is not None, what="the wait to begin")
+    wait_until(lambda: reader._channels._conn is not None, what="the wait to begin")
     stored(results, meta("1", {"done": 1}, "PROGRESS"), meta("1", "good"))
     thread.join(10)
     assert got == ["good"]
@@ -161,7 +161,7 @@ def test_a_forgotten_listener_thread_ends(make: Make, monkeypatch: pytest.Monkey
     with pytest.raises(ResultTimeoutError):
         results.wait("1", 0.1)
     wait_until(lambda: not results._channels._thread.running, what="the listener to end")
-    assert results._channels._link is None
+    assert results._channels._conn is None
     threading.Timer(0.2, lambda: results.store(meta("2", "late"))).start()
     assert results.wait("2", 10).result == "late"
 
@@ -170,13 +170,13 @@ def test_the_writers_batch_is_one_pipeline(make: Make) -> None:
     """1,000 results that wait together take few round trips."""
     results = make(buffer_limit=10_000)
     calls: list[int] = []
-    call = results._links.call
+    call = results._pool.call
 
     def counted(commands: Any, timeout: float) -> list[Any]:
         calls.append(len(commands))
         return call(commands, timeout)
 
-    results._links.call = counted  # type: ignore[method-assign]
+    results._pool.call = counted  # type: ignore[method-assign]
     told = threading.Event()
     results.store(meta("first"), told.wait)  # type: ignore[arg-type]
     for number in range(1_000):

@@ -56,7 +56,7 @@ def test_waits_outlive_a_restart_of_redis(own: RedisServer, make: Make) -> None:
     threads = [threading.Thread(target=wait, args=(str(number),)) for number in range(5)]
     for thread in threads:
         thread.start()
-    wait_until(lambda: len(reader._channels._listeners) == 5 and reader._channels._link is not None)
+    wait_until(lambda: len(reader._channels._listeners) == 5 and reader._channels._conn is not None)
     own.kill()
     own.start()
     for number in range(5):

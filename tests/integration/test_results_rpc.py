@@ -201,8 +201,8 @@ def test_sending_fails_where_no_reply_queue_can_be_declared(make_app: MakeApp, m
 
 def test_who_waits_for_a_result_that_was_dropped_is_told(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory is bounded, by number and by size, and nobody waits for what will never come."""
-    monkeypatch.setattr(rpc, "KEPT_LIMIT", 50)
-    monkeypatch.setattr(rpc, "KEPT_BYTES", 100_000)
+    monkeypatch.setattr(rpc, "MAX_CACHED_REPLIES", 50)
+    monkeypatch.setattr(rpc, "MAX_CACHED_BYTES", 100_000)
     app = make_app("amqp://127.0.0.1:1//")
 
     def come(task_id: str, result: object, status: str = SUCCESS) -> None:
@@ -218,10 +218,10 @@ def test_who_waits_for_a_result_that_was_dropped_is_told(make_app: MakeApp, monk
             read()
     assert app.AsyncResult("begun").state == PENDING, "its result is still to come"
     come("large", "x" * 99_000)
-    assert len(store_of(app)._kept) < 20
+    assert len(store_of(app)._cache) < 20
     come("larger", "x" * 200_000)
     assert app.AsyncResult("larger").ready(), "the latest is kept, whatever its size"
-    assert len(store_of(app)._kept) == 1
+    assert len(store_of(app)._cache) == 1
     come("149", "again")  # a redelivery's
     assert app.AsyncResult("149").get(timeout=1) == "again"
 

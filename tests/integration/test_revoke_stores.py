@@ -11,8 +11,8 @@ import pytest
 from greenworker.broker.amqp.task_stores import QUEUE
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.driver import Driver
-from greenworker.broker.drivers import driver_at
-from greenworker.broker.task_stores import LIMIT, ORDERS, RevokedTasks, RevokeStore
+from greenworker.broker.drivers import make_driver
+from greenworker.broker.task_stores import CONTROL_STATE, MAX_REVOKES, RevokedTasks, RevokeStore
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.urls import database_path
 from tests.support.queue_file import Consumer
@@ -29,7 +29,7 @@ def driver(request: pytest.FixtureRequest, tmp_path: Path) -> Driver:
         Consumer(database_path(url)).close()  # a worker makes the file
     else:
         url = request.getfixturevalue(f"{request.param}_url")
-    return driver_at([url], ConnectionOptions())
+    return make_driver([url], ConnectionOptions())
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def store(driver: Driver) -> RevokeStore:
 
 
 def test_orders_about_queues_have_a_place_of_their_own(driver: Driver, store: RevokeStore) -> None:
-    orders = driver.revoke_store(ORDERS)
+    orders = driver.revoke_store(CONTROL_STATE)
     orders.add(RevokedTasks(["paused a"]), TIMEOUT)
     store.add(RevokedTasks(["b"]), TIMEOUT)
     orders.add(RevokedTasks(["resumed a"]), TIMEOUT)
@@ -63,7 +63,7 @@ def test_every_reader_gets_all(store: RevokeStore) -> None:
 
 
 def test_beyond_the_limit_the_oldest_go(store: RevokeStore) -> None:
-    many = [f"{number:05}" for number in range(LIMIT)]
+    many = [f"{number:05}" for number in range(MAX_REVOKES)]
     store.add(RevokedTasks(["old"], ["old=1"]), TIMEOUT)
     store.add(RevokedTasks(many), TIMEOUT)
     kept = store.read(TIMEOUT)
@@ -71,7 +71,7 @@ def test_beyond_the_limit_the_oldest_go(store: RevokeStore) -> None:
 
 
 def test_a_reader_that_stands_still_is_not_waited_for_without_end(rabbitmq_url: str) -> None:
-    store = driver_at([rabbitmq_url], ConnectionOptions()).revoke_store()
+    store = make_driver([rabbitmq_url], ConnectionOptions()).revoke_store()
     store.add(RevokedTasks(["a"]), TIMEOUT)
     with amqp_channel(rabbitmq_url) as channel:
         channel.queue_declare(f"{QUEUE.name}.lock", exclusive=True)
@@ -81,7 +81,7 @@ def test_a_reader_that_stands_still_is_not_waited_for_without_end(rabbitmq_url: 
 
 
 def test_what_is_none_of_ours_is_passed_over(rabbitmq_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    store = driver_at([rabbitmq_url], ConnectionOptions()).revoke_store()
+    store = make_driver([rabbitmq_url], ConnectionOptions()).revoke_store()
     store.add(RevokedTasks(["a"]), TIMEOUT)
     with amqp_channel(rabbitmq_url) as channel:
         for body in ("no JSON", "[]", '{"ids": 1, "stamps": []}'):
@@ -92,12 +92,12 @@ def test_what_is_none_of_ours_is_passed_over(rabbitmq_url: str, caplog: pytest.L
 
 
 def test_the_embedded_brokers_file_is_the_workers_to_make(tmp_path: Path) -> None:
-    store = driver_at([sqlite_url(tmp_path)], ConnectionOptions()).revoke_store()
+    store = make_driver([sqlite_url(tmp_path)], ConnectionOptions()).revoke_store()
     with pytest.raises(StateFolderError, match="only the worker creates it"):
         store.add(RevokedTasks(["a"]), TIMEOUT)
 
 
 def test_other_brokers_keep_none() -> None:
-    store = driver_at(["memory://"], ConnectionOptions()).revoke_store()
+    store = make_driver(["memory://"], ConnectionOptions()).revoke_store()
     store.add(RevokedTasks(["a"]), TIMEOUT)
     assert store.read(TIMEOUT) == RevokedTasks()

@@ -16,7 +16,7 @@ from kombu.pidbox import Mailbox
 
 import greenworker.broker.sqlite  # noqa: F401 - registers the transport
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
+from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore, StoreOptions
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
@@ -142,13 +142,13 @@ def test_a_million_ready_and_a_hundred_thousand_parked_do_not_slow_a_claim(tmp_p
     path = tmp_path / "queue.db"
     store = QueueStore(path, StoreOptions(create=True))
     with store.transaction() as tx:
-        store.declare_queue(tx, Queue("celery"))
+        store.declare_queue(tx, QueueDeclaration("celery"))
 
     def claims() -> float:
         best = 1e9
         for _ in range(50):
             started = time.perf_counter()
-            store.look(["celery"])
+            store.poll(["celery"])
             with store.transaction() as tx:
                 claimed = store.claim(tx, "celery", 1, 20)
                 store.remove(tx, [row.tag for row in claimed])
@@ -158,7 +158,7 @@ def test_a_million_ready_and_a_hundred_thousand_parked_do_not_slow_a_claim(tmp_p
     def fill(count: int, delay: float) -> None:
         for _ in range(count // 5_000):
             with store.transaction() as tx:
-                store.put(tx, [Row("celery", 0, "{}", "x" * 100, delay)] * 5_000)
+                store.put(tx, [MessageRow("celery", 0, "{}", "x" * 100, delay)] * 5_000)
 
     fill(5_000, 0.0)
     small = claims()

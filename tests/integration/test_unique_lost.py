@@ -12,12 +12,12 @@ import pytest
 
 from greenworker import App
 from greenworker.app.project import Project
-from greenworker.app.remote.broadcast import Broadcast, tell
+from greenworker.app.remote.broadcast import Broadcast, send_command
 from greenworker.app.send import stale_locks
 from greenworker.app.send.unique import add_lock, publish_locked
 from greenworker.app.services import connection_options, limit_store
 from greenworker.broker.drivers import open_any
-from greenworker.limits.store import TAKEN, Claim, LimitStore, Work
+from greenworker.limits.store import TAKEN, LimitStore, PermitClaim, TaskLocation
 from greenworker.protocol.locks import LOCK_HEADER
 from tests.support.limits import LimitScene, open_limit_scene
 from tests.support.polling import wait_until
@@ -64,7 +64,7 @@ def test_what_a_worker_has_had_for_long_is_found_there(request: pytest.FixtureRe
         first = once.apply_async(("a",), countdown=30)
         lock = lock_of(scene, "a")
         wait_until(lambda: state_of(store, lock) == (TAKEN, True), 10.0, "the worker has it")
-        store.take([Claim(lock, first.id, 3600.0, places=0, work=Work(TAKEN, "celery", 3600.0))])
+        store.acquire([PermitClaim(lock, first.id, 3600.0, permits=0, location=TaskLocation(TAKEN, "celery", 3600.0))])
         assert state_of(store, lock) == (TAKEN, False)
         assert once.delay("a").id == first.id
         assert state_of(store, lock) == (TAKEN, True)  # the next caller need not ask
@@ -72,7 +72,7 @@ def test_what_a_worker_has_had_for_long_is_found_there(request: pytest.FixtureRe
         waits = once.apply_async(("b",), queue="elsewhere")
         settings = scene.client.settings
         with open_any(settings.broker.url, connection_options(settings)) as connection:  # as Celery's clients revoke
-            tell(connection, Broadcast("revoke", {"task_id": waits.id}))
+            send_command(connection, Broadcast("revoke", {"task_id": waits.id}))
         wait_until(lambda: not once.apply_async(("b",), queue="elsewhere").duplicate, 10.0, "the worker has told it")
 
 
@@ -84,9 +84,9 @@ def lock_of(scene: LimitScene, what: str) -> str:
 
 def state_of(store: LimitStore, lock: str) -> tuple[str, bool]:
     """Where the task is that has the lock, and whether that is new."""
-    [answer] = store.take([Claim(lock, "", 1.0, places=0)])
-    assert answer.work is not None
-    return answer.work.state, answer.work.age < 60.0
+    [answer] = store.acquire([PermitClaim(lock, "", 1.0, permits=0)])
+    assert answer.location is not None
+    return answer.location.state, answer.location.age < 60.0
 
 
 def purged_by_others(scene: Scene, count: int) -> None:
@@ -148,7 +148,7 @@ def test_a_killed_sender_loses_its_lock(scene: LimitScene, monkeypatch: pytest.M
     with monkeypatch.context() as killed:
         killed.setattr(stale_locks, "MARKER_MARGIN", 0.1 - scene.app.settings.broker.publish_timeout)
         killed.setattr(scene.app.publisher, "publish", lambda messages: None)
-        killed.setattr(scene.app.limits, "give", lambda places: None)
+        killed.setattr(scene.app.limits, "release", lambda places: None)
         once.delay("a")
     wait_until(lambda: not once.delay("a").duplicate, 5.0, "its marker has expired")
 

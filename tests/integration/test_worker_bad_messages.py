@@ -20,7 +20,7 @@ import redis
 
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.results import FAILURE
-from tests.support.dead_letters import Letter, wait_dead_letters
+from tests.support.dead_letters import RawDeadLetter, wait_dead_letters
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 
@@ -189,7 +189,7 @@ def test_what_is_none_of_kombus_messages(scene: Scene) -> None:
     assert goes_on(scene)
 
 
-def check_letter(name: str, bad: Bad, letter: Letter) -> None:
+def check_letter(name: str, bad: Bad, letter: RawDeadLetter) -> None:
     headers = letter.headers
     reason = headers["x-greenworker-reason"]
     assert re.search(bad.reason, reason), f"{name}: {reason}"

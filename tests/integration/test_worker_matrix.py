@@ -86,7 +86,7 @@ def test_limits(embedded: tuple[str, Scene]) -> None:
 
 def test_put_back(embedded: tuple[str, Scene]) -> None:
     pool, scene = embedded
-    skip_without(pool, "put_back")
+    skip_without(pool, "terminate")
     [worker] = scene.workers
     [task] = scene.send("tidy", 60)
     scene.wait_notes(1, task)

@@ -7,12 +7,12 @@ import pytest
 from greenworker.app.result import AsyncResult
 from greenworker.errors import TaskRevokedError
 from tests.support.polling import wait_until
-from tests.support.scene import BROKERS, ORDERS, OpenScene, Scene
+from tests.support.scene import BROKERS, CALL_QUEUE, OpenScene, Scene
 
 
 @pytest.fixture(params=BROKERS)
 def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
-    worker = {"queues": f"celery, {ORDERS}"}
+    worker = {"queues": f"celery, {CALL_QUEUE}"}
     return open_scene(request.param, results=True, worker=worker, broker={"reconnect_delay": "0.1s"})
 
 
@@ -29,10 +29,10 @@ def test_revoked_tasks_never_run(scene: Scene) -> None:
         running = scene.call("tidy", 300)
         retried = scene.call("again", 3.0)
         wait_until(lambda: scene.events(running) and scene.events(retried), what="both have begun")
-        scene.tell("consumer.revoke", [later.id, retried.id, running.id, "to come", "for another"])
+        scene.call_in_worker("consumer.revoke", [later.id, retried.id, running.id, "to come", "for another"])
         assert reason(later) == reason(retried) == "revoked"
         assert scene.events(running) == ["begin"], "what runs already is left to run"
-        assert scene.tell("running.terminate", [running.id]) == 1
+        assert scene.call_in_worker("running.terminate", [running.id]) == 1
         assert reason(running) == "terminated"
         assert reason(scene.call("tidy", task_id="to come")) == "revoked"
         assert worker.stop() == 0

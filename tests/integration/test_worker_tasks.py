@@ -23,7 +23,7 @@ from tests.support import tasks
 from tests.support.polling import wait_until
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.scene import OpenScene, Scene
-from tests.support.tasks import PLACES, ShopError
+from tests.support.tasks import SLOTS, ShopError
 
 PROMPT = 0.1  # seconds that a limit may be late for code that yields
 OF_ALL_NOTES = ("id", "task", "retries", "at")
@@ -210,13 +210,13 @@ def test_coroutines_and_others_publish_and_store_states_at_once(cell: Scene) -> 
 
 @pytest.mark.parametrize("kind", EXITS)
 def test_exits_in_tasks_cost_no_slot(cell: Scene, kind: str) -> None:
-    results = [cell.call("exits", kind) for _ in range(2 * PLACES + 1)]
+    results = [cell.call("exits", kind) for _ in range(2 * SLOTS + 1)]
     for result in results:
         stored = result.get(15, propagate=False)
         assert kind in repr(stored), "what was raised is told"
         assert result.state == FAILURE
-    meeting = [cell.call("meets") for _ in range(PLACES)]
-    assert [result.get(15) for result in meeting] == ["met"] * PLACES, "not all slots are left"
+    meeting = [cell.call("meets") for _ in range(SLOTS)]
+    assert [result.get(15) for result in meeting] == ["met"] * SLOTS, "not all slots are left"
 
 
 def test_exits_in_coroutines_cost_neither_the_loop_nor_the_neighbours(cell: Scene) -> None:

@@ -7,35 +7,37 @@ import pytest
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError, TaskRevokedError, TimeLimitExceeded
 from tests.support.polling import wait_until
-from tests.support.scene import BROKERS, ORDERS, OpenScene, Scene
+from tests.support.scene import BROKERS, CALL_QUEUE, OpenScene, Scene
 
 
 @pytest.fixture(params=BROKERS)
 def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
-    worker = {"queues": f"celery, {ORDERS}"}
+    worker = {"queues": f"celery, {CALL_QUEUE}"}
     return open_scene(request.param, results=True, worker=worker, broker={"reconnect_delay": "0.1s"})
 
 
 def test_what_a_worker_is_told_holds(scene: Scene) -> None:
     with scene.worker() as worker:
-        scene.tell("consumer.add_queue", "extra")
+        scene.call_in_worker("consumer.add_queue", "extra")
         scene.call("lose_connection")
         worker.wait_for_line("Reconnected; consuming again")
         assert scene.run("tidy", queue="extra") == 0
-        scene.tell("consumer.pause_queue", "celery")
-        scene.tell("consumer.cancel_queue", "extra")
-        wait_until(lambda: not any(scene.tell("consumer.queues.consumes", name) for name in ("celery", "extra")))
+        scene.call_in_worker("consumer.pause_queue", "celery")
+        scene.call_in_worker("consumer.cancel_queue", "extra")
+        wait_until(
+            lambda: not any(scene.call_in_worker("consumer.queues.consumes", name) for name in ("celery", "extra"))
+        )
         paused, cancelled = scene.call("tidy"), scene.call("tidy", queue="extra")
-        scene.tell("consumer.revoke", ["revoked"])
-        scene.tell("consumer.parts.task_limits.set_time", "tests.tidy", None, 0.2)
-        assert scene.tell("consumer.queues.names") == ["celery", ORDERS]
+        scene.call_in_worker("consumer.revoke", ["revoked"])
+        scene.call_in_worker("consumer.parts.task_limits.set_time", "tests.tidy", None, 0.2)
+        assert scene.call_in_worker("consumer.queues.names") == ["celery", CALL_QUEUE]
         worker.kill()
     with scene.worker() as worker:
         worker.wait_for_line(r"Queue celery is not consumed: it was paused at 20")
         worker.wait_for_line(r"Task tests.tidy: soft_time_limit = None, time_limit = 0.2, set by remote control")
-        assert list(scene.tell("consumer.queues.paused")) == ["celery"]
+        assert list(scene.call_in_worker("consumer.queues.paused")) == ["celery"]
         assert scene.events(paused) == scene.events(cancelled) == []
-        scene.tell("consumer.resume_queue", "celery")
+        scene.call_in_worker("consumer.resume_queue", "celery")
         assert paused.get(timeout=15) == 0
         with pytest.raises(TaskRevokedError):
             scene.run("tidy", task_id="revoked")
@@ -48,14 +50,14 @@ def test_what_a_worker_is_told_holds(scene: Scene) -> None:
 def test_queues_that_only_rabbitmq_has(scene: Scene) -> None:
     with scene.worker() as worker:
         with pytest.raises(BrokerError, match=r"queue amq.reserved: RabbitMQ refused it: .* reserved prefix"):
-            scene.tell("consumer.add_queue", "amq.reserved")
+            scene.call_in_worker("consumer.add_queue", "amq.reserved")
         for name in ("", "x" * 251):
             with pytest.raises(ValueError, match=r"expected a queue name of 1 to 250 bytes, got '"):
-                scene.tell("consumer.add_queue", name)
-        assert scene.tell("consumer.queues.names") == ["celery", ORDERS]
+                scene.call_in_worker("consumer.add_queue", name)
+        assert scene.call_in_worker("consumer.queues.names") == ["celery", CALL_QUEUE]
 
         # Celery's clients send what they delay to exchanges that the worker has to have bound the queue to.
-        scene.tell("consumer.add_queue", "slow", "quorum")
+        scene.call_in_worker("consumer.add_queue", "slow", "quorum")
         message = scene.client.message("tests.add", (1,), {}, {"queue": "slow"})
         envelope = scene.client.outgoing(message).envelope
         scene.client.publisher.publish([Outgoing(envelope, "0.0.slow", "celery_delayed_delivery")])
@@ -69,13 +71,13 @@ def test_a_thousand_changes_under_load(scene: Scene) -> None:
     """While tasks run, on that queue, too: none is lost or runs twice, and no connection is."""
     count = 10_000
     with scene.worker() as worker:
-        changing = scene.call("change_queues", "extra", 1_000, queue=ORDERS)
+        changing = scene.call("change_queues", "extra", 1_000, queue=CALL_QUEUE)
         ids: list[str] = []
         for _ in range(count // 500):
             for queue in ("celery", "extra"):
                 ids += scene.send("add", 1, count=250, queue=queue, ignore_result=True)
         assert changing.get(timeout=200) == 1_000
-        scene.tell("consumer.add_queue", "extra")
+        scene.call_in_worker("consumer.add_queue", "extra")
         wait_until(lambda: len(scene.journal.lines()) >= count, 60.0, "all have run")
         assert worker.stop() == 0
     assert sorted(line["id"] for line in scene.journal.lines()) == sorted(ids)

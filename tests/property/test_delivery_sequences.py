@@ -20,7 +20,7 @@ import pytest
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement, publish_then_ack
 from greenworker.broker.replacer import Replacer
-from greenworker.consumer.handlers import prepare
+from greenworker.consumer.handlers import make_strategy
 from greenworker.consumer.strategy import Intake, TaskServices
 from greenworker.errors import Retry
 from greenworker.execution.dispatch import Dispatcher
@@ -31,7 +31,7 @@ from greenworker.execution.revocations import Revocations
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import SideQueue
-from greenworker.middleware.max_running import Places
+from greenworker.middleware.max_running import MaxRunningLimiter
 from greenworker.pool.base import CAPABILITIES
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.clocks import FakeClock, FakeTimer
@@ -174,7 +174,7 @@ class Bodies(TaskExecutor):
 
     sequence: Sequence
 
-    def execute(self, request: Request, run: Any, companions: Any) -> Outcome:
+    def execute(self, request: Request, run: Any, hooks: Any) -> Outcome:
         pause()
         return self.sequence.outcome_of(request)
 
@@ -220,7 +220,7 @@ class Sequence:
             running=NOBODY,
             revocations=revocations,
             rates=RateLimits(self.clock),
-            companions=self.bench.companions,
+            middleware=self.bench.middleware,
             settler=self.bench.settler,
             ledger=self.bench.ledger,
             timer=self.timer,  # type: ignore[arg-type]
@@ -235,17 +235,17 @@ class Sequence:
             dispatcher=self.dispatcher,
             settler=self.bench.settler,
             dead_letters=NOBODY,
-            companions=self.bench.companions,
+            middleware=self.bench.middleware,
             clock=self.clock,
             set_aside=self.places.set_aside,
         )
         self.intake = Intake(self.bench.app, services)
         for task in self.bench.app.tasks.values():
-            self.intake.strategies[task.name] = prepare(task, services)
+            self.intake.strategies[task.name] = make_strategy(task, services)
 
-    def _full_places(self) -> Places:
+    def _full_places(self) -> MaxRunningLimiter:
         """One tenant has no place free: its tasks are put aside at sight."""
-        places = Places(
+        places = MaxRunningLimiter(
             calls=self,  # type: ignore[arg-type]  # it asks for two things
             settler=self.bench.settler,
             consumer=NOBODY,
@@ -264,7 +264,7 @@ class Sequence:
     lease_timeout = 60.0
 
     def call(self, call: Callable[[], None]) -> None:
-        """Plays LimitCalls."""
+        """Plays LimitClient."""
 
     def outcome_of(self, request: Request) -> Outcome:
         """What comes of a body."""
@@ -353,7 +353,7 @@ class Sequence:
 
     def notice(self) -> None:
         self.connection.closed = True
-        self.dispatcher.give_back()
+        self.dispatcher.requeue_pending()
         self.bench.ledger.connection_lost(self.clock.monotonic())
 
     def reconnect(self) -> None:
@@ -361,7 +361,7 @@ class Sequence:
         self.connection = Connection()
 
     def give_back(self) -> None:
-        self.dispatcher.give_back()
+        self.dispatcher.requeue_pending()
 
     def wait(self) -> None:
         self.clock.advance(5.0)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from greenworker import App
 from greenworker.app.send import messages as sending
-from greenworker.app.send.templates import Drafts
+from greenworker.app.send.templates import MessageTemplates
 from greenworker.settings.model import SecuritySettings, Settings, TaskSettings
 from greenworker.settings.named import QueueSettings, RouteSettings
 from tests.support.recording import FixedClock
@@ -69,9 +69,9 @@ def test_a_message_does_not_depend_on_the_calls_before_it(given: list[Any]) -> N
                 case (option, value):
                     setattr(task, option, value)
                 case (name, args, options):
-                    kept, app._drafts = app._drafts, Drafts()
+                    kept, app._templates = app._templates, MessageTemplates()
                     expected = outcome(app, name, args, options)
-                    app._drafts = kept
+                    app._templates = kept
                     assert outcome(app, name, args, options) == expected
 
 

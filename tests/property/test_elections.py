@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greenworker.control.elections import DONE, ELECT, Act, Duty, Elections
+from greenworker.control.elections import DONE, ELECT, Effect, Elections, PerformAction
 from greenworker.protocol.events import decode_node_event
 
 TICK = 0.2  # seconds between two looks at what is late, as the worker has it
@@ -32,7 +32,7 @@ class Node:
         self.elections = Elections(f"{self.hostname}.{number}", lambda: cluster.believed_alive)
         self.number = number
 
-    def do(self, duties: list[Duty]) -> None:
+    def do(self, duties: list[Effect]) -> None:
         """What the worker does with its duties; it may die before each, and between an action and its report only where
         the cluster says so.
         """
@@ -41,7 +41,7 @@ class Node:
                 self.alive = False
             if not self.alive:
                 return
-            if isinstance(duty, Act):
+            if isinstance(duty, PerformAction):
                 self.cluster.acted.append(self.hostname)
                 self.cluster.said_again.append(duty.again)
                 self.alive = len(self.cluster.acted) > self.cluster.silent_deaths
@@ -59,12 +59,12 @@ class Node:
 
     def stand(self) -> None:
         if self.alive and not self.cluster.put_off(self, self.stand):
-            self.do(self.elections.stand("e", "task", "action", self.cluster.now))
+            self.do(self.elections.enter("e", "task", "action", self.cluster.now))
 
     def hear(self, payload: Mapping[str, Any], now: float) -> None:
         if self.alive and not self.cluster.put_off(self, lambda: self.hear(payload, self.cluster.now)):
             self.clock = max(self.clock, payload["clock"]) + 1
-            self.do(self.elections.heard(decode_node_event(payload), now))
+            self.do(self.elections.on_event(decode_node_event(payload), now))
 
 
 class Cluster:

@@ -10,10 +10,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from greenworker.protocol import serialization
-from greenworker.protocol.serialization import faster
+from greenworker.protocol.serialization import fast_decoder
 
 PLAIN = json.JSONDecoder().decode
-FAST = faster(PLAIN)
+FAST = fast_decoder(PLAIN)
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(st.characters()),
@@ -35,7 +35,7 @@ def test_the_tests_run_with_the_extra() -> None:
 
 def test_without_the_extra_the_standard_library_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization, "msgspec", None)
-    assert faster(PLAIN) is PLAIN
+    assert fast_decoder(PLAIN) is PLAIN
 
 
 @given(VALUES, st.booleans())

@@ -15,7 +15,7 @@ from kombu.utils.json import dumps as kombu_dumps
 from kombu.utils.json import loads as kombu_loads
 
 from greenworker.app.options import SendOptions
-from greenworker.app.send.templates import Drafts
+from greenworker.app.send.templates import MessageTemplates
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, MalformedMessage, UnsignedMessage
 from greenworker.protocol.dead_letters import (
@@ -25,8 +25,8 @@ from greenworker.protocol.dead_letters import (
     REASON_HEADER,
     TRIES_HEADER,
     dead_letter,
-    read_buried,
-    revived,
+    for_requeue,
+    read_dead_letter,
 )
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import PROTOCOL_HEADERS, Envelope, TaskMessage, decode_task, encode_task
@@ -116,8 +116,8 @@ def test_a_copy_is_what_encoding_the_other_call_gives(
     own = ("id", "args", "kwargs", "root_id", "parent_id", "origin", "reply_to")
     other = replace(first, **{name: getattr(call, name) for name in own}, argsrepr=None, kwargsrepr=None)
     envelope = encode_task(first, serializer=serializer)
-    drafts, options, in_force = Drafts(), SendOptions(serializer=serializer), Settings()
-    drafts.keep(options, in_force, first, Outgoing(envelope, "q"))
+    drafts, options, in_force = MessageTemplates(), SendOptions(serializer=serializer), Settings()
+    drafts.add(options, in_force, first, Outgoing(envelope, "q"))
     draft = drafts.find(first.task, options, in_force)
     assert draft is not None
     expected = encode_task(other, serializer=serializer, sent_at=sent_at)
@@ -202,9 +202,9 @@ def test_who_looks_at_garbage_is_not_harmed(envelope: Envelope, ours: dict[str, 
     envelope = replace(envelope, headers={**envelope.headers, **ours})
     with pytest.raises(UnsignedMessage):
         check_signature(envelope, ("key", "another"))
-    buried = read_buried(envelope, "q")
-    assert buried.id and buried.burial.kind
-    assert revived(envelope, buried, datetime.now(UTC)).body == envelope.body
+    buried = read_dead_letter(envelope, "q")
+    assert buried.id and buried.last_death.kind
+    assert for_requeue(envelope, buried, datetime.now(UTC)).body == envelope.body
 
 
 @pytest.mark.full

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Replacement
-from greenworker.broker.redis.consumer.session import Wanted
+from greenworker.broker.redis.consumer.session import QueueQuota
 from greenworker.broker.redis.keys import SESSIONS
 from tests.support.amqp_scenes import number_of
 from tests.support.polling import wait_until
@@ -47,7 +47,7 @@ class Machine(RuleBasedStateMachine):
     @rule(who=st.integers(0, 1))
     def pump(self, who: int) -> None:
         consumer = self.consumers[who]
-        consumer.source._intake.more = True  # as if the bell had rung: its message may be on its way still
+        consumer.source._prefetcher.more = True  # as if the bell had rung: its message may be on its way still
         consumer.source.pump(0.0)
         for delivery in consumer.got:
             number = number_of(delivery)
@@ -113,15 +113,15 @@ class Machine(RuleBasedStateMachine):
     def break_in_mid_turn(self, who: int, ack: bool) -> None:
         """A take, and maybe an ack, are done by Redis, and their replies never come."""
         source = self.consumers[who].source
-        wanted = source._session.take([Wanted("q", 2)], 2, strict=False)
-        rows = source._line.call(wanted.call)[0][0]
+        wanted = source._session.take([QueueQuota("q", 2)], 2, strict=False)
+        rows = source._connection.call(wanted.call)[0][0]
         lost = {int(json.loads(raw)["headers"]["id"]) for raw in rows[1::2]}
         if ack and self.held[who]:
             number, delivery = next(iter(self.held[who].items()))
-            source._line.call(source._session.ack([str(delivery.tag)]))
+            source._connection.call(source._session.ack([str(delivery.tag)]))
             delivery.ack()  # in the outbox: sent again when the line is mended
             del self.held[who][number]
-        source._line.broke("broken by the test")
+        source._connection.disconnect("broken by the test")
         wait_until(source._ready, what="the line is mended")
         source.flush()
         self.back |= lost

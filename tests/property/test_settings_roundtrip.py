@@ -10,19 +10,19 @@ from hypothesis import strategies as st
 from greenworker.settings import table
 from greenworker.settings.load import load_settings
 from greenworker.settings.printing import settings_text
-from tests.support.settings_examples import companions, text_for
+from tests.support.settings_examples import prerequisites, text_for
 
 ENVIRON = {"STATE_DIRECTORY": "/srv/state dir"}
 
 
 @examples(max_examples=20, deadline=None)
 @given(chosen=st.sets(st.sampled_from([row for row in table.ROWS if not row.secret]), max_size=12))
-def test_settings_print_and_read_back(tmp_path_factory: pytest.TempPathFactory, chosen: set[table.Row]) -> None:
+def test_settings_print_and_read_back(tmp_path_factory: pytest.TempPathFactory, chosen: set[table.SettingRow]) -> None:
     folder = tmp_path_factory.getbasetemp()
     overrides = {}
     for row in chosen:
         overrides[row.section, row.key] = text_for(row, folder)
-        overrides.update(companions(row, folder))
+        overrides.update(prerequisites(row, folder))
     if {row.key for row in chosen} >= {"queues", "exclude_queues"}:
         overrides["worker", "queues"] = "alpha, left"
     settings = load_settings(overrides=overrides, environ=ENVIRON)
@@ -57,6 +57,6 @@ def test_queues_print_and_read_back(
 
 
 @pytest.mark.parametrize("row", (*table.ROWS, *table.NAMED_ROWS), ids=lambda row: row.name)
-def test_kinds_read_back_their_default(row: table.Row) -> None:
+def test_kinds_read_back_their_default(row: table.SettingRow) -> None:
     text = "" if row.default is None else row.kind.format(row.default)
     assert row.default in (None, (), "", {}) or row.kind.parse(text) == row.default

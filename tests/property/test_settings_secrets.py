@@ -68,7 +68,7 @@ def outcome(arguments: list[str], environ: dict[str, str], command: object) -> s
 @settings(max_examples=12, deadline=None)  # five commands an example
 @given(url=urls)
 def test_no_way_in_shows_a_secret(
-    tmp_path_factory: pytest.TempPathFactory, row: table.Row, command: object, url: str
+    tmp_path_factory: pytest.TempPathFactory, row: table.SettingRow, command: object, url: str
 ) -> None:
     ini = tmp_path_factory.getbasetemp() / "secret.ini"
     ini.write_text(f"[{row.section}]\n{row.key} = {url}\n", encoding="utf-8")
@@ -91,7 +91,7 @@ def test_no_way_in_shows_a_secret(
     fault=st.sampled_from(["{0} {1}", "{0}:{1}", "{0}x = {1}", "accept = json\n  {0} = {1}", "[wroker]\n{0} = {1}"]),
 )
 def test_no_faulty_line_shows_a_secret(
-    tmp_path_factory: pytest.TempPathFactory, row: table.Row, url: str, fault: str
+    tmp_path_factory: pytest.TempPathFactory, row: table.SettingRow, url: str, fault: str
 ) -> None:
     ini = tmp_path_factory.getbasetemp() / "faulty.ini"
     ini.write_text(f"[{row.section}]\n{fault.format(row.key, url)}\n", encoding="utf-8")
@@ -101,7 +101,7 @@ def test_no_faulty_line_shows_a_secret(
 
 
 @pytest.mark.parametrize("row", SECRETS, ids=lambda row: row.name)
-def test_repr_of_settings_has_no_secret(row: table.Row, tmp_path: Path) -> None:
+def test_repr_of_settings_has_no_secret(row: table.SettingRow, tmp_path: Path) -> None:
     urls = {"broker": f"amqp://user:{MARK}@host//", "results": f"sqlite:////srv/{MARK}.db"}
     text = urls.get(row.section, f"{MARK:x<32}")
     loaded = load_settings(overrides={(row.section, row.key): text}, environ=HOME)

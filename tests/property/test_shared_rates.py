@@ -54,7 +54,7 @@ class Cluster:
         self.rates = [self._worker(rate) for _ in range(workers)]
 
     def _worker(self, rate: float) -> SharedRate:
-        calls: Any = self  # what SharedRate asks of LimitCalls: store, call
+        calls: Any = self  # what SharedRate asks of LimitClient: store, call
         return SharedRate(
             "name",
             rate,
@@ -88,7 +88,7 @@ class Cluster:
                 try:
                     self.calls.popleft()()
                 except LimitStoreError:
-                    pass  # as LimitCalls does, which logs it
+                    pass  # as LimitClient does, which logs it
 
     def between(self, begin: float, end: float) -> int:
         return sum(1_000 + begin <= at < 1_000 + end for at in self.started)

@@ -14,7 +14,7 @@ from celery.utils.saferepr import saferepr
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from greenworker.bridge.shortcuts import QuickSettings, quick_repr, take_shortcuts
+from greenworker.bridge.shortcuts import QuickSettings, install_shortcuts, quick_repr
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text("ab '\"\\\né\x00\u2028", max_size=6)
 VALUES = SCALARS | st.binary(max_size=2) | st.just(Decimal(1)) | st.lists(SCALARS, max_size=2)
@@ -50,7 +50,7 @@ def test_settings_are_found_in_each_spelling_and_place_also_if_they_change(
     source = SimpleNamespace(**{spelling: "at first"})
     celery = Celery(set_as_current=False)
     celery.config_from_object(source, namespace=namespace)
-    take_shortcuts(celery)
+    install_shortcuts(celery)
     conf = celery.conf
     assert type(conf) is QuickSettings
     assert amqp.saferepr is quick_repr

@@ -16,7 +16,7 @@ from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.broker.drivers import make_source, open_connection
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.source import SourceOptions
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.polling import wait_until
 
 DEADLINE = 30.0
@@ -61,7 +61,7 @@ def open_source(
 ) -> AmqpSource:
     """Return a source that uses the waiter of ``pool``."""
     options = SourceOptions(strict_order=strict_order)
-    made = make_source(url, ConnectionOptions(**connecting), on_delivery, library(pool).make_waiter(), options)
+    made = make_source(url, ConnectionOptions(**connecting), on_delivery, get_backend(pool).make_waiter(), options)
     assert isinstance(made, AmqpSource)
     return made
 

@@ -13,7 +13,7 @@ from tests.support.polling import wait_until
 
 
 @dataclass(frozen=True)
-class Letter:
+class RawDeadLetter:
     """A dead letter. Its body is left encoded, because it may be malformed."""
 
     body: bytes
@@ -25,22 +25,22 @@ class Letter:
         return json.loads(self.body)
 
 
-def dead_letters(url: str, queue: str = "celery") -> list[Letter]:
+def dead_letters(url: str, queue: str = "celery") -> list[RawDeadLetter]:
     """Drain the dead-letter queue of ``queue`` and return its messages."""
     letters = []
     with kombu.Connection(url) as connection, connection.channel() as channel:
         try:
             while (message := channel.basic_get(f"{queue}.dead", no_ack=True)) is not None:
                 body = message.body if isinstance(message.body, bytes) else message.body.encode()
-                letters.append(Letter(body, dict(message.headers), message.content_type))
+                letters.append(RawDeadLetter(body, dict(message.headers), message.content_type))
         except connection.channel_errors:
             pass  # the queue is only created with the first dead letter
     return letters
 
 
-def wait_dead_letters(url: str, count: int, queue: str = "celery", timeout: float = 15.0) -> list[Letter]:
+def wait_dead_letters(url: str, count: int, queue: str = "celery", timeout: float = 15.0) -> list[RawDeadLetter]:
     """Return the next ``count`` dead letters of ``queue``. Fail if fewer or more arrive."""
-    letters: list[Letter] = []
+    letters: list[RawDeadLetter] = []
 
     def complete() -> bool:
         letters.extend(dead_letters(url, queue))

@@ -14,13 +14,13 @@ from greenworker.broker.task_stores import StartLog
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Companion, Moments
+from greenworker.execution.middleware import HookLists, Middleware
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Move, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
 from greenworker.limits.rate_limits import RateLimits, SharedRate
-from greenworker.middleware.poison import Crashes
+from greenworker.middleware.poison import PoisonDetector
 from greenworker.pool.base import CAPABILITIES, PoolClosedError
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import RecordingSource, in_force, make_app, make_executor, make_request
@@ -77,14 +77,14 @@ class HeldPool:
         run.over = True
 
 
-class Limits(Companion):
+class Limits(Middleware):
     """Fake middleware for a cluster-wide limit, which defers every request while ``full`` is set.
 
     ``ended`` records the outcomes that were settled, and ``gone`` the requests that left the worker.
     """
 
     def __init__(self) -> None:
-        self.ended: list[Outcome] = []
+        self.after_run: list[Outcome] = []
         self.gone: list[Request] = []
         self.full = False
 
@@ -93,11 +93,11 @@ class Limits(Companion):
             request.move(Move.SETTLE)
         return not self.full
 
-    def settling(self, request: Request, outcome: Outcome) -> None:
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
         assert request.delivery.settled is None, "a client that sees the result may send a duplicate"
-        self.ended.append(outcome)
+        self.after_run.append(outcome)
 
-    def left(self, request: Request) -> None:
+    def on_release(self, request: Request) -> None:
         self.gone.append(request)
 
 
@@ -106,8 +106,8 @@ class Bodies(TaskExecutor):
 
     outcome: Callable[[Request], Outcome]
 
-    def execute(self, request: Request, run: Any, companions: Moments) -> Outcome:
-        for began in companions.began:
+    def execute(self, request: Request, run: Any, hooks: HookLists) -> Outcome:
+        for began in hooks.before_run:
             began(request)
         return self.outcome(request)
 
@@ -135,14 +135,14 @@ class DispatcherBench:
         self.parked: list[Outgoing] = []
         self.queues: dict[str, QueueSpec] = {}
         self.calls: deque[Callable[[], None]] = deque()
-        crashes = [] if starts is None else [Crashes(starts, self.timer, 3, self._resume)]
-        self.companions = in_force(*crashes, self.limits)
+        crashes = [] if starts is None else [PoisonDetector(starts, self.timer, 3, self._resume)]
+        self.middleware = in_force(*crashes, self.limits)
         revocations = Revocations()
         self.executor = make_executor(
             Bodies,
             timer=self.timer,
             clock=self.clock,
-            companions=self.companions,
+            middleware=self.middleware,
             settler=self,
             ledger=self.ledger,
             revocations=revocations,
@@ -157,7 +157,7 @@ class DispatcherBench:
             ledger=self.ledger,
             revocations=revocations,
             rates=self.rates,
-            companions=self.companions,
+            middleware=self.middleware,
             timer=self.timer,
             clock=self.clock,
             call_soon=self.calls.append,
@@ -181,7 +181,7 @@ class DispatcherBench:
 
     # The settler's interface
     def settle(self, request: Request, outcome: Outcome) -> None:
-        for settling in self.companions.returned.settling:
+        for settling in self.middleware.returned.on_outcome:
             settling(request, outcome)
         self.settled.append(outcome)
         request.delivery.ack()

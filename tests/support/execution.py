@@ -12,7 +12,7 @@ from greenworker.broker.delivery import Delivery, Envelope, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Companion, Companions
+from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.protocol.message import TaskMessage, encode_task
@@ -154,10 +154,10 @@ def make_request(
     return Request(message, app.tasks[task], delivery, 0.0, acks_late)
 
 
-def in_force(*companions: Companion) -> Companions:
+def in_force(*middleware: Middleware) -> MiddlewareStack:
     """Return a stack of the given middleware, outermost first."""
-    made = Companions()
-    made.use(companions)
+    made = MiddlewareStack()
+    made.use(middleware)
     return made
 
 
@@ -166,7 +166,7 @@ def make_executor(kind: type[TaskExecutor] = TaskExecutor, **parts: Any) -> Task
     plain = {
         "hostname": "node@host",
         "coroutines": None,
-        "companions": Companions(),
+        "middleware": MiddlewareStack(),
         "settler": None,
         "ledger": Ledger(),
         "revocations": Revocations(),

@@ -13,7 +13,7 @@ import threading
 import time
 from pathlib import Path
 
-from greenworker.green.base import Library
+from greenworker.green.base import Backend
 
 INTERVAL = 0.05  # seconds per sleep
 
@@ -21,7 +21,7 @@ INTERVAL = 0.05  # seconds per sleep
 class LagProbe:
     """Appends each lag, in seconds, to ``late``. Create it in the thread whose loop it should watch."""
 
-    def __init__(self, library: Library) -> None:
+    def __init__(self, library: Backend) -> None:
         self.late: list[float] = []
         self._loop = library.original("_thread", "get_native_id")()
         threading.Thread(target=self._sleep, daemon=True).start()

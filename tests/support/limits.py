@@ -38,7 +38,7 @@ class LimitScene(Scene):
         assert limit is not None
         return SideQueue("celery", task, limit.key.of(task, (), {}, {"tenant": tenant})).name
 
-    def waiting_aside(self, tenant: str, task: str = "limits.for_tenant") -> int:
+    def waiting_in_side_queue(self, tenant: str, task: str = "limits.for_tenant") -> int:
         """Return the number of messages in the side queue of ``tenant``."""
         try:
             return self.waiting(self.side_queue(tenant, task))
@@ -83,7 +83,7 @@ def open_limit_scene(
             yield scene
 
 
-def most_at_once(lines: Sequence[Line]) -> int:
+def peak_concurrency(lines: Sequence[Line]) -> int:
     """Return the peak concurrency, given the journal lines of task starts and ends, in order."""
     running = peak = 0
     for line in lines:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import threading
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.pool.base import Pool
 from greenworker.worker.pool import make_pool
 
 
 def started_pool(name: str, size: int, *, reuse: bool = True) -> Pool:
     """Create and start the pool called ``name``."""
-    pool = make_pool(name, library(name), size, reuse=reuse, wake=lambda: None)
+    pool = make_pool(name, get_backend(name), size, reuse=reuse, wake=lambda: None)
     pool.start()
     return pool
 

@@ -139,13 +139,13 @@ def _exit_codes() -> Iterator[Entry]:
 
 def _routes() -> Iterator[Entry]:
     """Yield the HTTP routes, which the server lists in its response to an unknown path."""
-    from greenworker.supervisor.web.routes import Site
-    from greenworker.supervisor.web.server import BadRequestError, Request
+    from greenworker.supervisor.web.routes import HttpRoutes
+    from greenworker.supervisor.web.server import BadRequestError, HttpRequest
 
-    site = Site(mock.Mock(), mock.Mock(), lambda: None)
+    site = HttpRoutes(mock.Mock(), mock.Mock(), lambda: None)
     for method in ("GET", "POST"):
         try:
-            asyncio.run(site.answer(Request(method, "unknown", {}, {}, b"", "")))
+            asyncio.run(site.answer(HttpRequest(method, "unknown", {}, {}, b"", "")))
         except BadRequestError as exc:
             yield from ((f"http {method}", path) for path in re.findall(r"/[\w/]*", str(exc)))
 

@@ -159,7 +159,7 @@ class RabbitMQ:
         )
         return port
 
-    def let_in(self, user: str, password: str) -> None:
+    def set_password(self, user: str, password: str) -> None:
         """Create the user if necessary, and set the password. Use ``allow`` to grant permissions."""
         self.evaluate(
             f'catch rabbit_auth_backend_internal:add_user(<<"{user}">>, <<"{password}">>, <<"tests">>),'

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.redis.results import RedisResults
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
@@ -29,7 +29,7 @@ def making(default_url: str) -> Iterator[Make]:
 
     def make_one(url: str = default_url, tls_ca: str | None = None, **options: Any) -> RedisResults:
         connecting = ConnectionOptions(tls_ca=tls_ca, section="results")
-        results = driver_at([url], connecting).result_store(ResultsOptions(create=True, **options))
+        results = make_driver([url], connecting).result_store(ResultsOptions(create=True, **options))
         assert isinstance(results, RedisResults)
         made.append(results)
         results.start()

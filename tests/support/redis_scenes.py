@@ -73,7 +73,7 @@ class Consumer:
 
     def die(self) -> None:
         """Simulate a killed process: close the connections without any cleanup."""
-        self.source._line.close()
+        self.source._connection.close()
         self.source.closed = True
 
     def close(self) -> None:

@@ -35,7 +35,7 @@ from greenworker.settings.urls import broker_of, database_path
 from tests.support import either_tasks, queue_file
 from tests.support.celery_client import celery_client
 from tests.support.celery_worker import CeleryWorker
-from tests.support.dead_letters import Letter, dead_letters, wait_dead_letters
+from tests.support.dead_letters import RawDeadLetter, dead_letters, wait_dead_letters
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
@@ -46,7 +46,7 @@ TASKS = "tests.support.tasks:app"
 LIGHT = "tests.support.light_tasks:app"  # for tests that measure memory or run tens of thousands of tasks
 PREFIX = "tests."
 QUEUE = "celery"
-ORDERS = "orders"  # a separate queue for calls into the worker, which get through while other queues are paused
+CALL_QUEUE = "orders"  # a separate queue for calls into the worker, which get through while other queues are paused
 
 # Settings for workers that should discover each other quickly. Their app prints nodes that join and leave.
 NODES: Mapping[str, Mapping[str, object]] = {
@@ -207,9 +207,9 @@ class Scene:
         """Wait for the task and return its result or exception."""
         return self.client.AsyncResult(task_id).get(timeout=20, propagate=False)
 
-    def tell(self, method: str, *args: Any) -> Any:
+    def call_in_worker(self, method: str, *args: Any) -> Any:
         """Call ``method`` inside the worker (see ``worker_parts``) and return its result."""
-        return self.run("tell", method, *args, queue=ORDERS)
+        return self.run("tell", method, *args, queue=CALL_QUEUE)
 
     def census(self, queue: str = QUEUE) -> tuple[int, int]:
         """Return the number of greenlets and of open files in the only worker."""
@@ -255,11 +255,11 @@ class Scene:
             return Keys(self.url).parked
         return _count_rows(self.url, "visible_at IS NOT NULL")
 
-    def dead_letters(self) -> list[Letter]:
+    def dead_letters(self) -> list[RawDeadLetter]:
         """Drain the dead-letter queue and return its messages."""
         return dead_letters(self.url)
 
-    def wait_dead_letters(self, count: int) -> list[Letter]:
+    def wait_dead_letters(self, count: int) -> list[RawDeadLetter]:
         """Wait for the next ``count`` dead letters and return them."""
         return wait_dead_letters(self.url, count)
 

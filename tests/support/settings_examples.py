@@ -43,7 +43,7 @@ _TEXTS = {
 _URLS = {"broker": "amqp://user:s%40crt@[::1]:5671/shop;x ; amqp://other/", "results": "sqlite:////srv/results.db"}
 
 
-def text_for(row: table.Row, folder: Path) -> str:
+def text_for(row: table.SettingRow, folder: Path) -> str:
     """Return a value for ``row`` as text. Files that it names are created in ``folder``."""
     if isinstance(row.kind, kinds.Boolean):
         return "no" if row.default else "yes"
@@ -59,7 +59,7 @@ def text_for(row: table.Row, folder: Path) -> str:
     return _TEXTS[row.key]
 
 
-def companions(row: table.Row, folder: Path) -> Overrides:
+def prerequisites(row: table.SettingRow, folder: Path) -> Overrides:
     """Return the other settings that the value for ``row`` requires."""
     if row.name == "[http] tls_key":
         return {("http", "tls_cert"): str(folder / "cert.pem")}

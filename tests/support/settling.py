@@ -12,7 +12,7 @@ from greenworker.broker.publisher import Replacement
 from greenworker.broker.replacer import Addition, Fate
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.links import Links
+from greenworker.execution.links import LinkBuilder
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
@@ -56,14 +56,14 @@ class SettlerBench:
         self.ledger = Ledger()
         self.events = RecordingEvents()
         self.clock = clock = clock or FakeClock()
-        self.companions = in_force(
+        self.middleware = in_force(
             TaskLog(logging.INFO),
             TaskEvents(self.events),  # type: ignore[arg-type]
             StartedResults(self.app.tasks, self.results, "node@host"),  # type: ignore[arg-type]
         )
         errbacks = TimedCalls(None, 0.0, limits=False)  # type: ignore[arg-type]
         self.settler = Settler(
-            links=Links(self.app, self.results, clock=clock, errbacks=errbacks),  # type: ignore[arg-type]
+            links=LinkBuilder(self.app, self.results, clock=clock, errbacks=errbacks),  # type: ignore[arg-type]
             app=self.app,
             results=self.results,  # type: ignore[arg-type]
             replacer=self.replacer,  # type: ignore[arg-type]
@@ -73,7 +73,7 @@ class SettlerBench:
             ),
             ledger=self.ledger,
             clock=clock,
-            companions=self.companions,
+            middleware=self.middleware,
         )
 
     def settle(self, outcome: Outcome, *, acks_late: bool = True, **fields: Any) -> Request:
@@ -83,8 +83,8 @@ class SettlerBench:
         request.run = object()  # type: ignore[assignment]  # it is in a slot
         if not acks_late:
             request.settle(Settlement.ACK)
-        self.companions.refresh()
-        for began in self.companions.new.began:
+        self.middleware.refresh()
+        for began in self.middleware.new.before_run:
             began(request)
         request.stage = Stage.FINISHED
         self.settler.settle(request, outcome)

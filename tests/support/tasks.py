@@ -28,8 +28,8 @@ app = App("tests", include=["tests.support.hard_tasks", "tests.support.worker_pa
 either_tasks.define(app, "greenworker", errors)
 either_tasks.listen(signals, lambda: getattr(current_context(), "id", None))
 
-PLACES = 4  # the number of slots that ``meets`` needs
-MEETING = threading.Barrier(PLACES)
+SLOTS = 4  # the number of slots that ``meets`` needs
+MEETING = threading.Barrier(SLOTS)
 MEETING_TIMEOUT = 10.0
 
 

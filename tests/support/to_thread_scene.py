@@ -9,7 +9,7 @@ import socket
 import threading
 
 from greenworker.green.aio.loops import MAX_THREADS
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.polling import wait_until
 
 LOOPS, CALLS = 4, 25
@@ -17,7 +17,7 @@ LEFT = contextvars.ContextVar("left", default=False)
 
 
 def main(pool: str) -> None:
-    gate = library(pool).original("_thread", "allocate_lock")()
+    gate = get_backend(pool).original("_thread", "allocate_lock")()
     started: list[int] = []
     submitted: list[int] = []
     results: list[list[int]] = []

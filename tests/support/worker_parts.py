@@ -119,7 +119,7 @@ def load() -> dict[str, Any]:
 
 def write_states(worker: Any, path: Path) -> None:
     """Write a line every 50 ms. ``late`` holds the lags measured since the previous line."""
-    probe = LagProbe(worker.library)
+    probe = LagProbe(worker.backend)
     with path.open("w", buffering=1) as file:
         while True:
             time.sleep(0.05)

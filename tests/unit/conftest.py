@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 
 
 @pytest.fixture(scope="module")
 def coroutines() -> Iterator[CoroutineRunner]:
-    runner = CoroutineRunner(library("threads"))
+    runner = CoroutineRunner(get_backend("threads"))
     yield runner
     runner.stop()

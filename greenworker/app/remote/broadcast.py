@@ -84,7 +84,7 @@ def node_queue(hostname: str) -> Any:
     return queue
 
 
-def tell(connection: Any, broadcast: Broadcast) -> None:
+def send_command(connection: Any, broadcast: Broadcast) -> None:
     """Send ``broadcast`` without waiting for replies. Raise BrokerError if the kombu connection is lost."""
     with channel_of(connection) as channel:
         _publish(channel, make_mailbox(), broadcast, {}, 0.0)

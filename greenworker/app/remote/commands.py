@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 from greenworker.base.records import record
 from greenworker.errors import AppError, GreenworkerError
 from greenworker.protocol.display import bounded_repr
-from greenworker.settings.kinds import MOST_SLOTS, Boolean, Duration, Integer, Kind, Text
+from greenworker.settings.kinds import MAX_SLOTS, Boolean, Duration, Integer, Text, ValueKind
 
 Group = Literal["inspect", "control"]
 Function = Callable[..., Any]
@@ -40,7 +40,7 @@ class Argument:
     ``gather`` combines their values into one.
     """
 
-    kind: Kind[Any]
+    kind: ValueKind[Any]
     help: str
     required: bool = False
     default: Any = None
@@ -71,9 +71,9 @@ SIGNAL = Text("SIGNAL", "the name of a signal, such as TERM or KILL", r"[A-Z0-9]
 STAMP = Text("HEADER=VALUE", "HEADER=VALUE, such as tenant=acme", r"[^=\s]+=.+")
 NAME = Text("NAME", "a name without spaces", r"\S{1,255}")
 OPTION = Text("OPTION", "a task's option, such as rate_limit", r"\S{1,255}")
-COUNT = Integer(1, MOST_SLOTS)
-FEWEST = Integer(0, MOST_SLOTS)
-MOST = Integer(1, MOST_SLOTS, "MAX")
+COUNT = Integer(1, MAX_SLOTS)
+MIN_COUNT = Integer(0, MAX_SLOTS)
+MAX_COUNT = Integer(1, MAX_SLOTS, "MAX")
 YES_NO = Boolean()
 DURATION = Duration()
 

@@ -15,16 +15,25 @@ from dataclasses import replace
 from typing import Any, Protocol, Unpack
 
 from greenworker.app.options import HasSettings
-from greenworker.app.remote.broadcast import Broadcast, BroadcastOptions, Nodes, Replies, Reply, ask, by_node, tell
+from greenworker.app.remote.broadcast import (
+    Broadcast,
+    BroadcastOptions,
+    Nodes,
+    Replies,
+    Reply,
+    ask,
+    by_node,
+    send_command,
+)
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.generated import ControlMethods, InspectMethods
 from greenworker.app.remote.purge import Purge
-from greenworker.app.send.stale_locks import tell_revoked
-from greenworker.app.services import connection_options, order_store, revoke_store
+from greenworker.app.send.stale_locks import record_revoked
+from greenworker.app.services import connection_options, control_state_store, revoke_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_any
 from greenworker.broker.task_stores import RevokedTasks
-from greenworker.protocol.control_state import ordered_by
+from greenworker.protocol.control_state import to_persisted
 from greenworker.protocol.stamps import stamps_in
 
 logger = logging.getLogger(__name__)
@@ -106,14 +115,14 @@ class Control(ControlMethods):
         revokes = None if nodes or pattern else revoked_by(command, arguments or {})
         if revokes is not None:
             revoke_store(self.app.settings).add(revokes, REPLY_TIMEOUT)
-            tell_revoked(self.app.settings, revokes.ids)
-        state_change = None if nodes or pattern else ordered_by(command, arguments or {})
+            record_revoked(self.app.settings, revokes.ids)
+        state_change = None if nodes or pattern else to_persisted(command, arguments or {})
         if state_change is not None:
-            order_store(self.app.settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
+            control_state_store(self.app.settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
         message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
         with self._connected() as connection:
             if not reply:
-                tell(connection, message)
+                send_command(connection, message)
                 return None
             accept = self.app.settings.broker.accept
             replies: list[Reply] = []
@@ -148,7 +157,7 @@ class Control(ControlMethods):
 
         This is the same as ``greenworker purge`` (see app/remote/purge). Running tasks are not affected.
         """
-        names = self.app.settings.worker.taken_queues if queues is None else queues
+        names = self.app.settings.worker.consumed_queues if queues is None else queues
         purge = Purge(self.app.settings, [self.app.queue_spec(name) for name in names])
         try:
             deleted = purge.run().total()

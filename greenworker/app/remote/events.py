@@ -17,10 +17,10 @@ from typing import Any
 from kombu.entity import Exchange, Queue
 
 from greenworker.app.options import HasSettings
-from greenworker.app.remote.broadcast import Broadcast, drain, listening, tell
+from greenworker.app.remote.broadcast import Broadcast, drain, listening, send_command
 from greenworker.app.services import connection_options
 from greenworker.broker.connection import LoginRefusedError
-from greenworker.broker.drivers import driver_over, open_any
+from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.errors import BrokerError
 from greenworker.protocol.events import EXCHANGE, Event
 
@@ -38,7 +38,7 @@ def event_queue(connection: Any, routing_key: str, **bounds: float) -> Any:
 
     ``bounds`` are kombu Queue limits, such as ``max_length``. As in Celery, the exchange is a fanout on Redis.
     """
-    kind = driver_over(connection).events_exchange
+    kind = connection_driver_class(connection).events_exchange
     return Queue(  # type: ignore[no-untyped-call]
         f"{EXCHANGE}.{uuid.uuid4()}",
         exchange=Exchange(EXCHANGE, type=kind),  # type: ignore[no-untyped-call]
@@ -60,7 +60,7 @@ class Events:
     """
 
     def __init__(self, app: HasSettings, timeout: float | None = None) -> None:
-        self.trouble: str | None = None  # why it is disconnected; None while connected
+        self.connection_error: str | None = None  # why it is disconnected; None while connected
         self._app = app
         self._timeout = math.inf if timeout is None else timeout
         self._deadline = math.inf  # the monotonic time at which the timeout expires
@@ -77,7 +77,7 @@ class Events:
             except BrokerError as exc:
                 if not self._has_connected:
                     raise
-                self.trouble = str(exc)
+                self.connection_error = str(exc)
                 logger.warning("Events will be missed until the broker is reachable again: %s", exc)
             finally:
                 connection.collect()  # release() could block on a dead broker
@@ -103,9 +103,9 @@ class Events:
             except LoginRefusedError:
                 raise
             except BrokerError as exc:
-                self.trouble = str(exc)
+                self.connection_error = str(exc)
             else:
-                self.trouble = None
+                self.connection_error = None
                 return connection
         return None
 
@@ -117,7 +117,7 @@ class Events:
         with listening(connection, queue, lambda body: received.extend(_events_in(body)), accept, _drop):
             self._has_connected = True
             drain(connection, SUBSCRIBE_WAIT)
-            tell(connection, Broadcast("heartbeat"))
+            send_command(connection, Broadcast("heartbeat"))
             while (remaining := self._deadline - time.monotonic()) > 0:
                 drain(connection, min(remaining, READ_TIMEOUT))
                 connection.heartbeat_check()

@@ -20,7 +20,7 @@ from greenworker.app.send.stale_locks import record_purged
 from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options
 from greenworker.base.records import record
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_over
+from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.listener import can_broadcast
 from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
 from greenworker.limits.store import all_side_queues
@@ -33,7 +33,7 @@ DROP_TIMEOUT = 30.0  # seconds for workers to delete the messages that they hold
 
 
 @record
-class Place:
+class PurgeLocation:
     """Where messages of ``queue`` were waiting: on the queue itself, unless ``where`` is set."""
 
     queue: str
@@ -64,9 +64,9 @@ class Purge:
             self._purger.close()
             raise
 
-    def run(self) -> Counter[Place]:
+    def run(self) -> Counter[PurgeLocation]:
         """Delete everything, and return the number of messages per location."""
-        deleted: Counter[Place] = Counter()
+        deleted: Counter[PurgeLocation] = Counter()
         with _Nodes(self._settings, self._queues) as nodes:
             for _ in range(MAX_ROUNDS):
                 found = self.purge_broker() + nodes.drop()
@@ -80,13 +80,13 @@ class Purge:
         """Disconnect."""
         self._purger.close()
 
-    def purge_broker(self) -> Counter[Place]:
+    def purge_broker(self) -> Counter[PurgeLocation]:
         """Delete the messages on the broker, but not those that workers hold. Return the same as ``run``."""
         delayed = self._purger.purge_delayed(self._specs)  # first, because these move to the queues
-        deleted = Counter({Place(queue, "delayed on the broker"): count for queue, count in delayed.items()})
+        deleted = Counter({PurgeLocation(queue, "delayed on the broker"): count for queue, count in delayed.items()})
         names = [name for name, count in self.waiting.items() if count is not None]
         for name, count in zip(names, self._purger.purge(names), strict=True):
-            deleted[Place(name)] += count
+            deleted[PurgeLocation(name)] += count
         record_purged(self._settings, list(dict.fromkeys([*self._queues, *(place.queue for place in +deleted)])))
         return +deleted
 
@@ -128,18 +128,20 @@ class _Nodes:
     def __exit__(self, *exc_info: object) -> None:
         self._connection.release()
 
-    def drop(self) -> Counter[Place]:
+    def drop(self) -> Counter[PurgeLocation]:
         """Ask the workers to delete their waiting messages, and return how many each held."""
         if not self.names:
             return Counter()
         broadcast = Broadcast(DROP, {"queues": list(self._queues)}, self.names)
         answers = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT)))
-        deleted: Counter[Place] = Counter()
+        deleted: Counter[PurgeLocation] = Counter()
         for name in self.names:
             answer = answers.get(name, {"error": f"no answer within {DROP_TIMEOUT:g} s"})
             counts = answer.get("ok") if isinstance(answer, dict) else None
             if isinstance(counts, dict):
-                deleted.update({Place(queue, f"waiting in {name}"): int(count) for queue, count in counts.items()})
+                deleted.update(
+                    {PurgeLocation(queue, f"waiting in {name}"): int(count) for queue, count in counts.items()}
+                )
             else:
                 reason = answer.get("error") if isinstance(answer, dict) else answer
                 if reason in UNKNOWN:
@@ -152,7 +154,7 @@ class _Nodes:
         """Return the number of workers, or None if there are some but their number is unknown."""
         if not can_broadcast(self._connection.default_channel):
             return 0
-        listening = driver_over(self._connection).listening(self._connection)
+        listening = connection_driver_class(self._connection).listening(self._connection)
         try:
             return listening.count_others(node_queue("nobody"))
         except listening.errors as exc:

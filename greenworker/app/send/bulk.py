@@ -13,7 +13,7 @@ from greenworker.app.client import Client
 from greenworker.app.result import AsyncResult
 from greenworker.app.send import outages, overrides
 from greenworker.app.send.messages import id_of
-from greenworker.app.send.overrides import calls_made, is_overridden
+from greenworker.app.send.overrides import apply_overrides, is_overridden
 from greenworker.app.send.unique import may_lock, publish_locked
 from greenworker.app.signature import Callee, Signature
 from greenworker.broker.publisher import Outgoing
@@ -41,7 +41,7 @@ def _apply_overrides(app: Client, chunk: list[_Parts]) -> list[_Parts]:
     tasks = {name: app.tasks.find(name) for name in {name for name, _, _, _ in chunk}}
     if not any(is_overridden(app, task) for task in tasks.values()):
         return chunk
-    made = [each for parts in chunk for each in calls_made(app, tasks[parts[0]], overrides.SendCall(*parts))]
+    made = [each for parts in chunk for each in apply_overrides(app, tasks[parts[0]], overrides.SendCall(*parts))]
     return [(each.name, each.args, each.kwargs, each.options) for each in made]
 
 

@@ -20,8 +20,8 @@ from kombu.serialization import registry
 
 from greenworker.app.context import TaskContext
 from greenworker.app.options import HasOptions, SendOptions, check_limits, check_names, check_number, check_priority
-from greenworker.app.send.routes import WAY, over
-from greenworker.base.clock import due
+from greenworker.app.send.routes import DESTINATION_KEYS, merge_options
+from greenworker.base.clock import to_datetime
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
@@ -30,7 +30,7 @@ from greenworker.protocol.message import TaskMessage
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 NOTHING_ROUTED: Mapping[str, Any] = MappingProxyType({})
 
-ROUTED = (*WAY, "priority")
+ROUTED = (*DESTINATION_KEYS, "priority")
 
 # Task options that are sent in its messages, so that every worker sees what the sender intended.
 SENT_ALWAYS = ("queue", "priority", "expires", "ignore_result")
@@ -113,8 +113,8 @@ def send_options(
             if (value := getattr(task, key)) is not None:
                 own[key] = value
     if routed:
-        own = over(own, routed)
-    return cast(SendOptions, over(own, chosen) if chosen else own)
+        own = merge_options(own, routed)
+    return cast(SendOptions, merge_options(own, chosen) if chosen else own)
 
 
 def new_message(
@@ -188,11 +188,11 @@ def _add_options(message: TaskMessage, options: SendOptions, now: Callable[[], d
     message.headers = dict(options.get("headers") or {})
     try:
         if (when := options.get("countdown") or options.get("eta")) is not None:
-            message.eta = due(when, now())
+            message.eta = to_datetime(when, now())
             if isinstance(when, datetime) and when.tzinfo is None:
                 _warn_of_naive_eta(message.task, when)
         if (expires := options.get("expires")) is not None:
-            message.expires = due(expires, now())
+            message.expires = to_datetime(expires, now())
     except ValueError as exc:
         raise ValueError(f"task {message.task}: {exc}") from None
 

@@ -82,7 +82,7 @@ def _is_original(owner: object, name: str) -> bool:
     return getattr(found, _MARK, None) is found
 
 
-def calls_made(app: TaskSender, task: SendingTask | None, call: SendCall) -> Sequence[SendCall]:
+def apply_overrides(app: TaskSender, task: SendingTask | None, call: SendCall) -> Sequence[SendCall]:
     """Run ``call`` through the project's overrides and return the resulting calls: usually one, but any number.
 
     Errors from the project's code propagate.

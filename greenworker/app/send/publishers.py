@@ -15,7 +15,7 @@ from kombu.clocks import LamportClock
 from kombu.serialization import registry
 
 from greenworker.app.send.messages import sender_name
-from greenworker.broker.drivers import driver_behind
+from greenworker.broker.drivers import native_driver_class
 from greenworker.broker.events import event_message
 from greenworker.broker.publisher import Outgoing, Publisher, Replacement
 from greenworker.errors import BrokerError, EncodeError, PublishError
@@ -157,7 +157,7 @@ def with_call(envelope: Envelope, call: Sequence[Any]) -> Envelope:
     return replace(envelope, body=body)
 
 
-class EventfulPublisher:
+class SentEventPublisher:
     """A Publisher that adds task-sent events to each batch, for ``[events] sent``.
 
     The events are published together with the tasks, so they cost no extra round trip.
@@ -165,7 +165,7 @@ class EventfulPublisher:
 
     def __init__(self, publisher: Publisher, broker_url: str) -> None:
         self._publisher = publisher
-        self._exchange_type = driver_behind(broker_url).events_exchange
+        self._exchange_type = native_driver_class(broker_url).events_exchange
         self._clock = LamportClock()
         self.can_park = publisher.can_park
 

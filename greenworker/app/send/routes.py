@@ -24,7 +24,7 @@ Router = Callable[[str, Sequence[Any], Mapping[str, Any], Mapping[str, Any]], Ma
 
 Section = TypeVar("Section")  # the settings of one section
 
-WAY = ("queue", "exchange", "routing_key")
+DESTINATION_KEYS = ("queue", "exchange", "routing_key")
 
 _plain_queue = functools.lru_cache(maxsize=1_000)(QueueSpec)  # creating one takes 3 us, and every send needs one
 
@@ -41,13 +41,13 @@ def route(  # noqa: PLR0917 - the arguments of send_task, plus the routing rules
 
     Raises AppError if the router returns something invalid. The router's own errors propagate.
     """
-    routed = said_by_operator(sections, name) if sections else {}
+    routed = configured_route(sections, name) if sections else {}
     if router is not None:
-        routed = over(routed, _router_options(router, name, args, kwargs, options))
+        routed = merge_options(routed, _router_options(router, name, args, kwargs, options))
     return routed
 
 
-def said_by_operator(sections: Mapping[str, RouteSettings], name: str) -> dict[str, Any]:
+def configured_route(sections: Mapping[str, RouteSettings], name: str) -> dict[str, Any]:
     """Return the options that ``[route PATTERN]`` assigns to the task ``name``."""
     section = find_section(sections, name)
     options = {} if section is None else {"queue": section.queue, "priority": section.priority}
@@ -65,10 +65,10 @@ def find_section(sections: Mapping[str, Section], name: str) -> Section | None:
     return sections[max(matching, key=_literal_length)] if matching else None
 
 
-def over(lower: Mapping[str, Any], upper: Mapping[str, Any]) -> dict[str, Any]:
+def merge_options(lower: Mapping[str, Any], upper: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``lower`` updated with ``upper``. A queue or exchange in ``upper`` replaces the whole destination."""
     if "queue" in upper or "exchange" in upper:
-        lower = {key: value for key, value in lower.items() if key not in WAY}
+        lower = {key: value for key, value in lower.items() if key not in DESTINATION_KEYS}
     return {**lower, **upper}
 
 

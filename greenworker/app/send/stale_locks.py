@@ -25,10 +25,10 @@ from typing import Protocol
 from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
 from greenworker.app.services import connection_options, limit_store
 from greenworker.base.records import record
-from greenworker.broker.drivers import driver_over, open_any
+from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.broker.publisher import Publisher
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
-from greenworker.limits.store import RUNS, TAKEN, WAITS, Answer, Claim, LimitStore
+from greenworker.limits.store import RUNNING, TAKEN, WAITING, ClaimResult, LimitStore, PermitClaim
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
@@ -58,8 +58,8 @@ class SendingApp(Protocol):
 class LockConflict:
     """A ``claim`` on a unique lock, and the store's ``answer`` that another task holds it."""
 
-    claim: Claim
-    answer: Answer
+    claim: PermitClaim
+    answer: ClaimResult
 
     @property
     def queues(self) -> tuple[str, ...]:
@@ -67,7 +67,7 @@ class LockConflict:
 
         This includes the new call's queue: a worker may have been killed while moving the task from there.
         """
-        queues = {work.queue for work in (self.answer.work, self.claim.work) if work is not None}
+        queues = {work.queue for work in (self.answer.location, self.claim.location) if work is not None}
         return tuple(sorted(queues)) if all(queues) else ()
 
 
@@ -78,14 +78,14 @@ class StaleLocks:
         self._app = app
         self._node_count: tuple[int, float] | None = None  # the count, and the monotonic time when it expires
 
-    def sending_markers(self, claims: Sequence[Claim], timeout: float | None) -> list[Claim]:
+    def sending_markers(self, claims: Sequence[PermitClaim], timeout: float | None) -> list[PermitClaim]:
         """Return the markers to hold from taking these locks until their messages are published.
 
         A marker keeps a lock from looking stale while its sender waits out a broker outage for up to ``timeout``
         seconds (None: ``publish_timeout``). The marker of a killed sender expires shortly after that.
         """
         lease = (self._app.settings.broker.publish_timeout if timeout is None else timeout) + MARKER_MARGIN
-        return [Claim(SENDING_PREFIX + claim.holder, claim.holder, lease) for claim in claims]
+        return [PermitClaim(SENDING_PREFIX + claim.holder, claim.holder, lease) for claim in claims]
 
     def among(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose lock is stale. May take about a second if there are any."""
@@ -100,18 +100,18 @@ class StaleLocks:
     def note_revoked(self, ids: Iterable[str]) -> None:
         """Like ``record_revoked``, but for a worker: Celery's clients do not record the tasks that they revoke."""
         try:
-            self._app.limits.revoked(list(ids))
+            self._app.limits.record_revoked(list(ids))
         except GreenworkerError as exc:
             logger.warning("The locks of revoked unique tasks may stay taken until they expire: %s", exc)
 
-    def _is_live(self, answer: Answer) -> bool:
+    def _is_live(self, answer: ClaimResult) -> bool:
         """Return True if the store alone shows that the task is running, delayed or held by a worker."""
-        work = answer.work
+        work = answer.location
         if work is None:
             return False
-        if work.state == RUNS:
+        if work.state == RUNNING:
             return True
-        if answer.emptied:
+        if answer.purged:
             return False
         # After lease_timeout, the worker that received the task may have been killed and its message requeued.
         return work.age < 0 or (work.state == TAKEN and work.age < self._app.settings.broker.lease_timeout)
@@ -120,7 +120,7 @@ class StaleLocks:
         """Return the conflicts whose task is not with its sender, on a queue or with a worker."""
         missing = self._not_queued(self._not_being_sent(doubtful))
         for _ in range(TRANSIT_POLLS):
-            if not any(each.answer.work and each.answer.work.age < IN_TRANSIT for each in missing):
+            if not any(each.answer.location and each.answer.location.age < IN_TRANSIT for each in missing):
                 break
             time.sleep(IN_TRANSIT / TRANSIT_POLLS)
             missing = self._not_queued(self._still_doubtful(missing))
@@ -136,7 +136,7 @@ class StaleLocks:
     def _not_queued(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose queues were purged, or are empty or gone."""
         is_empty = cache(self._app.publisher.is_empty)
-        return [each for each in conflicts if each.answer.emptied or (each.queues and all(map(is_empty, each.queues)))]
+        return [each for each in conflicts if each.answer.purged or (each.queues and all(map(is_empty, each.queues)))]
 
     def _still_doubtful(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Read the locks again, and return those that have the same holder and still do not look live."""
@@ -147,9 +147,9 @@ class StaleLocks:
             if answer.holder == each.answer.holder and not self._is_live(answer)
         ]
 
-    def _read(self, names: Sequence[str]) -> list[Answer]:
+    def _read(self, names: Sequence[str]) -> list[ClaimResult]:
         """Return who holds each name, without claiming it."""
-        return self._app.limits.take([Claim(name, "", 1.0, places=0) for name in names]) if names else []
+        return self._app.limits.acquire([PermitClaim(name, "", 1.0, permits=0) for name in names]) if names else []
 
     def _unknown_to_nodes(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose task no node holds. Celery's nodes reply too."""
@@ -172,19 +172,19 @@ class StaleLocks:
     def _refresh(self, conflicts: Sequence[LockConflict]) -> None:
         """Record that a greenworker worker still holds these tasks, so that the next caller need not ask."""
         refreshed = [
-            replace(each.claim, holder=each.answer.holder, places=0, work=replace(each.answer.work, age=0.0))
+            replace(each.claim, holder=each.answer.holder, permits=0, location=replace(each.answer.location, age=0.0))
             for each in conflicts
-            if each.answer.work is not None and each.answer.work.state == TAKEN
+            if each.answer.location is not None and each.answer.location.state == TAKEN
         ]
         if refreshed:
-            self._app.limits.take(refreshed)
+            self._app.limits.acquire(refreshed)
 
     def _query_nodes(self, ids: set[str], limit: int | None) -> Generator[Mapping[str, object], None, None]:
         """Yield each node's reply to ``query_task``, keyed by task id. Stop after ``limit`` nodes."""
         settings = self._app.settings
         options = replace(connection_options(settings), heartbeat=0.0)
         connection = open_any(settings.broker.url, options, time.monotonic() + settings.broker.connect_timeout)
-        listening = driver_over(connection).listening(connection)
+        listening = connection_driver_class(connection).listening(connection)
         try:
             others = listening.count_others(node_queue(""))
             limit = limit if others is None else others
@@ -199,22 +199,22 @@ class StaleLocks:
             connection.release()
 
 
-def _is_deleted(answer: Answer) -> bool:
+def _is_deleted(answer: ClaimResult) -> bool:
     """Return True if the store alone shows that the task will not run."""
-    work = answer.work
-    if answer.revoked and (work is None or work.state != RUNS):
+    work = answer.location
+    if answer.revoked and (work is None or work.state != RUNNING):
         return True
-    return answer.emptied and work is not None and work.state == WAITS
+    return answer.purged and work is not None and work.state == WAITING
 
 
 def record_purged(settings: Settings, queues: Sequence[str]) -> None:
     """Record that ``queues`` were purged, which releases the locks of the unique tasks in them. Never raises."""
-    _record(settings, lambda store: store.emptied(queues))
+    _record(settings, lambda store: store.record_purged(queues))
 
 
-def tell_revoked(settings: Settings, ids: Sequence[str]) -> None:
+def record_revoked(settings: Settings, ids: Sequence[str]) -> None:
     """Record that these tasks were revoked, which releases their unique locks. Never raises."""
-    _record(settings, lambda store: store.revoked(ids))
+    _record(settings, lambda store: store.record_revoked(ids))
 
 
 def _record(settings: Settings, write: Callable[[LimitStore], None]) -> None:

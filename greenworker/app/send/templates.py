@@ -15,7 +15,7 @@ from greenworker.protocol.message import Envelope, Limits, TaskMessage, embed, e
 from greenworker.protocol.signing import SIGNATURE_HEADER
 from greenworker.settings.model import Settings
 
-MOST_DRAFTS = 1_000  # one per task name; a program may generate names without limit
+MAX_TEMPLATES = 1_000  # one per task name; a program may generate names without limit
 # Options whose values can be compared and mean the same in every call.
 _CACHEABLE_OPTIONS = frozenset(
     {"queue", "exchange", "routing_key", "priority", "ignore_result", "time_limit", "soft_time_limit", "serializer"}
@@ -24,29 +24,29 @@ _CACHEABLE_OPTIONS = frozenset(
 _PER_CALL_HEADERS = frozenset({"eta", "expires", "compression", SIGNATURE_HEADER})
 
 
-class Drafts:
+class MessageTemplates:
     """An App's message templates, by task name."""
 
     def __init__(self) -> None:
-        self._drafts: dict[str, Draft] = {}
+        self._templates: dict[str, MessageTemplate] = {}
 
-    def find(self, name: str, options: SendOptions, settings: Settings) -> Draft | None:
+    def find(self, name: str, options: SendOptions, settings: Settings) -> MessageTemplate | None:
         """Return the template for task ``name`` with these effective ``options``, or None if none matches."""
-        template = self._drafts.get(name)
+        template = self._templates.get(name)
         return template if template is not None and template.matches(options, settings) else None
 
-    def keep(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:
+    def add(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:
         """Cache ``outgoing``, which carries ``message``, as a template if it is suitable."""
-        has_room = message.task in self._drafts or len(self._drafts) < MOST_DRAFTS
+        has_room = message.task in self._templates or len(self._templates) < MAX_TEMPLATES
         if (
             has_room
             and _CACHEABLE_OPTIONS.issuperset(options)
             and _PER_CALL_HEADERS.isdisjoint(outgoing.envelope.headers)
         ):
-            self._drafts[message.task] = Draft(options, settings, message, outgoing)
+            self._templates[message.task] = MessageTemplate(options, settings, message, outgoing)
 
 
-class Draft:
+class MessageTemplate:
     """The parts that calls of one task with the same options share. The first call's body is not retained."""
 
     def __init__(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:

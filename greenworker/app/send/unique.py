@@ -24,7 +24,7 @@ from greenworker.app.send.stale_locks import LockConflict, StaleLocks
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
-from greenworker.limits.store import NEVER, WAITS, Answer, Claim, LimitStore, Work
+from greenworker.limits.store import NO_MARK, WAITING, ClaimResult, LimitStore, PermitClaim, TaskLocation
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.protocol.message import Envelope, TaskMessage
 from greenworker.settings.model import Settings
@@ -46,7 +46,7 @@ class HasStores(Protocol):
         """The store that holds the locks."""
 
     @property
-    def lost_work(self) -> StaleLocks:
+    def stale_locks(self) -> StaleLocks:
         """The detector of stale locks."""
 
 
@@ -85,7 +85,7 @@ def with_own_lock(message: TaskMessage, task: LimitedTask | None, project: Proje
     return replace(message, headers={**message.headers, LOCK_HEADER: lock})
 
 
-def lock_claim(message: TaskMessage, clock: Clock, delay: float = 0.0) -> Claim | None:
+def lock_claim(message: TaskMessage, clock: Clock, delay: float = 0.0) -> PermitClaim | None:
     """Return the claim that a waiting ``message`` has on its lock, or None if it has no valid lock header.
 
     ``delay`` is the number of seconds until the task is due.
@@ -98,24 +98,24 @@ def lock_claim(message: TaskMessage, clock: Clock, delay: float = 0.0) -> Claim 
     return claim if message.expires is None else _cap_at_expiry(claim, message.expires, clock.utcnow())
 
 
-def _claim(headers: Mapping[str, Any], task_id: object) -> Claim | None:
+def _claim(headers: Mapping[str, Any], task_id: object) -> PermitClaim | None:
     match headers.get(LOCK_HEADER):
         case [str(name), float(period) | int(period)] if isinstance(task_id, str):
-            return Claim(name, task_id, period)
+            return PermitClaim(name, task_id, period)
     return None
 
 
-def _cap_at_expiry(claim: Claim, expires: datetime, now: datetime) -> Claim:
+def _cap_at_expiry(claim: PermitClaim, expires: datetime, now: datetime) -> PermitClaim:
     """Shorten the lease to the task's expiry, since an expired task does not run."""
     return replace(claim, lease=max(MIN_LEASE, min(claim.lease, (expires - now).total_seconds())))
 
 
-def claim_in(envelope: Envelope) -> Claim | None:
+def claim_in(envelope: Envelope) -> PermitClaim | None:
     """Like ``lock_claim``, for an undecoded message. The lease ignores the message's expiry."""
     return _claim(envelope.headers, envelope.headers.get("id"))
 
 
-def _claim_to_send(outgoing: Outgoing) -> Claim | None:
+def _claim_to_send(outgoing: Outgoing) -> PermitClaim | None:
     """Return the claim of a message that is about to be published."""
     claim = claim_in(outgoing.envelope)
     if claim is None:
@@ -127,7 +127,7 @@ def _claim_to_send(outgoing: Outgoing) -> Claim | None:
     time_to_live = None if spec is None else spec.arguments.get("x-message-ttl")  # milliseconds
     if isinstance(time_to_live, (int, float)):
         claim = replace(claim, lease=min(claim.lease, outgoing.delay + max(MIN_LEASE, time_to_live / 1000)))
-    return replace(claim, work=Work(WAITS, queue_of(outgoing), -outgoing.delay))
+    return replace(claim, location=TaskLocation(WAITING, queue_of(outgoing), -outgoing.delay))
 
 
 def queue_of(outgoing: Outgoing) -> str:
@@ -137,7 +137,7 @@ def queue_of(outgoing: Outgoing) -> str:
     return "" if outgoing.exchange else outgoing.routing_key
 
 
-def free_lock(app: HasStores, envelope: Envelope) -> None:
+def release_lock(app: HasStores, envelope: Envelope) -> None:
     """Release the lock of a message that will not run, so that equal calls can be sent again.
 
     Blocks until the store replies, and never raises.
@@ -162,10 +162,10 @@ def publish_locked(
         return
     duplicates.update(_legacy_duplicates(app, locking))
     claims = [claim for claim in locking if claim.holder not in duplicates]
-    limits, markers = app.limits, app.lost_work.sending_markers(claims, timeout)
+    limits, markers = app.limits, app.stale_locks.sending_markers(claims, timeout)
     try:
         # If this fails, some locks may still have been acquired: only the reply may be lost.
-        take = partial(limits.take, [*markers, *claims])
+        take = partial(limits.acquire, [*markers, *claims])
         answers = outages.retry(take, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(markers) :]
         for claim, answer in zip(claims, _take_over(app, claims, answers), strict=True):
             if answer.holder != claim.holder:
@@ -183,25 +183,25 @@ def publish_locked(
             logger.info("Task %s[%s] not sent: an equal task is waiting or running: %s", name, id_of(outgoing), equal)
 
 
-def _legacy_duplicates(app: HasStores, locking: Sequence[Claim]) -> dict[str, str]:
+def _legacy_duplicates(app: HasStores, locking: Sequence[PermitClaim]) -> dict[str, str]:
     """Map a project's calls to equal tasks that hold a lock without a project name, as older versions take it.
 
     Any project's worker may run those tasks.
     """
     legacy = [
-        replace(claim, name=name, places=0)
+        replace(claim, name=name, permits=0)
         for claim in locking
         if (name := ":".join(claim.name.split(":")[:2])) != claim.name
     ]
-    answers = app.limits.take([replace(claim, holder="") for claim in legacy]) if legacy else []
+    answers = app.limits.acquire([replace(claim, holder="") for claim in legacy]) if legacy else []
     conflicts = [LockConflict(claim, answer) for claim, answer in zip(legacy, answers, strict=True) if answer.holder]
-    stale = app.lost_work.among(conflicts) if conflicts else []
+    stale = app.stale_locks.among(conflicts) if conflicts else []
     _release(app, [replace(each.claim, holder=each.answer.holder) for each in stale])
     stale_ids = {each.answer.holder for each in stale}
     return {each.claim.holder: each.answer.holder for each in conflicts if each.answer.holder not in stale_ids}
 
 
-def _take_over(app: HasStores, claims: Sequence[Claim], answers: list[Answer]) -> list[Answer]:
+def _take_over(app: HasStores, claims: Sequence[PermitClaim], answers: list[ClaimResult]) -> list[ClaimResult]:
     """Release the stale locks among ``answers`` and claim them again. Return the final answers."""
     limits = app.limits
     ours = {claim.holder for claim in claims}
@@ -210,38 +210,38 @@ def _take_over(app: HasStores, claims: Sequence[Claim], answers: list[Answer]) -
         for claim, answer in zip(claims, answers, strict=True)
         if answer.holder not in ours
     }
-    stale = app.lost_work.among(list(conflicts.values())) if conflicts else []
+    stale = app.stale_locks.among(list(conflicts.values())) if conflicts else []
     if not stale:
         return answers
     for each in stale:
         logger.info(
             "Taking over the stale unique lock of task %s, which is no longer on the broker", each.answer.holder
         )
-    limits.give([(replace(each.claim, holder=each.answer.holder), NEVER) for each in stale])
+    limits.release([(replace(each.claim, holder=each.answer.holder), NO_MARK) for each in stale])
     names = {each.claim.name for each in stale}
-    again = iter(limits.take([claim for claim in claims if claim.name in names]))
+    again = iter(limits.acquire([claim for claim in claims if claim.name in names]))
     return [next(again) if claim.name in names else answer for claim, answer in zip(claims, answers, strict=True)]
 
 
-def _clear_markers(limits: LimitStore, markers: Sequence[Claim]) -> None:
+def _clear_markers(limits: LimitStore, markers: Sequence[PermitClaim]) -> None:
     try:
         if markers:
-            limits.give([(marker, NEVER) for marker in markers])
+            limits.release([(marker, NO_MARK) for marker in markers])
     except GreenworkerError as exc:
         logger.warning("Cannot clear the sending markers of unique tasks, which will expire instead: %s", exc)
 
 
-def _unsent(claims: Sequence[Claim], exc: BaseException) -> list[Claim]:
+def _unsent(claims: Sequence[PermitClaim], exc: BaseException) -> list[PermitClaim]:
     unpublished = exc.unpublished if isinstance(exc, PublishError) else None
     missing = None if unpublished is None else {id_of(outgoing) for outgoing in unpublished}
     return [claim for claim in claims if missing is None or claim.holder in missing]
 
 
-def _release(app: HasStores, claims: Sequence[Claim]) -> None:
+def _release(app: HasStores, claims: Sequence[PermitClaim]) -> None:
     if not claims:
         return
     try:
-        app.limits.give([(claim, NEVER) for claim in claims])
+        app.limits.release([(claim, NO_MARK) for claim in claims])
     except GreenworkerError as failed:  # the caller raises the original error
         logger.warning(
             "Cannot release unique locks, so equal tasks may be refused for %g s: %s", claims[0].lease, failed

@@ -13,7 +13,7 @@ from typing import Any
 from celery.app.utils import Settings as Configuration
 from kombu.serialization import registry
 
-from greenworker.settings.kinds import Kind
+from greenworker.settings.kinds import ValueKind
 
 UNSET = object()
 
@@ -30,7 +30,7 @@ _COLORS: Mapping[Any, Any] = {None: "auto", True: "yes", False: "no"}
 _SERIALIZERS = "names of serializers registered with kombu in this process, such as json"
 
 
-def given(celery: Any) -> Any:
+def explicit_settings(celery: Any) -> Any:
     """Return the configuration without Celery's defaults. Use ``get(name, UNSET)`` with current setting names."""
     conf = celery.conf.finalize()
     # Same approach as Configuration.value_set_for in Celery 5.7. Older versions only check the current spelling.
@@ -46,7 +46,7 @@ def set_value(celery: Any, name: str, value: Any) -> None:
         conf[spelling.upper() if conf.prefix.isupper() else spelling.lower()] = value
 
 
-def spellings(celery: Any) -> Iterable[str]:
+def configured_names(celery: Any) -> Iterable[str]:
     """Yield every name in the project's configuration, without the namespace prefix."""
     conf = celery.conf.finalize()
     prefix = (conf.prefix or "").lower()
@@ -60,7 +60,7 @@ def spellings(celery: Any) -> Iterable[str]:
 # greenworker's default, and raises ValueError with a description of what was expected.
 
 
-def plain(value: Any, kind: Kind[Any]) -> Any:
+def plain(value: Any, kind: ValueKind[Any]) -> Any:
     """Read a number, duration, string or boolean."""
     if value is None:
         return None
@@ -73,27 +73,27 @@ def plain(value: Any, kind: Kind[Any]) -> Any:
     return kind.parse(str(value).strip())
 
 
-def or_none(value: Any, kind: Kind[Any]) -> Any:
+def or_none(value: Any, kind: ValueKind[Any]) -> Any:
     """Like ``plain``, for settings where Celery treats 0 as unset."""
     return plain(value, kind) if value and value != "0" else None
 
 
-def or_zero(value: Any, kind: Kind[Any]) -> Any:
+def or_zero(value: Any, kind: ValueKind[Any]) -> Any:
     """Like ``plain``, for settings where Celery treats None as 0."""
     return plain(value or 0, kind)
 
 
-def slots(value: Any, kind: Kind[Any]) -> Any:
+def slots(value: Any, kind: ValueKind[Any]) -> Any:
     """Read a concurrency. Celery's ``auto`` means the CPU count, which is irrelevant for green threads."""
     return None if isinstance(value, str) and value.strip().lower() == "auto" else or_none(value, kind)
 
 
-def serializer(value: Any, kind: Kind[Any]) -> Any:
+def serializer(value: Any, kind: ValueKind[Any]) -> Any:
     """Read the name of any serializer that the project has registered with kombu."""
     return None if value is None else serializers([value], kind)[0]
 
 
-def serializers(value: Any, kind: Kind[Any]) -> Any:
+def serializers(value: Any, kind: ValueKind[Any]) -> Any:
     """Read a list of serializers, given by name or by content type."""
     if not isinstance(value, (list, tuple, set, frozenset)):
         raise ValueError(f"a list of {_SERIALIZERS}")
@@ -103,16 +103,16 @@ def serializers(value: Any, kind: Kind[Any]) -> Any:
     return names
 
 
-def compression(value: Any, kind: Kind[Any]) -> Any:
+def compression(value: Any, kind: ValueKind[Any]) -> Any:
     """Read a compression. Unknown ones are ignored, because Celery's own code compresses what tasks send."""
     return _COMPRESSIONS.get(value)
 
 
-def color(value: Any, kind: Kind[Any]) -> Any:
+def color(value: Any, kind: ValueKind[Any]) -> Any:
     return _COLORS[value] if value is None or isinstance(value, bool) else _COLORS[plain(value, kind) == "yes"]
 
 
-def zone(value: Any, kind: Kind[Any]) -> Any:
+def zone(value: Any, kind: ValueKind[Any]) -> Any:
     """Read a time zone name. An unnamed tzinfo is left to Celery's code."""
     try:
         return plain(str(value) if isinstance(value, tzinfo) else value, kind)

@@ -20,12 +20,12 @@ from celery.app.routes import prepare
 from kombu.entity import Exchange
 
 from greenworker.app.periodic import OtherSchedulerError
-from greenworker.app.send.routes import said_by_operator
+from greenworker.app.send.routes import configured_route
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config import conf
-from greenworker.bridge.config.report import has_few_slots, misspelt, set_names, without_effect
+from greenworker.bridge.config.report import customized_names, has_few_slots, likely_typos, without_effect
 from greenworker.bridge.config.servers import LAYOUT, TLS_FILES
-from greenworker.bridge.config.settings import COMBINED, TAKEN, USED, from_project
+from greenworker.bridge.config.settings import COMBINED, MAPPED, READ_BY_CELERY, from_project
 from greenworker.bridge.schedules import as_section
 from greenworker.broker.connection import KOMBU_PREFIX
 from greenworker.settings import table
@@ -68,9 +68,13 @@ def for_ini(app: CeleryClient) -> tuple[Settings, Sequence[tuple[str, str]]]:
         )
     remarked = {name for name, _ in remarks}
     remarks += [
-        (name, _default_remark(name, settings, app.celery)) for name in set_names(app.celery) if name not in remarked
+        (name, _default_remark(name, settings, app.celery))
+        for name in customized_names(app.celery)
+        if name not in remarked
     ]
-    remarks += [(name, f"unknown to Celery; did you mean {suggestion}?") for name, suggestion in misspelt(app.celery)]
+    remarks += [
+        (name, f"unknown to Celery; did you mean {suggestion}?") for name, suggestion in likely_typos(app.celery)
+    ]
     return settings, sorted((name, text) for name, text in remarks if text)
 
 
@@ -81,14 +85,14 @@ def _default_remark(name: str, settings: Settings, celery: Any) -> str:
         return f"{', '.join(others)}: only read by Celery's own transport" if others else ""
     if reason := without_effect(name):
         return f"no effect: {reason}"
-    targets = COMBINED | {mapping.name: (mapping.section, mapping.key) for mapping in TAKEN}
+    targets = COMBINED | {mapping.name: (mapping.section, mapping.key) for mapping in MAPPED}
     if name in targets:
         section, key = targets[name]
         is_written = not settings.origin(section, key).is_default or name == "broker_use_ssl"
         return "" if is_written else f"[{section}] {key} cannot express this value, so it stays in the project"
     if any(origin == from_project(name) for origin in settings.origins.values()):
         return ""
-    instead = next(text for pattern, text in USED.items() if fnmatchcase(name, pattern))
+    instead = next(text for pattern, text in READ_BY_CELERY.items() if fnmatchcase(name, pattern))
     return f"only read by Celery's own code. In a native greenworker App: {instead}"
 
 
@@ -118,7 +122,7 @@ def _portable_settings(app: CeleryClient, remark: Remark) -> Settings:
             )
     if settings.worker.queue_order != "shared" and settings.origin("worker", "queue_order").is_default:
         origins["worker", "queue_order"] = from_project("broker_transport_options")
-    if not settings.origin("broker", "url").is_operators:
+    if not settings.origin("broker", "url").is_set_by_operator:
         for name, reason in _inexpressible_broker_settings(celery):
             remark(name, f"{reason}, so the broker stays configured in the project")
             origins = {setting: origin for setting, origin in origins.items() if setting[0] != "broker"}
@@ -127,7 +131,7 @@ def _portable_settings(app: CeleryClient, remark: Remark) -> Settings:
 
 def _inexpressible_broker_settings(celery: Any) -> Iterator[tuple[str, str]]:
     """Yield (setting, reason) for each broker setting of the project that [broker] cannot express."""
-    project = conf.given(celery)
+    project = conf.explicit_settings(celery)
     if celery.conf.broker_read_url != celery.conf.broker_write_url:
         yield "broker_write_url", "there is one [broker] url for reading and writing"
     if callable(project.get("broker_password")):
@@ -146,7 +150,7 @@ def _without_unwritable(settings: Settings, remark: Remark) -> Settings:
     for name, section, values in sections(settings):
         for row in section.rows:
             origin = settings.origin(name, row.key)
-            if origin.kind == "project" and not row.can_be_written(row.value_in(values)):
+            if origin.kind == "project" and not row.is_representable(row.value_in(values)):
                 del origins[name, row.key]
                 source = origin.where.partition(" ")[0]
                 remark(source, f"[{name}] {row.key} cannot express this value, so it stays in the project")
@@ -253,7 +257,7 @@ def _route_correction(
     In Celery, a task's ``own`` options override the routes, and the first matching pattern wins.
     """
     wanted = _route({**routed, **{key: value for key, value in own.items() if value is not None}})
-    routed_options = said_by_operator(found, name)
+    routed_options = configured_route(found, name)
     matches = all(routed_options.get(key, own.get(key)) == getattr(wanted, key) for key in ("queue", "priority"))
     return {} if matches else {name: wanted}
 

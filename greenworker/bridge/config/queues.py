@@ -18,9 +18,9 @@ from kombu.entity import Exchange
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from greenworker.app.options import SendOptions
-from greenworker.app.send.routes import WAY, said_by_operator
+from greenworker.app.send.routes import DESTINATION_KEYS, configured_route
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import driver_behind
+from greenworker.broker.drivers import native_driver_class
 from greenworker.errors import AppError, SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.named import RouteSettings
@@ -84,13 +84,13 @@ def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
         dead_letter=section is None or section.dead_letter,
         declare=not queue.no_declare and (section is None or section.declare),
         entity=queue,
-        broker_buries=_broker_dead_letters(celery, settings, queue.name, arguments),
+        broker_dead_letters=_broker_dead_letters(celery, settings, queue.name, arguments),
     )
 
 
 def _broker_dead_letters(celery: Any, settings: Settings, name: str, arguments: Mapping[str, Any]) -> bool:
     """Return whether dead-lettering is left to the broker (see QueueSpec)."""
-    if driver_behind(settings.broker.url[0]).has_dead_letter_exchanges:
+    if native_driver_class(settings.broker.url[0]).has_dead_letter_exchanges:
         return "x-dead-letter-exchange" in arguments
     # On SQS a project can predefine all its queues. No other queue can then be used or created for dead letters.
     predefined = (celery.conf.broker_transport_options or {}).get("predefined_queues") or {}
@@ -141,7 +141,7 @@ def route(  # noqa: PLR0917 - the arguments of App.prepare plus the routing conf
     default queue. Raises AppError if the queue is unknown and may not be created.
     """
     task = celery.tasks.get(name)
-    requested = {**said_by_operator(sections, name), **options}
+    requested = {**configured_route(sections, name), **options}
     given = {key: value for key, value in requested.items() if value is not None}
     own = {} if task is None else task._get_exec_options()
     try:
@@ -150,7 +150,7 @@ def route(  # noqa: PLR0917 - the arguments of App.prepare plus the routing conf
         raise AppError(f"task {name} cannot be sent: {exc}") from exc
     # Keep only the options that greenworker supports, which excludes delivery_mode, for example.
     supported = {key: value for key, value in routed.items() if key in SendOptions.__annotations__}
-    others = {key: value for key, value in {**supported, **options}.items() if key not in WAY}
+    others = {key: value for key, value in {**supported, **options}.items() if key not in DESTINATION_KEYS}
     return {**others, **_target(celery, routed)}
 
 

@@ -9,12 +9,12 @@ from typing import Any
 
 from celery.app.defaults import DEFAULTS
 
-from greenworker.bridge.config.conf import given, spellings
+from greenworker.bridge.config.conf import configured_names, explicit_settings
 from greenworker.bridge.config.settings import (
-    CELERYS_DEFAULT,
+    CELERY_DEFAULT,
     COMBINED,
-    TAKEN,
-    USED,
+    MAPPED,
+    READ_BY_CELERY,
     WITHOUT_EFFECT,
     from_project,
     pool_name,
@@ -39,14 +39,14 @@ def without_effect(name: str) -> str:
     return next((reason for pattern, reason in WITHOUT_EFFECT.items() if fnmatchcase(name, pattern)), "")
 
 
-def is_used(name: str) -> bool:
+def is_read_by_celery(name: str) -> bool:
     """Return whether Celery's own code still reads this setting."""
-    return not without_effect(name) and any(fnmatchcase(name, pattern) for pattern in USED)
+    return not without_effect(name) and any(fnmatchcase(name, pattern) for pattern in READ_BY_CELERY)
 
 
-def start_notes(settings: Settings, celery: Any) -> Iterator[str]:
+def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
     """Yield the notes that an operator should see when a worker starts with these merged settings."""
-    if settings.origin("task", "acks_late") == CELERYS_DEFAULT and _some_ack_early(celery):
+    if settings.origin("task", "acks_late") == CELERY_DEFAULT and _some_ack_early(celery):
         yield (
             "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
             "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
@@ -56,17 +56,19 @@ def start_notes(settings: Settings, celery: Any) -> Iterator[str]:
             f"worker_concurrency = {settings.worker.concurrency} of the project was probably meant for processes. "
             "Green threads are cheap: use -c 1000, or remove the setting, to run 1000 tasks at once"
         )
-    project = given(celery)
+    project = explicit_settings(celery)
     pool = pool_name(project.get("worker_pool") or settings.worker.pool)
     if pool not in PROCESS_POOLS | {settings.worker.pool}:
         yield (
             f"worker_pool = {pool} of the project has no effect, because the pool is chosen before the project is "
             f"imported. The current pool is {settings.worker.pool}; use -P {pool} to change it"
         )
-    native_only = [f"[{section}] {key}" for section, key in NATIVE_ONLY if settings.origin(section, key).is_operators]
+    native_only = [
+        f"[{section}] {key}" for section, key in NATIVE_ONLY if settings.origin(section, key).is_set_by_operator
+    ]
     if native_only:
         yield f"No effect on a Celery project, which uses its own task options and settings: {', '.join(native_only)}"
-    ineffective = [name for name in set_names(celery) if without_effect(name) and name != "worker_pool"]
+    ineffective = [name for name in customized_names(celery) if without_effect(name) and name != "worker_pool"]
     if ineffective:
         yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
 
@@ -81,31 +83,31 @@ def _some_ack_early(celery: Any) -> bool:
     return any(not task.acks_late for name, task in celery.tasks.items() if not name.startswith("celery."))
 
 
-def set_names(celery: Any) -> Sequence[str]:
+def customized_names(celery: Any) -> Sequence[str]:
     """Return the Celery names of the settings that the project changes from their defaults."""
-    project = given(celery)
+    project = explicit_settings(celery)
     return [name for name, default in sorted(DEFAULTS.items()) if project.get(name, default) != default]
 
 
 def project_lines(settings: Settings, celery: Any) -> Iterator[str]:
     """Yield report lines that show how each project setting is used in these merged settings."""
-    names = set_names(celery)
-    targets = {**COMBINED, **{each.name: (each.section, each.key) for each in TAKEN}}
+    names = customized_names(celery)
+    targets = {**COMBINED, **{each.name: (each.section, each.key) for each in MAPPED}}
     values = shown_values(settings, with_defaults=True)
     taken = [(name, _describe(settings, *targets[name], values)) for name in names if name in targets]
     yield from _table("taken from the project", taken)
-    used = [name for name in names if name not in targets and is_used(name)]
+    used = [name for name in names if name not in targets and is_read_by_celery(name)]
     if used:
         yield f"used by Celery's own code: {', '.join(used)}"
     yield from _table("without effect", [(name, without_effect(name)) for name in names if without_effect(name)])
-    for name, suggestion in misspelt(celery):
+    for name, suggestion in likely_typos(celery):
         yield f"unknown to Celery: {name}; did you mean {suggestion}?"
 
 
 def _describe(settings: Settings, section: str, key: str, values: Mapping[str, str]) -> str:
     """Describe the effective value of a setting. ``values`` maps ``section.key`` to the displayed value."""
     origin = settings.origin(section, key)
-    if origin.is_operators:
+    if origin.is_set_by_operator:
         return f"[{section}] {key}: overridden ({origin})"
     return f"[{section}] {key} = {values.get(f'{section}.{key}', '')}".rstrip()
 
@@ -118,8 +120,8 @@ def _table(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[str]:
     yield from (f"  {name:<{width}}  {text}" for name, text in rows)
 
 
-def misspelt(celery: Any) -> Iterator[tuple[str, str]]:
+def likely_typos(celery: Any) -> Iterator[tuple[str, str]]:
     """Yield (name, suggestion) for near misses of Celery's names. Other unknown names are the project's own."""
-    for name in sorted(set(spellings(celery)) - {*DEFAULTS}):
+    for name in sorted(set(configured_names(celery)) - {*DEFAULTS}):
         for suggestion in difflib.get_close_matches(name, DEFAULTS, 1, TYPO_SIMILARITY):
             yield name, suggestion

@@ -22,7 +22,7 @@ from urllib.parse import quote
 from greenworker.app.services import connection_options, driver_for
 from greenworker.bridge.config.conf import set_value
 from greenworker.broker.connection import KOMBU_PREFIX
-from greenworker.broker.drivers import driver_of
+from greenworker.broker.drivers import driver_class_for
 from greenworker.errors import SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
@@ -124,7 +124,7 @@ def _urls(celery: Any) -> Iterator[str]:
         yield _sentinel_url(celery, alternatives)
         return
     for url in alternatives:
-        is_native = driver_of(url).takes_login or not scheme_of(url)
+        is_native = driver_class_for(url).uses_url_login or not scheme_of(url)
         if is_native and not callable(celery.conf.broker_password):
             # Include the user, password and virtual host, which may come from separate settings. (A callable password
             # is instead evaluated for each connection.)
@@ -193,7 +193,9 @@ def with_tls(settings: Settings, celery: Any) -> Settings:
     """
     given = celery.connection_for_read().ssl
     url = settings.broker.url[0]
-    if not given or not driver_of(url).takes_login:  # other transports get the project's options through kombu
+    if (
+        not given or not driver_class_for(url).uses_url_login
+    ):  # other transports get the project's options through kombu
         return settings
     if is_redis(url) and not isinstance(given, Mapping):  # kombu also connects without TLS in this case
         return settings
@@ -236,14 +238,14 @@ def results_url(celery: Any) -> str | None:
 # --- operator overrides
 
 
-def heed_command_variables() -> None:
+def apply_cli_variables() -> None:
     """Honor the environment variables that the celery command accepts for -b and --result-backend."""
     for name, variable in CLI_VARIABLES.items():
         if os.environ.get(name):
             os.environ[variable] = os.environ[name]
 
 
-def tell_broker(settings: Settings, celery: Any) -> None:
+def override_broker(settings: Settings, celery: Any) -> None:
     """Point Celery's client at the broker in ``settings``."""
     kombu = driver_for(settings).for_kombu()
     text = ";".join(kombu.urls)
@@ -260,11 +262,11 @@ def tell_broker(settings: Settings, celery: Any) -> None:
     set_value(celery, "broker_transport_options", {**options, **kombu.transport_options})
 
 
-def tell_tls(settings: Settings, celery: Any) -> None:
+def override_tls(settings: Settings, celery: Any) -> None:
     """Make Celery's client use the certificates in ``settings`` for the project's own broker."""
     broker, names = settings.broker, {**TLS_FILES, "cert_reqs": "tls_verify"}
     overrides = {
-        name: getattr(broker, key) for name, key in names.items() if settings.origin("broker", key).is_operators
+        name: getattr(broker, key) for name, key in names.items() if settings.origin("broker", key).is_set_by_operator
     }
     if not overrides:
         return
@@ -276,7 +278,7 @@ def tell_tls(settings: Settings, celery: Any) -> None:
     set_value(celery, "broker_use_ssl", {**(given if isinstance(given, Mapping) else {}), **changed})
 
 
-def tell_results(settings: Settings, celery: Any) -> None:
+def override_results(settings: Settings, celery: Any) -> None:
     """Make Celery store results in ``[results] url``. Raises SettingsError if Celery has no backend for it."""
     url = settings.results.url or "disabled"
     if scheme_of(url) == EMBEDDED:

@@ -18,13 +18,13 @@ from greenworker.base.records import record
 from greenworker.bridge.config import conf, servers
 from greenworker.bridge.config.queues import with_queues
 from greenworker.errors import SettingsError
-from greenworker.settings.kinds import Kind
+from greenworker.settings.kinds import ValueKind
 from greenworker.settings.model import Origin, Settings
 from greenworker.settings.named import LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
 
-CELERYS_DEFAULT = Origin("project", "Celery's default")
+CELERY_DEFAULT = Origin("project", "Celery's default")
 
 
 @record
@@ -37,7 +37,7 @@ class SettingMapping:
     name: str
     section: str
     key: str
-    read: Callable[[Any, Kind[Any]], Any] = conf.plain
+    read: Callable[[Any, ValueKind[Any]], Any] = conf.plain
     write: Callable[[Any], Any] = conf.same
 
     @property
@@ -46,7 +46,7 @@ class SettingMapping:
         return f"[{self.section}] {self.key}"
 
 
-TAKEN = (
+MAPPED = (
     SettingMapping("accept_content", "broker", "accept", conf.serializers, list),
     SettingMapping("broker_connection_timeout", "broker", "connect_timeout"),
     SettingMapping("broker_heartbeat", "broker", "heartbeat", conf.or_zero),
@@ -91,7 +91,7 @@ _LOG = "[log] format is text or json"
 
 # Settings that Celery's own code still reads: its client (which tasks send with), its tracer and its result backends.
 # Each maps to its equivalent in a native App.
-USED = {
+READ_BY_CELERY = {
     **dict.fromkeys(("arangodb_*", "azureblockblob_*", "cache_*", "cassandra_*", "cosmosdbsql_*"), _BACKEND),
     **dict.fromkeys(("couchbase_*", "database_*", "elasticsearch_*", "gcs_*", "mongodb_*", "s3_*"), _BACKEND),
     "beat_cron_starting_deadline": "catch_up_limit in [beat NAME]",
@@ -204,7 +204,7 @@ class _Merged:
     """The operator's settings, with the project's values filling in whatever the operator has not set."""
 
     def __init__(self, settings: Settings) -> None:
-        self.origins = {name: origin for name, origin in settings.origins.items() if origin.is_operators}
+        self.origins = {name: origin for name, origin in settings.origins.items() if origin.is_set_by_operator}
         self.settings = replace(settings, origins=MappingProxyType(dict(self.origins)))
         self.problems: list[str] = []
 
@@ -251,18 +251,18 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     If the project sets nothing either, Celery's defaults apply for the broker, the queue and (early) acks. Raises
     SettingsError listing every unusable project setting.
     """
-    project, merged = conf.given(celery), _Merged(settings)
+    project, merged = conf.explicit_settings(celery), _Merged(settings)
     merged.problems += _unsupported_classes(project)
     if merged.is_unset("task", "acks_late"):
-        merged.put("task", "acks_late", False, CELERYS_DEFAULT)
+        merged.put("task", "acks_late", False, CELERY_DEFAULT)
     if merged.is_unset("worker", "max_depth"):
-        merged.put("worker", "max_depth", 900, CELERYS_DEFAULT)  # Celery's workers accept nesting deeper than 200
-    for mapping in TAKEN:
+        merged.put("worker", "max_depth", 900, CELERY_DEFAULT)  # Celery's workers accept nesting deeper than 200
+    for mapping in MAPPED:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
             merged.take(mapping, value)
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
-        merged.take(next(mapping for mapping in TAKEN if mapping.name == "timezone"), celery.conf.timezone)
+        merged.take(next(mapping for mapping in MAPPED if mapping.name == "timezone"), celery.conf.timezone)
     options = celery.conf.broker_transport_options or {}
     if "visibility_timeout" in options:
         merged.take(
@@ -299,11 +299,11 @@ def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
         return
     merged.settings = settings
     if merged.is_unset("results", "url"):
-        merged.put("results", "url", servers.results_url(celery), CELERYS_DEFAULT)
+        merged.put("results", "url", servers.results_url(celery), CELERY_DEFAULT)
     for (section, key), names in _SOURCES.items():
         if merged.is_unset(section, key):
             origins = (from_project(name) for name in names if project.get(name) is not None)
-            merged.origins[section, key] = next(origins, CELERYS_DEFAULT)
+            merged.origins[section, key] = next(origins, CELERY_DEFAULT)
 
 
 def _unsupported_classes(project: Any) -> Iterable[str]:
@@ -330,23 +330,23 @@ def pool_name(given: Any) -> str:
     return next((name for name, path in classes.items() if dotted.replace(":", ".") in {name, path}), "")
 
 
-def tell_project(settings: Settings, celery: Any) -> None:
+def apply_overrides(settings: Settings, celery: Any) -> None:
     """Write the operator's settings into the project's configuration, where Celery's own code reads them.
 
     Call this before the app is finalized, because its tasks copy some settings then. Raises SettingsError.
     """
-    servers.heed_command_variables()
-    overridden = [mapping for mapping in TAKEN if settings.origin(mapping.section, mapping.key).is_operators]
+    servers.apply_cli_variables()
+    overridden = [mapping for mapping in MAPPED if settings.origin(mapping.section, mapping.key).is_set_by_operator]
     for mapping in overridden:
         value = getattr(getattr(settings, mapping.section), mapping.key)
         conf.set_value(celery, mapping.name, mapping.write(value))
     _update_bound_tasks(celery, {mapping.name for mapping in overridden})
-    if settings.origin("broker", "url").is_operators:
-        servers.tell_broker(settings, celery)
+    if settings.origin("broker", "url").is_set_by_operator:
+        servers.override_broker(settings, celery)
     else:
-        servers.tell_tls(settings, celery)
-    if settings.origin("results", "url").is_operators:
-        servers.tell_results(settings, celery)
+        servers.override_tls(settings, celery)
+    if settings.origin("results", "url").is_set_by_operator:
+        servers.override_results(settings, celery)
 
 
 def _update_bound_tasks(celery: Any, names: Container[str]) -> None:

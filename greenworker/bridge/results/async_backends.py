@@ -17,7 +17,7 @@ from kombu.mixins import ConsumerMixin
 
 from greenworker.base.threads import LoopThread
 from greenworker.bridge.requests import own_request
-from greenworker.bridge.results.backends import PATIENCE, Pause, SharedBackend
+from greenworker.bridge.results.backends import OUTAGE_TIMEOUT, Pause, SharedBackend
 from greenworker.errors import ResultsError
 from greenworker.protocol.results import PENDING, SUCCESS
 
@@ -113,13 +113,13 @@ class SharedRedis(ListeningBackend):
         super()._set(key, value, *expires)
 
     def _open_connection(self) -> Any:
-        from greenworker.broker.redis.connection import Link
+        from greenworker.broker.redis.connection import RedisConnection
 
         # Use a separate RESP2 pool, because RESP3 distinguishes pub/sub messages from replies differently.
         pool = self._create_client(**{**self.connparams, "protocol": 2, "decode_responses": False}).connection_pool
         connection = pool.make_connection()
         connection.connect()
-        return Link(connection)
+        return RedisConnection(connection)
 
     def _get_sentinel_instance(self, **params: Any) -> Any:
         """Make the Sentinel pool block for a free connection too. Only called for a Sentinel URL."""
@@ -144,15 +144,15 @@ class SharedRedis(ListeningBackend):
 
     def set_chord_size(self, *args: Any, **kwargs: Any) -> Any:
         """Retry during an outage, as publishing does, because this is part of sending a chord."""
-        return self.outage.sit_out(partial(super().set_chord_size, *args, **kwargs))
+        return self.outage.retry(partial(super().set_chord_size, *args, **kwargs))
 
     def save_group(self, *args: Any, **kwargs: Any) -> Any:
         """Like ``set_chord_size``, for a chord of nested groups."""
-        return self.outage.sit_out(partial(super().save_group, *args, **kwargs))
+        return self.outage.retry(partial(super().save_group, *args, **kwargs))
 
     def on_chord_part_return(self, *args: Any, **kwargs: Any) -> Any:
         """Retry during an outage. Counting a part is idempotent, and the chord would never finish without it."""
-        return self.outage.sit_out(partial(super().on_chord_part_return, *args, **kwargs))
+        return self.outage.retry(partial(super().on_chord_part_return, *args, **kwargs))
 
 
 class SharedRpc(ListeningBackend):
@@ -163,7 +163,7 @@ class SharedRpc(ListeningBackend):
         self._replies = ReplyConsumer(self)
 
     def store_result(self, *args: Any, **kwargs: Any) -> Any:
-        return self.outage.sit_out(partial(super().store_result, *args, **kwargs))
+        return self.outage.retry(partial(super().store_result, *args, **kwargs))
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Ensure that the reply queue exists before the result arrives. A retry replies to the original caller."""
@@ -204,7 +204,7 @@ class ReplyConsumer(ConsumerMixin):
         if self._ready.is_set():
             return
         self._thread.start()
-        if not self._ready.wait(timeout := PATIENCE.get()):
+        if not self._ready.wait(timeout := OUTAGE_TIMEOUT.get()):
             raise ResultsError(f"rpc://: the broker did not create the reply queue within {timeout:g} s")
 
     def get_consumers(self, Consumer: Any, channel: Any) -> list[Any]:  # noqa: N803 - kombu's name

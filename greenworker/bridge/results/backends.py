@@ -28,11 +28,11 @@ from greenworker.protocol.results import READY_STATES
 logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL = 1.0  # seconds between attempts to reach an unavailable backend
-MOST_FAULTS = 3  # if one result fails this often while others are stored, it is not an outage
+MAX_FAULTS = 3  # if one result fails this often while others are stored, it is not an outage
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
 TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 
-PATIENCE: ContextVar[float] = ContextVar("outage_timeout", default=300.0)
+OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("outage_timeout", default=300.0)
 """Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
 _TIMED_OUT: ContextVar[bool] = ContextVar("timed_out", default=False)  # stays set for the rest of the task's run
@@ -72,7 +72,7 @@ class Outage:
         self._since = self._tried_at = 0.0
         self._successes = 0  # successful calls
 
-    def sit_out(self, call: Callable[[], Any]) -> Any:
+    def retry(self, call: Callable[[], Any]) -> Any:
         """Return the result of ``call``, retrying while the backend is unavailable.
 
         After OUTAGE_TIMEOUT, raise Reject so that the task's message is requeued. Every later write in the same run
@@ -80,14 +80,14 @@ class Outage:
         """
         if _TIMED_OUT.get():
             raise Reject("Its result could not be stored", requeue=True)
-        deadline, faults = time.monotonic() + PATIENCE.get(), 0
+        deadline, faults = time.monotonic() + OUTAGE_TIMEOUT.get(), 0
         while self._available.is_set() or self._wait(deadline):
             successes = self._successes
             try:
                 value = call()
             except Exception as exc:
                 faults += self._successes != successes
-                if faults == MOST_FAULTS or not is_outage(exc):
+                if faults == MAX_FAULTS or not is_outage(exc):
                     raise
                 self.begin(exc)
             else:
@@ -107,7 +107,7 @@ class Outage:
             logger.error(
                 "Results cannot be stored in %s: %s: %s. Finished tasks keep their slots until it recovers, for up to "
                 "%g s; then they run again, or lose their results if they were acked early",
-                *(self._name, type(exc).__name__, reason, PATIENCE.get()),
+                *(self._name, type(exc).__name__, reason, OUTAGE_TIMEOUT.get()),
             )
 
     def _end(self) -> None:
@@ -148,7 +148,7 @@ class SharedBackend(Backend):  # type: ignore[misc]
         return Outage(self.as_uri())
 
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
-        return self.outage.sit_out(partial(_without_retries(super()._store_result), *args, **kwargs))
+        return self.outage.retry(partial(_without_retries(super()._store_result), *args, **kwargs))
 
     def probe(self) -> None:
         """Log an outage if the backend is unavailable right now."""
@@ -260,10 +260,10 @@ class SharedCache(SharedBackend):
     @cached_property
     def client(self) -> Any:
         make = partial(self.Client, self.servers, **self.options)
-        return make() if self.backend == "memory" else Clients(make, self.connections)
+        return make() if self.backend == "memory" else ClientPool(make, self.connections)
 
 
-class Clients:
+class ClientPool:
     """A pool of up to ``count`` clients that acts like a single one. Each call has exclusive use of a client."""
 
     def __init__(self, make: Callable[[], Any], count: int) -> None:
@@ -276,7 +276,7 @@ class Clients:
         return partial(self._call, name)
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        client, usable = self._idle.get(timeout=PATIENCE.get()), None
+        client, usable = self._idle.get(timeout=OUTAGE_TIMEOUT.get()), None
         try:
             client = client or self._make()
             value = getattr(client, name)(*args, **kwargs)

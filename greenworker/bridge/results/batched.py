@@ -21,7 +21,7 @@ from greenworker.errors import EncodeError, ResultsError
 from greenworker.protocol.results import ResultMeta, encode_meta
 from greenworker.protocol.serialization import encode
 from greenworker.results.record import Record
-from greenworker.results.store import ResultsOptions, WrittenResults
+from greenworker.results.store import BufferedResults, ResultsOptions
 
 MAX_DOCUMENT_BYTES = 1024 * 1024  # larger documents are not batched
 BATCHED_BACKENDS = frozenset(
@@ -32,7 +32,7 @@ BATCHED_BACKENDS = frozenset(
 class DocumentWriter:
     """Builds result records for ``store`` to write."""
 
-    def __init__(self, celery: Any, store: WrittenResults) -> None:
+    def __init__(self, celery: Any, store: BufferedResults) -> None:
         self.store = store
         self._celery = celery
         self._extended = bool(celery.conf.result_extended)
@@ -46,7 +46,7 @@ class DocumentWriter:
         document = encode_meta(meta)
         document["result"] = value
         if request.has_children:
-            document["children"] = self._celery.backend.current_task_children(request.seen)
+            document["children"] = self._celery.backend.current_task_children(request.celery_context)
         if self._extended:
             document.update(
                 name=message.task,
@@ -77,7 +77,7 @@ def document_writer(app: App, celery: Any) -> DocumentWriter | None:
         return DocumentWriter(celery, RedisDocuments(backend, results_options(app.settings, create=True)))
     if isinstance(backend, SharedRpc):
         store = results_store(app.settings, lambda: app.publisher, create=True)
-        return DocumentWriter(celery, store) if isinstance(store, WrittenResults) else None
+        return DocumentWriter(celery, store) if isinstance(store, BufferedResults) else None
     return None
 
 
@@ -101,7 +101,7 @@ return replies
 """
 
 
-class RedisDocuments(WrittenResults):
+class RedisDocuments(BufferedResults):
     """Writes to Redis through the client of the project's backend, which has the address and credentials."""
 
     def __init__(self, backend: SharedRedis, options: ResultsOptions) -> None:

@@ -71,7 +71,7 @@ class CeleryResults:
     plain tasks go to ``writer``, if there is one.
     """
 
-    keeps = False
+    enabled = False
 
     def __init__(self, celery: Any, writer: DocumentWriter | None = None) -> None:
         self.writer = writer

@@ -26,8 +26,8 @@ import amqp
 from amqp.exceptions import AMQPError, ChannelError, NotFound
 
 from greenworker.base.records import record
-from greenworker.base.threads import let_others_run
-from greenworker.broker.amqp.connection import Connection
+from greenworker.base.threads import yield_to_hub
+from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.beat import BeatOptions, Progress, Tick
@@ -36,7 +36,7 @@ from greenworker.broker.connection_pool import not_published
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError
-from greenworker.protocol.redelivery import sent_again
+from greenworker.protocol.redelivery import mark_sent_again
 
 QUEUE_PREFIX = "greenworker.beat."
 Route = tuple[str, str]  # exchange, routing key
@@ -93,9 +93,9 @@ class AmqpBeatStore:
         self._connecting = dataclasses.replace(connecting, heartbeat=math.ceil(options.lease_timeout / 3))
         self._reply_timeout = options.lease_timeout
         name = f"{QUEUE_PREFIX}{options.app}"
-        self._queue = QueueSpec(name, arguments={"x-single-active-consumer": True}, own=True)
-        self._copies = QueueSpec(f"{name}.progress", arguments={"x-max-length": 1}, own=True)
-        self._connection: Connection | None = None
+        self._queue = QueueSpec(name, arguments={"x-single-active-consumer": True}, internal=True)
+        self._copies = QueueSpec(f"{name}.progress", arguments={"x-max-length": 1}, internal=True)
+        self._connection: AmqpConnection | None = None
         self._token_channel: Any = None  # the channel that tokens arrive on
         self._copy_channel: Any = None  # the channel for reading the copy
         self._transactions: _Transactions | None = None
@@ -160,9 +160,9 @@ class AmqpBeatStore:
         self._token_channel = self._copy_channel = self._transactions = None
         self._tokens, self._token, self._renew_at = [], Token(), 0.0
         if connection is not None:
-            connection.leave()
+            connection.close_nowait()
 
-    def _connected(self) -> Connection:
+    def _connected(self) -> AmqpConnection:
         if self._connection is None:
             self._connection = open_first(self._urls, self._connecting, math.inf, open_amqp).connection
             self._connection.reply_timeout = self._reply_timeout
@@ -260,13 +260,13 @@ def _messages(ticks: Sequence[Tick], doubtful: Collection[str] = ()) -> list[Out
 
 
 def _sent_again(message: Outgoing) -> Outgoing:
-    return dataclasses.replace(message, envelope=sent_again(message.envelope))
+    return dataclasses.replace(message, envelope=mark_sent_again(message.envelope))
 
 
 class _Transactions:
     """A channel that publishes groups of messages atomically."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: AmqpConnection) -> None:
         self._connection = connection
         self._channel = connection.channel()
         self._channel.events["basic_return"].add(self._on_return)
@@ -289,7 +289,7 @@ class _Transactions:
                 stock_message(message.envelope), message.exchange, message.routing_key, mandatory=message.mandatory
             )
             if number % YIELD_EVERY == 0:
-                let_others_run()
+                yield_to_hub()
         self._channel.tx_commit()
         if self._returned:
             self._declared.clear()  # a queue may have been deleted

@@ -17,9 +17,9 @@ from typing import Any
 from amqp.exceptions import NotFound
 
 from greenworker.base.records import record
-from greenworker.broker.amqp.channel import Received
+from greenworker.broker.amqp.channel import AmqpRawMessage
 from greenworker.broker.amqp.codec import make_decoder
-from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.errors import BrokerError
 
 BLOCK_SIZE = 2_000  # messages per channel, unless that would take more than MAX_CHANNELS
@@ -30,7 +30,7 @@ CONSUMER_TAG = "browser"  # the consumer tag
 CLOSE_PAUSE = 0.05  # seconds; quorum queues lose acks sent just before their channel closes
 
 
-class Block:
+class MessageBlock:
     """The channel that holds a block of messages, whose tags are 1, 2, 3 and so on."""
 
     def __init__(self, channel: Any) -> None:
@@ -52,10 +52,10 @@ class Block:
 class BrowsedMessage:
     """A browsed message. ``content`` decodes it on demand, and ``block`` deletes it by ``tag``."""
 
-    block: Block
+    block: MessageBlock
     tag: int
     route: bytes  # exchange and routing key, as short strings
-    content: Received
+    content: AmqpRawMessage
 
     @property
     def routing_key(self) -> str:
@@ -69,11 +69,11 @@ class Browser:
     Every method may raise py-amqp's errors or OSError, after which the connection must be closed.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: AmqpConnection) -> None:
         self._connection = connection
         self._query_channel = connection.channel()
         self._decode = make_decoder().decode
-        self._blocks: list[Block] = []
+        self._blocks: list[MessageBlock] = []
         self._received: deque[BrowsedMessage] = deque()
 
     def count(self, queue: str) -> int | None:
@@ -104,7 +104,7 @@ class Browser:
                 return
             left -= received
 
-    def put_back(self) -> None:
+    def release(self) -> None:
         """Requeue all messages that were read and not deleted."""
         blocks, self._blocks = self._blocks, []
         for block in blocks:
@@ -119,14 +119,14 @@ class Browser:
 
     def _consume(self, queue: str, wanted: int) -> Iterator[BrowsedMessage]:
         """Yield up to ``wanted`` messages from a new channel."""
-        block = Block(self._connection.channel())
+        block = MessageBlock(self._connection.channel())
         self._blocks.append(block)
         channel, received = block.channel, self._received
         reading = True
 
         def on_message(tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
             if reading:  # otherwise the caller has stopped iterating, and the rest is requeued later
-                received.append(BrowsedMessage(block, tag, route, Received(self._decode, properties, body)))
+                received.append(BrowsedMessage(block, tag, route, AmqpRawMessage(self._decode, properties, body)))
 
         self._connection.sinks[_sink_key(channel)] = on_message
         channel.basic_qos(0, wanted, False)

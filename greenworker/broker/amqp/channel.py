@@ -29,7 +29,7 @@ from amqp.exceptions import ChannelError, FrameSyntaxError
 from amqp.spec import Basic
 
 from greenworker.broker.amqp.codec import make_decoder
-from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.delivery import ACK, Delivery, Envelope, QueueSpec, Settlement
 from greenworker.errors import BrokerError
 
@@ -54,12 +54,12 @@ class Settlements:
     loop. ``bytes`` is the total body size of the unsettled messages.
     """
 
-    __slots__ = ("_channel_id", "_unsettled", "_waiting", "bytes")
+    __slots__ = ("_channel_id", "_pending", "_unsettled", "bytes")
 
     def __init__(self, channel_id: int) -> None:
         self.bytes = 0
         self._channel_id = channel_id
-        self._waiting: deque[tuple[int, Settlement]] = deque()
+        self._pending: deque[tuple[int, Settlement]] = deque()
         # tag -> body size, in delivery order, so the first tag is the lowest
         self._unsettled: OrderedDict[int, int] = OrderedDict()
 
@@ -75,11 +75,11 @@ class Settlements:
 
     def put(self, tag: int, settlement: Settlement) -> None:
         """Settle ``tag`` at the next flush. Only the first settlement of a tag takes effect."""
-        self._waiting.append((tag, settlement))
+        self._pending.append((tag, settlement))
 
     def frames(self) -> bytes:
         """Drain the pending settlements and return their frames."""
-        if not self._waiting:
+        if not self._pending:
             return b""
         acked, requeued, discarded = self._take()
         lowest = next(iter(self._unsettled), _NO_TAG)
@@ -105,7 +105,7 @@ class Settlements:
         acked: list[int] = []
         requeued: list[int] = []
         discarded: list[int] = []
-        unsettled, waiting = self._unsettled, self._waiting
+        unsettled, waiting = self._unsettled, self._pending
         for _ in range(len(waiting)):
             tag, settlement = waiting.popleft()
             try:
@@ -122,7 +122,7 @@ class Settlements:
         return _METHOD_FRAME.pack(1, self._channel_id, _METHOD_BYTES, _BASIC, method, tag, bits, _FRAME_END)
 
 
-class Received:
+class AmqpRawMessage:
     """A message as RabbitMQ sent it. Implements delivery.RawMessage."""
 
     __slots__ = ("_body", "_decode", "_properties")
@@ -153,7 +153,7 @@ class Received:
         return Envelope(self._body, content_type, content_encoding, {} if headers is None else headers, properties)
 
 
-class Reception:
+class ReceiverState:
     """State shared by the channels of one connection. Written by the consumer loop and read by the channels.
 
     * ``receive`` is called with each new delivery.
@@ -169,14 +169,14 @@ class Reception:
         "on_cancelled",
         "on_settled",
         "receive",
-        "returning",
+        "requeuing",
         "stopped",
         "wake",
     )
 
     def __init__(
         self,
-        connection: Connection,
+        connection: AmqpConnection,
         receive: Callable[[Delivery], None],
         wake: Callable[[], None],
         on_cancelled: Callable[[str], None],
@@ -192,11 +192,11 @@ class Reception:
         self.on_settled: Callable[[str], None] | None = None
         self.decode = make_decoder().decode
         self.channels: list[_BaseChannel] = []
-        self.returning = self.stopped = False
+        self.requeuing = self.stopped = False
 
     def stop(self) -> None:
         """Stop accepting messages."""
-        self.returning = self.stopped = True
+        self.requeuing = self.stopped = True
 
     def close(self) -> None:
         """Mark all channels as closed, because the connection is lost or closed."""
@@ -209,7 +209,7 @@ class _QueueSink:
 
     __slots__ = ("_channel", "_exchange", "_queue", "_receiver", "_route", "_routing_key")
 
-    def __init__(self, channel: TaskChannel, receiver: Reception, queue: str) -> None:
+    def __init__(self, channel: TaskChannel, receiver: ReceiverState, queue: str) -> None:
         self._channel = channel
         self._receiver = receiver
         self._queue = queue
@@ -221,7 +221,7 @@ class _QueueSink:
     def __call__(self, tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
         channel, receiver = self._channel, self._receiver
         channel.settlements.delivered(tag, len(body))
-        if receiver.returning:
+        if receiver.requeuing:
             channel.settlements.put(tag, Settlement.REQUEUE)
             return
         if route != self._route:
@@ -229,7 +229,7 @@ class _QueueSink:
         delivery = Delivery(
             tag,
             self._queue,
-            Received(receiver.decode, properties, body),
+            AmqpRawMessage(receiver.decode, properties, body),
             self._exchange,
             self._routing_key,
             redelivered,
@@ -250,7 +250,7 @@ class _BaseChannel:
     ``closed`` means that the connection is lost or the channel was abandoned. Settlements are then ignored.
     """
 
-    def __init__(self, receiver: Reception) -> None:
+    def __init__(self, receiver: ReceiverState) -> None:
         self._receiver = receiver
         self._channel = receiver.connection.channel()
         self._id: int = self._channel.channel_id
@@ -321,7 +321,7 @@ class ConsumeRefusedError(BrokerError):
 class TaskChannel(_BaseChannel):
     """A channel that consumes task queues."""
 
-    def __init__(self, receiver: Reception, number: int) -> None:
+    def __init__(self, receiver: ReceiverState, number: int) -> None:
         super().__init__(receiver)
         self._number = number
         self._generation = 0

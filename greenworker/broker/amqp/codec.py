@@ -31,7 +31,7 @@ from amqp.serialization import _write_item as _stock_write_item
 
 from greenworker.broker.delivery import Envelope
 from greenworker.errors import EncodeError
-from greenworker.protocol.display import shown
+from greenworker.protocol.display import preview
 
 wire: ModuleType | None  # the C extension, or None if it was not built
 try:
@@ -72,7 +72,7 @@ _MANDATORY = 1
 _FRAME_END = b"\xce"
 _FRAME_OVERHEAD = 8
 _MAX_INT32 = 2**31 - 1
-LONGEST_NAME = 255
+MAX_NAME_BYTES = 255
 _MAX_CACHED = 1000  # cached header names and method frames; bounded in case a sender keeps using new ones
 
 
@@ -330,7 +330,7 @@ class FrameEncoder:
                 self._add_value(value, parts)
             except (ValueError, struct.error):
                 raise EncodeError(
-                    f"header {name!r}: expected a value that AMQP can represent, got {shown(value)}"
+                    f"header {name!r}: expected a value that AMQP can represent, got {preview(value)}"
                 ) from None
         parts[0] = _PACK_U32(sum(map(len, parts)))
         return b"".join(parts)
@@ -378,6 +378,6 @@ def make_encoder(channel_id: int, frame_max: int) -> FrameEncoder:
 
 def _short_string(text: str) -> bytes:
     raw = text.encode("utf-8", "surrogatepass")
-    if len(raw) > LONGEST_NAME:
-        raise EncodeError(f"expected a name of at most {LONGEST_NAME} bytes (the AMQP limit), got {shown(text)}")
+    if len(raw) > MAX_NAME_BYTES:
+        raise EncodeError(f"expected a name of at most {MAX_NAME_BYTES} bytes (the AMQP limit), got {preview(text)}")
     return bytes([len(raw)]) + raw

@@ -40,7 +40,7 @@ from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
 from greenworker.broker.amqp.codec import wire
-from greenworker.broker.heartbeat_writer import Lifeline
+from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.green.base import LoopWaiter
 
 CHUNK_BYTES = 32_768  # about 40 typical messages; at four times this size, each costs 25 % more CPU time
@@ -98,8 +98,12 @@ class _PartialDelivery:
         return True
 
 
-def _locked_frame_writer(connection: Connection, transport: Any) -> Callable[..., None]:
-    write_frame, lock, heartbeats = frame_writer(connection, transport), connection.write_lock, connection.lifeline
+def _locked_frame_writer(connection: AmqpConnection, transport: Any) -> Callable[..., None]:
+    write_frame, lock, heartbeats = (
+        frame_writer(connection, transport),
+        connection.write_lock,
+        connection.heartbeat_writer,
+    )
 
     def write(*args: Any) -> None:
         with lock, heartbeats:
@@ -128,7 +132,7 @@ class AmqpChannel(pyamqp.Channel):
             raise ChannelLostError(reply_text) from exc
 
 
-class Connection(pyamqp.Connection):
+class AmqpConnection(pyamqp.Connection):
     """A py-amqp connection that reads in chunks.
 
     * ``waiter``: what the owning loop uses to wait until the socket is readable. None means the socket's own timeout.
@@ -145,7 +149,7 @@ class Connection(pyamqp.Connection):
         self, *args: Any, waiter: LoopWaiter | None = None, reply_timeout: float = 30.0, **kwargs: Any
     ) -> None:
         self.write_lock = threading.RLock()
-        self.lifeline = Lifeline()
+        self.heartbeat_writer = HeartbeatWriter()
         self.sinks: dict[tuple[int, bytes], DeliverySink] = {}
         self.reply_timeout = reply_timeout
         self.blocked = False
@@ -179,10 +183,10 @@ class Connection(pyamqp.Connection):
         sock = self.transport.sock
         sock.settimeout(None)  # py-amqp leaves connect_timeout on TLS sockets
         self._decrypted = getattr(sock, "pending", None)
-        self.lifeline.attach(sock)
+        self.heartbeat_writer.attach(sock)
         return result
 
-    def twin(self) -> Connection:
+    def clone(self) -> AmqpConnection:
         """Open another connection to the same broker, without a waiter, for requests that might kill this one."""
         args, kwargs = self._init_args
         connection = type(self)(*args, reply_timeout=self.reply_timeout, **kwargs)
@@ -194,12 +198,12 @@ class Connection(pyamqp.Connection):
         now = time.monotonic()
         if self.heartbeat and now >= self._heartbeat_at:
             self._heartbeat_at = now + self.heartbeat / 4
-            self.lifeline.send(_HEARTBEAT)
+            self.heartbeat_writer.send(_HEARTBEAT)
             self.bytes_recv += 1  # stands in for the broker's heartbeats, which cannot be read right now
 
     def collect(self) -> None:
         """Close the socket without waiting for the broker."""
-        self.lifeline.detach()
+        self.heartbeat_writer.detach()
         if self._transport is not None and self._transport.sock is not None:
             # py-amqp would shut down TLS first, which waits for the broker and fails if we broke the connection.
             sock, self._transport.sock = self._transport.sock, None
@@ -209,7 +213,7 @@ class Connection(pyamqp.Connection):
                 sock.close()
         super().collect()
 
-    def leave(self) -> None:
+    def close_nowait(self) -> None:
         """Send connection.close, then close the socket without waiting for the reply.
 
         Does not raise if the connection is broken.
@@ -225,7 +229,7 @@ class Connection(pyamqp.Connection):
 
     def write(self, data: bytes) -> None:
         """Write complete frames in a single call."""
-        heartbeats = self.lifeline
+        heartbeats = self.heartbeat_writer
         with self.write_lock, heartbeats.lock:  # ``with heartbeat_writer``, inlined: this runs for almost every task
             if heartbeats.tail:
                 heartbeats.finish()
@@ -308,7 +312,7 @@ class Connection(pyamqp.Connection):
             while not self._waiter.wait(fd, max(0.0, deadline - time.monotonic())):
                 if time.monotonic() >= deadline:  # otherwise a settlement woke us; it is written after this reply
                     raise TimeoutError("timed out")
-            self._waiter.ring()  # this wait may have consumed a wakeup meant for the consumer loop
+            self._waiter.notify()  # this wait may have consumed a wakeup meant for the consumer loop
         if self._decrypted is None:
             self._receive()
             return
@@ -411,16 +415,16 @@ class Connection(pyamqp.Connection):
         return True
 
 
-class Transport(pyamqp.Transport):
+class AmqpTransport(pyamqp.Transport):
     """kombu's pyamqp transport with our AmqpConnection."""
 
-    Connection = Connection
+    Connection = AmqpConnection
 
 
-class SSLTransport(pyamqp.SSLTransport):
+class AmqpSSLTransport(pyamqp.SSLTransport):
     """The TLS variant of AmqpTransport."""
 
-    Connection = Connection
+    Connection = AmqpConnection
 
 
 def _raised_by_handler(exc: BaseException) -> bool:

@@ -31,23 +31,23 @@ from typing import Any
 from amqp.exceptions import ChannelError
 
 from greenworker.base.clock import backoff
-from greenworker.broker.amqp.channel import ConsumeRefusedError, Reception, SideChannel, TaskChannel
-from greenworker.broker.amqp.connection import Connection
-from greenworker.broker.amqp.declare import MissingQueueError, declare, is_classic, try_to_consume
+from greenworker.broker.amqp.channel import ConsumeRefusedError, ReceiverState, SideChannel, TaskChannel
+from greenworker.broker.amqp.connection import AmqpConnection
+from greenworker.broker.amqp.declare import MissingQueueError, check_consumable, declare, is_classic
 from greenworker.broker.amqp.delays import DelayTopology
-from greenworker.broker.amqp.queue_scheduler import PATIENCE, Arranger
+from greenworker.broker.amqp.queue_scheduler import BACKLOG_TIMEOUT, QueueScheduler
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.source import AMPLE_BYTES
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
 
-SHORTEST_DELAY, MAX_RETRY_DELAY = 1.0, 30.0  # seconds between attempts to consume a queue
+MIN_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 30.0  # seconds between attempts to consume a queue
 MAX_WINDOW = 65_535  # basic.qos has a 16-bit count, and 0 would mean unlimited
 PREFERRED_MAX_SHARE = 2_000  # max unacked deliveries per channel, unless that needs too many channels
 GROWTH_FACTOR = 4  # factor by which a throttled prefetch grows while messages are small
 EXPECTED_BYTES = 1024 * 1024  # assumed message size until messages have arrived
-MANY_CHANNELS = 32  # each needs a consumer per queue, so more would cost more at startup than they save
+PREFERRED_MAX_CHANNELS = 32  # each needs a consumer per queue, so more would cost more at startup than they save
 
 
 class Consumption:
@@ -58,29 +58,29 @@ class Consumption:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: AmqpConnection,
         on_delivery: Callable[[Delivery], None],
         wake: Callable[[], None],
         *,
         strict_order: bool,
         waits_for_queues: bool,
-        on_taken_back: Callable[[], None],
+        on_deliveries_requeued: Callable[[], None],
         prefetch_bytes: int,
     ) -> None:
         """``wake`` wakes the consumer loop.
 
         ``on_deliveries_requeued`` is called when the broker requeues all unsettled messages, before it redelivers them.
         """
-        self.reception = Reception(connection, on_delivery, wake, self._on_consumer_cancelled)
+        self.receiver = ReceiverState(connection, on_delivery, wake, self._on_consumer_cancelled)
         self.due_at = 0.0  # when ``maintain`` next has work (monotonic); reset to 0 by every change
         self.prefetch_bytes = prefetch_bytes  # may be set from outside
-        self.is_small = False  # whether large messages hold the prefetch below the requested value
-        self.arranger: Arranger | None = None  # None while all queues share one limit
+        self.is_throttled = False  # whether large messages hold the prefetch below the requested value
+        self.scheduler: QueueScheduler | None = None  # None while all queues share one limit
         self._connection = connection
         self._on_delivery = on_delivery
         self._strict = strict_order
         self._waits_for_queues = waits_for_queues
-        self._on_deliveries_requeued = on_taken_back
+        self._on_deliveries_requeued = on_deliveries_requeued
         self._queues: dict[str, QueueSpec] = {}
         self._unavailable = UnavailableQueues()
         self._channels: list[TaskChannel] = []
@@ -127,7 +127,7 @@ class Consumption:
         for channel in self._channels:
             channel.cancel(name)
         self._requeue_buffered(name)
-        if self.arranger is not None:
+        if self.scheduler is not None:
             self._apply()  # redistribute its share
 
     def cancel_all(self) -> None:
@@ -141,12 +141,12 @@ class Consumption:
 
         Return how many there were, or None if consumption has stopped.
         """
-        if self.reception.stopped:
+        if self.receiver.stopped:
             return None
         if not self._has_backlog(queue):
             return 0
         if self._side_channel is None:
-            self._side_channel = SideChannel(self.reception)
+            self._side_channel = SideChannel(self.receiver)
         return self._side_channel.fetch(queue, count, origin, self._on_delivery)
 
     def bind_delays(self) -> None:
@@ -168,7 +168,7 @@ class Consumption:
         if name in self._queues:
             self._unavailable.cancelled(name)
             self.due_at = 0.0
-            self.reception.wake()
+            self.receiver.wake()
 
     def _declare(self, queue: QueueSpec) -> bool:
         """Declare ``queue`` and return whether it is known to be a classic queue.
@@ -206,7 +206,7 @@ class Consumption:
         classic = declare(self._connection, queue) and is_classic(self._connection, queue)
         self._rebind_delays([queue])
         if not queue.auto_delete:  # the check would delete it
-            try_to_consume(self._connection, queue.name)
+            check_consumable(self._connection, queue.name)
         return classic
 
     def _rebind_delays(self, queues: Sequence[QueueSpec]) -> None:
@@ -228,8 +228,8 @@ class Consumption:
     @property
     def unsettled(self) -> int:
         """The number of dispatched deliveries that are not settled yet."""
-        waiting = 0 if self.arranger is None else self.arranger.waiting
-        return sum(channel.settlements.unsettled for channel in self.reception.channels) - waiting
+        waiting = 0 if self.scheduler is None else self.scheduler.waiting
+        return sum(channel.settlements.unsettled for channel in self.receiver.channels) - waiting
 
     def set_prefetch(self, count: int) -> None:
         """Change the prefetch in the next loop iteration."""
@@ -238,7 +238,7 @@ class Consumption:
 
     def _effective_prefetch(self) -> int:
         """Return the requested prefetch, capped at the number of messages that fit into memory."""
-        self.is_small = self._fitting < self._wanted_prefetch
+        self.is_throttled = self._fitting < self._wanted_prefetch
         return int(min(self._wanted_prefetch, self._fitting))
 
     def adapt_to_sizes(self, size: int) -> None:
@@ -247,7 +247,7 @@ class Consumption:
         ``size`` is the total body size of all unsettled messages.
         """
         limit, prefetch = self.prefetch_bytes, self._prefetch
-        count = sum(channel.settlements.unsettled for channel in self.reception.channels)
+        count = sum(channel.settlements.unsettled for channel in self.receiver.channels)
         if size > limit:
             fitting = max(1, min(count, prefetch) * limit // size)
             if fitting * 2 <= prefetch:
@@ -259,31 +259,31 @@ class Consumption:
                 self.due_at = 0.0
 
     def _shrink(self, fitting: int) -> None:
-        receiver = self.reception
+        receiver = self.receiver
         self._fitting = fitting
         self._prefetch = self._effective_prefetch()
-        receiver.returning = True  # requeue what arrives before RabbitMQ applies the new limit
+        receiver.requeuing = True  # requeue what arrives before RabbitMQ applies the new limit
         try:
             self._apply()
         finally:
-            receiver.returning = receiver.stopped
+            receiver.requeuing = receiver.stopped
 
-    def hand_out(self, polled_at: float) -> float:
+    def dispatch(self, polled_at: float) -> float:
         """Dispatch as many of the deliveries buffered in the QueueScheduler as the prefetch allows.
 
         Return the seconds after which to call this again even if no message arrives. See QueueScheduler.release for
         ``polled_at``.
         """
-        scheduler = self.arranger
+        scheduler = self.scheduler
         if scheduler is None:
             return math.inf
-        if scheduler.waiting and not self.reception.stopped:
+        if scheduler.waiting and not self.receiver.stopped:
             scheduler.release(self._prefetch - self.unsettled, self._prefetch, polled_at)
-        return PATIENCE if scheduler.awaiting else math.inf
+        return BACKLOG_TIMEOUT if scheduler.awaiting else math.inf
 
     def _requeue_buffered(self, queue: str | None = None) -> None:
-        if self.arranger is not None:
-            for delivery in self.arranger.take_all(queue):
+        if self.scheduler is not None:
+            for delivery in self.scheduler.take_all(queue):
                 delivery.requeue()
 
     def _choose_limit(self, classic: bool) -> None:
@@ -291,7 +291,7 @@ class Consumption:
 
         ``classic`` says whether the newly declared queues are all known to be classic.
         """
-        if self.arranger is None and not (classic and self._shared_limit_works()):
+        if self.scheduler is None and not (classic and self._shared_limit_works()):
             self._new_scheduler()
 
     def _shared_limit_works(self) -> bool:
@@ -307,8 +307,8 @@ class Consumption:
         )
 
     def _new_scheduler(self) -> None:
-        scheduler = self.arranger = Arranger(self._on_delivery, self._has_backlog, strict=self._strict)
-        self.reception.receive, self.reception.on_settled = scheduler.add, scheduler.settled
+        scheduler = self.scheduler = QueueScheduler(self._on_delivery, self._has_backlog, strict=self._strict)
+        self.receiver.receive, self.receiver.on_settled = scheduler.add, scheduler.settled
 
     def _has_backlog(self, queue: str) -> bool:
         """Ask the broker whether ``queue`` has ready messages. Return False if it is missing or access is denied."""
@@ -327,16 +327,16 @@ class Consumption:
         if prefetch != self._prefetch:
             self._prefetch = prefetch
             self._apply()
-        if not self.reception.stopped:
+        if not self.receiver.stopped:
             self._try_queues(self._unavailable.due())
-        self.due_at = math.inf if self.reception.stopped else self._unavailable.next_at
+        self.due_at = math.inf if self.receiver.stopped else self._unavailable.next_at
 
     def replace_channels(self) -> None:
         """Resume consuming on new channels. The broker redelivers the unsettled messages of the old ones."""
-        for channel in list(self.reception.channels):
+        for channel in list(self.receiver.channels):
             channel.abandon()
         self._channels, self._side_channel = [], None
-        if self.arranger is not None:
+        if self.scheduler is not None:
             self._new_scheduler()  # an empty one, because the buffered deliveries are redelivered too
         self._on_deliveries_requeued()
         self.due_at = 0.0
@@ -344,7 +344,7 @@ class Consumption:
 
     def _apply(self) -> None:
         """Update channels, limits and consumers to match the current queues and prefetch."""
-        if self.reception.stopped:
+        if self.receiver.stopped:
             return
         try:
             self._consume()
@@ -355,13 +355,13 @@ class Consumption:
     def _consume(self) -> None:
         shares = split_prefetch(self._prefetch)
         while len(self._channels) < len(shares):
-            self._channels.append(TaskChannel(self.reception, len(self._channels) + 1))
+            self._channels.append(TaskChannel(self.receiver, len(self._channels) + 1))
         for channel in self._channels[len(shares) :]:  # they have no share, and a limit of 0 would mean unlimited
             channel.cancel_all()
         consumed = [queue for name, queue in self._queues.items() if name not in self._unavailable]
-        if self.arranger is not None:
+        if self.scheduler is not None:
             windows = [split_windows(share, consumed, strict=self._strict) for share in shares]
-            self.arranger.set_queues(
+            self.scheduler.set_queues(
                 {name: queue.weight for name, queue in self._queues.items()},
                 {queue.name: sum(each[queue.name] for each in windows) for queue in consumed},
             )
@@ -402,7 +402,7 @@ class UnavailableQueues:
         """
         if name not in self._delays:
             logger.error("Cannot consume queue %s, will keep retrying: %s", name, reason)
-            self._delays[name] = backoff(SHORTEST_DELAY, MAX_RETRY_DELAY)
+            self._delays[name] = backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
         self._due[name] = time.monotonic() + next(self._delays[name])
 
     def discard(self, name: str) -> None:
@@ -426,7 +426,9 @@ def split_prefetch(prefetch: int) -> list[int]:
 
     Shares stay at or below 2,000 until there are 32 channels. They then grow to 65,535 before more channels are added.
     """
-    channels = max(1, min(MANY_CHANNELS, math.ceil(prefetch / PREFERRED_MAX_SHARE)), math.ceil(prefetch / MAX_WINDOW))
+    channels = max(
+        1, min(PREFERRED_MAX_CHANNELS, math.ceil(prefetch / PREFERRED_MAX_SHARE)), math.ceil(prefetch / MAX_WINDOW)
+    )
     share, rest = divmod(prefetch, channels)
     return [share + (number < rest) for number in range(channels)]
 

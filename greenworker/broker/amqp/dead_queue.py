@@ -16,12 +16,12 @@ from collections.abc import Iterator, Sequence
 
 from amqp.exceptions import AMQPError
 
-from greenworker.broker.amqp.browse import Block, Browser
-from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.browse import Browser, MessageBlock
+from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.publisher import AmqpPublisher
 from greenworker.broker.connection import ConnectionOptions, open_first
-from greenworker.broker.dead_letters import Letter
+from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.errors import BrokerError, PublishError
@@ -37,25 +37,25 @@ class AmqpDeadQueue:
         self._name = name
         self._publisher = AmqpPublisher(urls, connecting, options)
         # No heartbeats: we would not send any while waiting for the user to answer a prompt.
-        self._connection: Connection = open_first(
+        self._connection: AmqpConnection = open_first(
             urls, dataclasses.replace(connecting, heartbeat=0), math.inf, open_amqp
         ).connection
         self._connection.reply_timeout = options.timeout
         self._browser = Browser(self._connection)
 
-    def letters(self) -> Iterator[Letter]:
+    def browse(self) -> Iterator[DeadLetter]:
         with self._translate_errors():
             for found in self._browser.read(self._name):
-                yield Letter(found.content.read(), found)
+                yield DeadLetter(found.content.read(), found)
 
-    def put_back(self) -> None:
+    def release(self) -> None:
         with self._translate_errors():
-            self._browser.put_back()
+            self._browser.release()
 
-    def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
+    def reacquire(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         wanted = Counter(_identity(letter.envelope) for letter in letters)
         found = []
-        for letter in self.letters() if letters else ():
+        for letter in self.browse() if letters else ():
             identity = _identity(letter.envelope)
             if wanted[identity]:
                 wanted[identity] -= 1
@@ -64,7 +64,7 @@ class AmqpDeadQueue:
                     break
         return found
 
-    def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
+    def move(self, letters: Sequence[DeadLetter], successors: Sequence[Outgoing]) -> int:
         try:
             self._publisher.publish(successors)
         except PublishError as exc:  # dead letters whose successors were confirmed must still be removed
@@ -74,8 +74,8 @@ class AmqpDeadQueue:
             raise
         return self.drop(letters)
 
-    def drop(self, letters: Sequence[Letter]) -> int:
-        tags: defaultdict[Block, list[int]] = defaultdict(list)
+    def drop(self, letters: Sequence[DeadLetter]) -> int:
+        tags: defaultdict[MessageBlock, list[int]] = defaultdict(list)
         for letter in letters:
             tags[letter.handle.block].append(letter.handle.tag)
         with self._translate_errors():
@@ -86,7 +86,7 @@ class AmqpDeadQueue:
     def close(self) -> None:
         self._publisher.close()
         with contextlib.suppress(OSError, AMQPError, BrokerError):  # a lost connection needs no closing
-            self._browser.put_back()
+            self._browser.release()
             self._connection.close()
 
     @contextlib.contextmanager

@@ -31,11 +31,11 @@ def queue_arguments(queue: QueueSpec) -> dict[str, Any]:
     queue that no other client declares, or that has priorities, which other types do not support.
     """
     arguments = dict(queue.arguments)
-    if queue.type != "classic" or queue.own or queue.max_priority is not None:
+    if queue.type != "classic" or queue.internal or queue.max_priority is not None:
         arguments["x-queue-type"] = queue.type
     if queue.max_priority is not None:
         arguments["x-max-priority"] = queue.max_priority
-    if queue.own and queue.type == "quorum":
+    if queue.internal and queue.type == "quorum":
         arguments["x-delivery-limit"] = NO_LIMIT
     return arguments
 
@@ -56,8 +56,8 @@ def declare(connection: Any, queue: QueueSpec) -> bool:
             queue.durable or queue.exclusive or _exists(channel, queue.name) or _may_be_transient(connection, queue)
         ):
             queue = _durable(queue)
-        if queue.declared_as is not None:
-            return _declare_entity(channel, queue.declared_as)
+        if queue.kombu_queue is not None:
+            return _declare_entity(channel, queue.kombu_queue)
         matches = _declare_queue(channel, queue)
         if queue.exchange:
             channel.exchange_declare(queue.exchange, queue.exchange_type, durable=True, auto_delete=False)
@@ -86,7 +86,7 @@ def _may_be_transient(connection: Any, queue: QueueSpec) -> bool:
 
     Version 4.3 does not, and earlier ones may not. A refusal closes the connection, so we try on a separate one.
     """
-    other = connection.twin()
+    other = connection.clone()
     try:
         other.channel().queue_declare(
             queue.name, durable=False, auto_delete=queue.auto_delete, arguments=queue_arguments(queue)
@@ -101,12 +101,12 @@ def _may_be_transient(connection: Any, queue: QueueSpec) -> bool:
         )
         return False
     finally:
-        other.leave()
+        other.close_nowait()
     return True
 
 
 def _durable(queue: QueueSpec) -> QueueSpec:
-    entity = copy.copy(queue.declared_as)
+    entity = copy.copy(queue.kombu_queue)
     if entity is not None:
         entity.durable = True
     return replace(queue, durable=True, entity=entity)
@@ -127,7 +127,7 @@ def is_classic(connection: Any, queue: QueueSpec) -> bool:
     try:
         channel.queue_declare(queue.name, durable=True, auto_delete=False, arguments=arguments)
     except PreconditionFailed:
-        if not queue.own:
+        if not queue.internal:
             logger.info(
                 "Queue %s is not a classic queue, because its virtual host has another default type. If it is a quorum "
                 "queue, set [queue %s] type = quorum, so that its dead-letter queue becomes one too",
@@ -141,7 +141,7 @@ def is_classic(connection: Any, queue: QueueSpec) -> bool:
     return True
 
 
-def try_to_consume(connection: Any, queue: str) -> None:
+def check_consumable(connection: Any, queue: str) -> None:
     """Briefly consume ``queue`` to check that the broker allows it. Raise ChannelError if it does not.
 
     This uses a separate channel, because a refusal closes the channel along with all its consumers. Any message

@@ -33,14 +33,14 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
-from greenworker.broker.amqp.codec import LONGEST_NAME
+from greenworker.broker.amqp.codec import MAX_NAME_BYTES
 from greenworker.broker.delivery import QueueSpec
 
 logger = logging.getLogger(__name__)
 
-TRUSTED_FOR = 10.0  # seconds after which a queue's route is declared again before its next use
+ROUTE_TTL = 10.0  # seconds after which a queue's route is declared again before its next use
 MAX_DELAY = 2 ** (MAX_LEVEL + 1) - 1  # seconds, about 8.5 years
-MAX_SUFFIX_BYTES = LONGEST_NAME - len("0.") * (MAX_LEVEL + 1)  # routing key bytes left after the delay
+MAX_SUFFIX_BYTES = MAX_NAME_BYTES - len("0.") * (MAX_LEVEL + 1)  # routing key bytes left after the delay
 
 # Possible types of delay queues and relays, Celery's default first. If they already exist with the other type, the
 # broker rejects the first declaration and accepts the second.
@@ -52,12 +52,12 @@ def relay_of(queue: str) -> str:
     return f"{queue}.greenworker-due"
 
 
-def relay_word(queue: str) -> str:
+def relay_suffix(queue: str) -> str:
     """Return the suffix of routing keys for a queue's relay: the relay's name, escaped to form a single word."""
     return relay_of(queue).replace("%", "%25").replace(".", "%2E")
 
 
-def ending_of(routing_key: str) -> str:
+def routing_suffix(routing_key: str) -> str:
     """Return the part of a delayed message's routing key that follows the delay."""
     return routing_key.split(".", MAX_LEVEL + 1)[-1]
 
@@ -75,9 +75,9 @@ class DelayTopology:
         self._routed_at: dict[str, float] = {}  # queue name -> when its route was declared (monotonic)
         self._suffixes: dict[str, str] = {}  # queue name -> routing key suffix for that route
 
-    def trusts(self, queue: str) -> bool:
+    def has_fresh_route(self, queue: str) -> bool:
         """Return whether the route to ``queue`` was declared recently enough to assume that it still exists."""
-        return time.monotonic() - self._routed_at.get(queue, -math.inf) < TRUSTED_FOR
+        return time.monotonic() - self._routed_at.get(queue, -math.inf) < ROUTE_TTL
 
     def route(self, delay: float, queue: str, *, temporary: bool = False) -> tuple[str, str]:
         """Return the exchange and routing key that reach ``queue`` after ``delay`` seconds, rounded down.
@@ -85,18 +85,18 @@ class DelayTopology:
         A ``temporary`` queue gets no relay, because that would never be deleted. Raise NotFound if the queue does not
         exist and has never been seen.
         """
-        if not self.trusts(queue):
+        if not self.has_fresh_route(queue):
             try:
                 self.bind(QueueSpec(queue))
             except NotFound:  # deleted since, but it may be recreated in time
                 if queue not in self._suffixes:
                     raise
-            self._suffixes[queue] = relay_word(queue) if not temporary and self._make_relay(queue) else queue
+            self._suffixes[queue] = relay_suffix(queue) if not temporary and self._make_relay(queue) else queue
             self._routed_at[queue] = time.monotonic()
         seconds = min(int(delay), MAX_DELAY)
         return str(level_name(seconds.bit_length() - 1)), str(calculate_routing_key(seconds, self._suffixes[queue]))
 
-    def distrust(self) -> None:
+    def invalidate_routes(self) -> None:
         """Declare every route again before its next use, because queues were deleted."""
         self._routed_at.clear()
 
@@ -140,7 +140,7 @@ class DelayTopology:
     def _make_relay(self, queue: str) -> bool:
         """Declare and bind the relay of ``queue``. Return False, and log it once, if that is impossible."""
         try:
-            if len(relay_word(queue).encode()) <= MAX_SUFFIX_BYTES:
+            if len(relay_suffix(queue).encode()) <= MAX_SUFFIX_BYTES:
                 self._declare_relay(queue)
                 return True
             reason = "its name would be too long"
@@ -168,7 +168,7 @@ class DelayTopology:
             try:
                 with self._connection.channel() as channel:
                     channel.queue_declare(relay, durable=True, auto_delete=False, arguments=arguments)
-                    channel.queue_bind(relay, CELERY_DELAYED_DELIVERY_EXCHANGE, f"#.{relay_word(queue)}")
+                    channel.queue_bind(relay, CELERY_DELAYED_DELIVERY_EXCHANGE, f"#.{relay_suffix(queue)}")
                 return
             except PreconditionFailed:
                 if queue_type == _QUEUE_TYPES[-1]:

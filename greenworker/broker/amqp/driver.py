@@ -24,7 +24,7 @@ class AmqpDriver(Driver):
     """See Driver."""
 
     has_hub = True
-    takes_login = True
+    uses_url_login = True
     has_dead_letter_exchanges = True
     has_delay_exchanges = True
 

@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
-from greenworker.broker.amqp.connection import SSLTransport, Transport
-from greenworker.broker.connection import ConnectionOptions, kombu_url, open_kombu, with_parameters
+from greenworker.broker.amqp.connection import AmqpSSLTransport, AmqpTransport
+from greenworker.broker.connection import ConnectionOptions, kombu_url, open_kombu, with_url_parameters
 from greenworker.broker.listening import ListeningConnection
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
-from greenworker.protocol.pidbox import NOBODY, TRANSIENT
+from greenworker.protocol.pidbox import NOOP_COMMAND, TRANSIENT
 from greenworker.settings.urls import is_encrypted, without_parameters
 
 COUNT_TIMEOUT = 1.0  # seconds
@@ -35,7 +35,9 @@ class AmqpListening(ListeningConnection):
         channel.events["basic_ack"].add(lambda *_: confirmed.append(True))
         channel.confirm_select(nowait=True)
         mailbox.exchange(channel).declare(nowait=True)
-        message = channel.prepare_message(NOBODY, None, "application/json", "utf-8", {}, {"delivery_mode": TRANSIENT})
+        message = channel.prepare_message(
+            NOOP_COMMAND, None, "application/json", "utf-8", {}, {"delivery_mode": TRANSIENT}
+        )
         # The public method might wait for the confirm.
         channel._basic_publish(message, mailbox.exchange.name, mandatory=True)
         deadline = time.monotonic() + COUNT_TIMEOUT
@@ -51,7 +53,7 @@ def open_amqp(url: str, options: ConnectionOptions, waiter: LoopWaiter | None = 
 
     ``waiter`` is what the loop that will own the connection uses to wait for the socket.
     """
-    options = with_parameters(options, url)
+    options = with_url_parameters(options, url)
     return open_kombu(url, lambda: _make_connection(without_parameters(url), options, waiter))
 
 
@@ -66,7 +68,7 @@ def _make_connection(url: str, options: ConnectionOptions, waiter: LoopWaiter | 
     }
     return options.make_kombu(
         kombu_url(url),
-        transport=SSLTransport if tls else Transport,
+        transport=AmqpSSLTransport if tls else AmqpTransport,
         ssl=tls or None,
         heartbeat=math.ceil(options.heartbeat),  # AMQP uses whole seconds, and 0.5 rounded down would mean off
         connect_timeout=options.connect_timeout,

@@ -24,22 +24,22 @@ from amqp.exceptions import AMQPError, ChannelError, NotFound, PreconditionFaile
 from amqp.spec import Basic
 
 from greenworker.base.clock import backoff
-from greenworker.broker.amqp.codec import LONGEST_NAME, make_encoder
-from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.codec import MAX_NAME_BYTES, make_encoder
+from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.connection_pool import Blockade, Links, not_confirmed, not_published
+from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
-from greenworker.broker.round_trips import RoundTrips
+from greenworker.broker.round_trips import PublishBatcher
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
-from greenworker.protocol.display import shown
+from greenworker.protocol.display import preview
 
 logger = logging.getLogger(__name__)
 
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
-PART = 100  # messages of an iterator per write; if one of them is invalid, none is published
+CHUNK_SIZE = 100  # messages of an iterator per write; if one of them is invalid, none is published
 WRITE_BYTES = 131_072  # flush threshold; the last message may exceed it
 # A refusal closes the channel, which leaves the fate of the earlier messages unknown. So a message that might be
 # refused for its size (RabbitMQ 4 accepts 16 MiB by default) is sent alone.
@@ -55,13 +55,13 @@ class AmqpPublisher:
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, options: PublisherOptions) -> None:
         self._urls = tuple(urls)
-        self._blocked_state = Blockade()
+        self._blocked_state = BlockedState()
         self._connecting = dataclasses.replace(
-            connecting, on_blocked=self._blocked_state.begin, on_unblocked=self._blocked_state.end
+            connecting, on_blocked=self._blocked_state.block, on_unblocked=self._blocked_state.unblock
         )
         self._timeout = options.timeout
-        self._pool: Links[Link] = Links(options.connections)
-        self._batcher = RoundTrips(options.connections, self._publish)
+        self._pool: ConnectionPool[AmqpPublisherConnection] = ConnectionPool(options.connections)
+        self._batcher = PublishBatcher(options.connections, self._publish)
 
     @property
     def blocked(self) -> str | None:
@@ -115,7 +115,7 @@ class AmqpPublisher:
                 time.sleep(min(next(delays), max(0.0, deadline - time.monotonic())))
                 pending = pending or next(more, [])  # an empty list would end the loop with ``more`` unpublished
             else:
-                self._blocked_state.end()  # the connection that was notified of the alarm may have closed since
+                self._blocked_state.unblock()  # the connection that was notified of the alarm may have closed since
                 return
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
@@ -133,39 +133,39 @@ class AmqpPublisher:
     def is_empty(self, queue: str) -> bool:
         deadline = time.monotonic() + self._timeout
         while True:
-            connection = self._pool.take(deadline)
+            connection = self._pool.acquire(deadline)
             was_open = connection is not None
             try:
-                connection = connection or Link(self._urls, self._connecting, deadline)
+                connection = connection or AmqpPublisherConnection(self._urls, self._connecting, deadline)
                 depth = connection.queue_depth(queue, deadline)
             except (OSError, AMQPError) as exc:
-                self._pool.give_back(connection, usable=False)
+                self._pool.release(connection, usable=False)
                 if not was_open:  # otherwise it may have died while idle, so retry
                     raise BrokerError(f"queue {queue!r}: {exc}") from exc
             except BaseException:  # as in ``_connected``
-                self._pool.give_back(connection, usable=False)
+                self._pool.release(connection, usable=False)
                 raise
             else:
-                self._pool.give_back(connection, usable=True)
+                self._pool.release(connection, usable=True)
                 return depth == 0
 
     def close(self) -> None:
         self._pool.close()
 
     @contextlib.contextmanager
-    def _connected(self, deadline: float) -> Iterator[Link]:
+    def _connected(self, deadline: float) -> Iterator[AmqpPublisherConnection]:
         """Acquire a pooled connection or open a new one. May raise BrokerError, OSError or AMQPError."""
         timeout = _time_left(deadline)
-        connection, usable = self._pool.take(deadline), False
+        connection, usable = self._pool.acquire(deadline), False
         try:
-            connection = connection or Link(self._urls, self._connecting, time.monotonic() + timeout)
+            connection = connection or AmqpPublisherConnection(self._urls, self._connecting, time.monotonic() + timeout)
             yield connection
             usable = True
         except EncodeError:  # nothing of its chunk was written, and earlier chunks are confirmed
             usable = True
             raise
         finally:  # any other error, such as a time limit raised in this greenlet, may leave half a frame
-            self._pool.give_back(connection, usable=usable)
+            self._pool.release(connection, usable=usable)
 
     def _raise_if_final(
         self, exc: Exception, deadline: float, unconfirmed: Sequence[Outgoing], *, in_doubt: bool
@@ -197,13 +197,13 @@ def _chunks(messages: Iterator[Outgoing], errors: list[Exception]) -> Iterator[l
     confirmed.
     """
     try:
-        while chunk := list(islice(messages, PART)):
+        while chunk := list(islice(messages, CHUNK_SIZE)):
             yield chunk
     except Exception as exc:
         errors.append(exc)
 
 
-class Link:
+class AmqpPublisherConnection:
     """A publishing connection: sends a batch, waits once for all confirms, and tracks what was not confirmed.
 
     Used by one caller at a time.
@@ -216,7 +216,7 @@ class Link:
         self._reply_timeout = connecting.reply_timeout
         self._timeout = _time_left(deadline)  # how long the broker may be silent during the current ``publish``
         self._wait_out_alarm = False
-        self._connection: Connection = open_first(urls, options, deadline, open_amqp).connection
+        self._connection: AmqpConnection = open_first(urls, options, deadline, open_amqp).connection
         self._sequence = 0
         self._unwritten: Sequence[Outgoing] = ()  # the next chunk
         self._sent: list[Outgoing] = []  # everything written during the current ``publish``
@@ -228,7 +228,7 @@ class Link:
             self._channel = self._connection.channel()
             self._channel.confirm_select()
         except BaseException:
-            self._connection.leave()
+            self._connection.close_nowait()
             raise
         self._encoder = make_encoder(self._channel.channel_id, self._connection.frame_max)
         self._channel.events["basic_ack"].add(self._on_ack)
@@ -291,7 +291,7 @@ class Link:
         self._confirm()
         if self._returned:
             self._declared.clear()
-            self._delays.distrust()
+            self._delays.invalidate_routes()
             again = [message for message in self._sent if self._route(message) in self._returned]
             self._returned.clear()
             self._send(again)
@@ -321,11 +321,11 @@ class Link:
 
     def drop(self) -> None:
         """Close the connection without waiting for the broker."""
-        self._connection.leave()
+        self._connection.close_nowait()
 
     def is_lost(self) -> bool:
         """See HeartbeatWriter.is_lost."""
-        return self._connection.lifeline.is_lost()
+        return self._connection.heartbeat_writer.is_lost()
 
     def _reset(self) -> None:
         self._sent, self._unwritten = [], ()
@@ -353,13 +353,13 @@ class Link:
         for message in messages:
             queue = message.queue
             if queue is not None and not queue.private and not self._is_declared(queue.name, message.delay):
-                if len(queue.name.encode()) > LONGEST_NAME:
-                    raise EncodeError(f"queue: expected at most {LONGEST_NAME} bytes, got {shown(queue.name)}")
+                if len(queue.name.encode()) > MAX_NAME_BYTES:
+                    raise EncodeError(f"queue: expected at most {MAX_NAME_BYTES} bytes, got {preview(queue.name)}")
                 self._confirm()
                 declare(self._connection, queue)
                 if message.delay >= 1:
                     self._route(message)  # now, or the queue would be redeclared for every following message
-                elif not queue.own:  # internal queues never get delayed messages
+                elif not queue.internal:  # internal queues never get delayed messages
                     self._delays.restore(queue.name)
                 self._declared.add(queue.name)
                 self._exchanges.update(binding.exchange for binding in queue.bindings)
@@ -378,7 +378,7 @@ class Link:
         If the queue is missing, RabbitMQ returns the message and we declare it then. But a message with a ``delay`` is
         never returned.
         """
-        return queue in self._declared and (delay < 1 or self._delays.trusts(queue))
+        return queue in self._declared and (delay < 1 or self._delays.has_fresh_route(queue))
 
     def _encode(self, messages: Sequence[Outgoing]) -> list[bytes]:
         """Return the frames of each message.

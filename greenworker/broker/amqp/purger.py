@@ -14,9 +14,9 @@ from typing import TypeVar
 from amqp.exceptions import AMQPError
 from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
-from greenworker.broker.amqp.browse import Block, Browser
-from greenworker.broker.amqp.connection import Connection
-from greenworker.broker.amqp.delays import ending_of, relay_of, relay_word
+from greenworker.broker.amqp.browse import Browser, MessageBlock
+from greenworker.broker.amqp.connection import AmqpConnection
+from greenworker.broker.amqp.delays import relay_of, relay_suffix, routing_suffix
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import QueueSpec
@@ -34,7 +34,7 @@ class AmqpPurger:
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         # No heartbeats: we would not send any while waiting for the user to answer a prompt.
-        self._connection: Connection = open_first(
+        self._connection: AmqpConnection = open_first(
             urls, dataclasses.replace(connecting, heartbeat=0), math.inf, open_amqp
         ).connection
         self._browser = Browser(self._connection)
@@ -63,12 +63,12 @@ class AmqpPurger:
 
     def _on_new_connection(self, queues: Sequence[str], operation: Callable[[Browser, str], T]) -> list[tuple[str, T]]:
         """Apply ``operation`` to each queue on a new connection."""
-        connection = self._connection.twin()
+        connection = self._connection.clone()
         try:
             browser = Browser(connection)
             return [(queue, operation(browser, queue)) for queue in queues]
         finally:
-            connection.leave()
+            connection.close_nowait()
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
         """Scan the levels from highest to lowest, the direction in which messages move.
@@ -78,12 +78,12 @@ class AmqpPurger:
         deleted: Counter[str] = Counter()
         # Celery's clients use the queue's own routing key, unless its exchange is direct.
         names = {binding.routing_key: queue.name for queue in queues for binding in queue.bindings}
-        names |= {suffix: queue.name for queue in queues for suffix in (queue.name, relay_word(queue.name))}
+        names |= {suffix: queue.name for queue in queues for suffix in (queue.name, relay_suffix(queue.name))}
         with _translate_errors():
             for level in range(MAX_LEVEL, -1, -1):
                 if self._browser.count(level_name(level)):
                     deleted += self._purge_level(level_name(level), names)
-                    self._browser.put_back()
+                    self._browser.release()
             for queue in queues:  # messages that became due while the queue was missing
                 deleted[queue.name] += self._browser.purge(relay_of(queue.name))
         return +deleted
@@ -91,14 +91,14 @@ class AmqpPurger:
     def _purge_level(self, level: str, names: Mapping[str, str]) -> Counter[str]:
         """``names`` maps the routing key of a due message to the name of its queue."""
         deleted: Counter[str] = Counter()
-        block: Block | None = None
+        block: MessageBlock | None = None
         tags: list[int] = []
         for message in self._browser.read(level):
             if block is not message.block or len(tags) == ACK_BATCH:
                 if block is not None:
                     block.ack(tags)
                 block, tags = message.block, []
-            name = names.get(ending_of(message.routing_key))
+            name = names.get(routing_suffix(message.routing_key))
             if name is not None:
                 deleted[name] += 1
                 tags.append(message.tag)
@@ -107,7 +107,7 @@ class AmqpPurger:
         return deleted
 
     def close(self) -> None:
-        self._connection.leave()
+        self._connection.close_nowait()
 
 
 @contextlib.contextmanager

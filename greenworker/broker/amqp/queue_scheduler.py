@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from greenworker.broker.delivery import Delivery
 
-PATIENCE = 0.1  # seconds; enough for many round trips to an idle broker
+BACKLOG_TIMEOUT = 0.1  # seconds; enough for many round trips to an idle broker
 
 
 class _Flow:
@@ -63,14 +63,14 @@ class _Flow:
             return False
         if self.awaited_since is None:
             self.awaited_since = time.monotonic()
-        if polled_at - self.awaited_since < PATIENCE:
+        if polled_at - self.awaited_since < BACKLOG_TIMEOUT:
             return True
         self.backlog = has_backlog()
         self.awaited_since = time.monotonic() if self.backlog else None
         return self.backlog
 
 
-class Arranger:
+class QueueScheduler:
     """Orders the deliveries of several queues. Only ``settled`` may be called outside the consumer loop.
 
     ``waiting``: the number of buffered deliveries. ``awaiting``: whether the last ``release`` stopped early to wait for

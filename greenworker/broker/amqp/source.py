@@ -18,8 +18,8 @@ from typing import Any
 
 from amqp.exceptions import AMQPError, ChannelError
 
-from greenworker.broker.amqp.channel import Received
-from greenworker.broker.amqp.connection import ChannelLostError, Connection
+from greenworker.broker.amqp.channel import AmqpRawMessage
+from greenworker.broker.amqp.connection import AmqpConnection, ChannelLostError
 from greenworker.broker.amqp.consumption import Consumption
 from greenworker.broker.amqp.declare import delete_if_empty
 from greenworker.broker.amqp.kombu import open_amqp
@@ -56,10 +56,10 @@ class AmqpSource:
         *,
         strict_order: bool = False,
         waits_for_queues: bool = False,
-        on_taken_back: Callable[[], None] = lambda: None,
+        on_deliveries_requeued: Callable[[], None] = lambda: None,
         prefetch_bytes: int = sys.maxsize,
     ) -> None:
-        self.connection: Connection = connection.connection
+        self.connection: AmqpConnection = connection.connection
         self.on_delivery = on_delivery
         self.closed = False
         self._kombu = connection
@@ -67,13 +67,13 @@ class AmqpSource:
         self._consumption = Consumption(
             self.connection,
             on_delivery,
-            waiter.ring,
+            waiter.notify,
             strict_order=strict_order,
             waits_for_queues=waits_for_queues,
-            on_taken_back=on_taken_back,
+            on_deliveries_requeued=on_deliveries_requeued,
             prefetch_bytes=prefetch_bytes,
         )
-        self._channels = self._consumption.reception.channels
+        self._channels = self._consumption.receiver.channels
         self._heartbeat_at = 0.0
         self._polled_at = 0.0  # everything that had arrived by this time has been read (monotonic)
         self._settled_at = -math.inf  # when settlements were last written (monotonic)
@@ -95,7 +95,7 @@ class AmqpSource:
             waiter,
             strict_order=options.strict_order,
             waits_for_queues=options.waits_for_queues,
-            on_taken_back=options.on_taken_back,
+            on_deliveries_requeued=options.on_deliveries_requeued,
             prefetch_bytes=options.prefetch_bytes,
         )
 
@@ -106,14 +106,14 @@ class AmqpSource:
 
     def wake(self) -> None:
         if not self.closed:
-            self._waiter.ring()
+            self._waiter.notify()
 
     def keep_alive(self) -> None:
         if not self.closed:
             self.connection.keep_alive()
 
     @property
-    def away(self) -> bool:
+    def unavailable(self) -> bool:
         return self.closed
 
     @property
@@ -150,7 +150,7 @@ class AmqpSource:
         """Do nothing: RabbitMQ redelivers as soon as a connection closes."""
 
     def decode(self, *raw: Any) -> Envelope:
-        return Received(self._consumption.reception.decode, *raw).read()
+        return AmqpRawMessage(self._consumption.receiver.decode, *raw).read()
 
     def bind_delays(self) -> None:
         """Bind the consumed queues to Celery's delay exchanges, so that clients' delayed messages reach them.
@@ -165,7 +165,7 @@ class AmqpSource:
             self._consumption.cancel(name)
 
     def stop(self) -> None:
-        receiver = self._consumption.reception
+        receiver = self._consumption.receiver
         if receiver.stopped:
             return
         receiver.stop()  # first, because the connection may be lost below
@@ -189,7 +189,7 @@ class AmqpSource:
         self.connection.reply_timeout = CLOSE_TIMEOUT
         self.stop()
         self._write()
-        if self._consumption.arranger is not None:  # the queues may be quorum queues
+        if self._consumption.scheduler is not None:  # the queues may be quorum queues
             time.sleep(QUORUM_CLOSE_PAUSE)
             self._write()
         self._mark_closed()
@@ -198,7 +198,7 @@ class AmqpSource:
     def _mark_closed(self) -> None:
         """Ignore all further settlements. The broker redelivers their messages."""
         self.closed = True
-        self._consumption.reception.close()
+        self._consumption.receiver.close()
 
     # --- consumer loop ----------------------------------------------------------------------------------------------
 
@@ -233,24 +233,24 @@ class AmqpSource:
         size = 0
         for channel in self._channels:
             size += channel.settlements.bytes
-        if size > consumption.prefetch_bytes or consumption.is_small:
+        if size > consumption.prefetch_bytes or consumption.is_throttled:
             consumption.adapt_to_sizes(size)  # before the write, so that it sees everything from the last iteration
         self._write()
         now = time.monotonic()
         if now >= consumption.due_at:
             consumption.maintain()
         wait = min(timeout, max(0.0, consumption.due_at - now))
-        if consumption.arranger is not None:
-            wait = min(wait, consumption.hand_out(self._polled_at))
+        if consumption.scheduler is not None:
+            wait = min(wait, consumption.dispatch(self._polled_at))
         heartbeat = connection.heartbeat
         if connection.buffered or self._waiter.wait(
             connection.sock.fileno(), min(wait, heartbeat / 4) if heartbeat else wait
         ):
             self._polled_at = time.monotonic()
             connection.read_ready()
-            if consumption.arranger is not None:
-                consumption.hand_out(self._polled_at)
-            self._waiter.give_way()  # tasks that finish meanwhile are settled next iteration, before we wait
+            if consumption.scheduler is not None:
+                consumption.dispatch(self._polled_at)
+            self._waiter.yield_now()  # tasks that finish meanwhile are settled next iteration, before we wait
         else:
             self._polled_at = time.monotonic()
         # After reading, because any data on the socket shows that the broker is alive.

@@ -21,18 +21,18 @@ from typing import Any
 import amqp
 from amqp.exceptions import AMQPError, NotFound, ResourceLocked
 
-from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.kombu import open_amqp
-from greenworker.broker.amqp.publisher import Link
+from greenworker.broker.amqp.publisher import AmqpPublisherConnection
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.task_stores import LIMIT, REVOKED, RevokedTasks
+from greenworker.broker.task_stores import MAX_REVOKES, REVOKED, RevokedTasks
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
 
-QUEUE = QueueSpec("greenworker.revoked", arguments={"x-max-length": 10_000}, own=True)
+QUEUE = QueueSpec("greenworker.revoked", arguments={"x-max-length": 10_000}, internal=True)
 LOCK_RETRY_DELAY = 0.02  # seconds between attempts to acquire the lock
 HEARTBEAT = 10.0  # seconds; a stalled reader loses the lock after two heartbeats
 
@@ -48,7 +48,7 @@ class AmqpRevokes:
     def add(self, revokes: RevokedTasks, timeout: float) -> None:
         deadline = time.monotonic() + timeout
         envelope = Envelope(_encode(revokes), "application/json", "utf-8", {}, {})
-        connection = Link(self._urls, self._connecting, deadline)
+        connection = AmqpPublisherConnection(self._urls, self._connecting, deadline)
         try:
             connection.publish([Outgoing(envelope, self._queue.name, queue=self._queue)], deadline)
         except (AMQPError, OSError) as exc:
@@ -59,7 +59,7 @@ class AmqpRevokes:
     def read(self, timeout: float) -> RevokedTasks:
         deadline = time.monotonic() + timeout
         connecting = replace(self._connecting, heartbeat=HEARTBEAT)
-        connection: Connection = open_first(self._urls, connecting, deadline, open_amqp).connection
+        connection: AmqpConnection = open_first(self._urls, connecting, deadline, open_amqp).connection
         connection.reply_timeout = max(0.1, deadline - time.monotonic())
         try:
             connection.channel().queue_declare(self._queue.name, passive=True)
@@ -70,10 +70,10 @@ class AmqpRevokes:
         except (AMQPError, OSError) as exc:
             raise BrokerError(f"queue {self._queue.name}: {exc}") from exc
         finally:
-            connection.leave()  # RabbitMQ requeues the messages before it deletes the lock
+            connection.close_nowait()  # RabbitMQ requeues the messages before it deletes the lock
 
 
-def _lock(connection: Connection, queue: str, deadline: float) -> None:
+def _lock(connection: AmqpConnection, queue: str, deadline: float) -> None:
     """Acquire the lock, which ``connection`` holds until it closes. Raise BrokerError at the monotonic ``deadline``."""
     channel = connection.channel()
     while True:
@@ -86,7 +86,7 @@ def _lock(connection: Connection, queue: str, deadline: float) -> None:
             time.sleep(LOCK_RETRY_DELAY)
 
 
-def _read(connection: Connection, queue: str, deadline: float) -> RevokedTasks:
+def _read(connection: AmqpConnection, queue: str, deadline: float) -> RevokedTasks:
     channel = connection.channel()
     count = channel.queue_declare(queue, passive=True).message_count
     messages: list[Any] = []
@@ -116,7 +116,7 @@ def _compact(channel: Any, queue: str, revokes: RevokedTasks, last: Any) -> None
 def _newest(contents: Sequence[RevokedTasks], kind: str) -> tuple[str, ...]:
     """Return the newest MAX_REVOKES distinct ids or stamps (``kind``) from all messages, oldest first."""
     newest_first = dict.fromkeys(name for each in reversed(contents) for name in reversed(getattr(each, kind)))
-    return tuple(newest_first)[:LIMIT][::-1]
+    return tuple(newest_first)[:MAX_REVOKES][::-1]
 
 
 def _encode(revokes: RevokedTasks) -> str:

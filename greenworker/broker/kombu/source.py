@@ -31,8 +31,8 @@ MIN_WAIT, MAX_WAIT = 0.05, 0.5  # seconds on the transport's sockets, with and w
 
 def kombu_queue(queue: QueueSpec) -> Any:
     """Return the kombu Queue for ``queue``."""
-    if queue.declared_as is not None:
-        return queue.declared_as
+    if queue.kombu_queue is not None:
+        return queue.kombu_queue
     exchange = Exchange(queue.exchange, type=queue.exchange_type, durable=True)  # type: ignore[no-untyped-call]
     return Queue(  # type: ignore[no-untyped-call]
         queue.name,
@@ -71,7 +71,7 @@ class KombuSource:
         self._poll_failed = False  # whether the last poll failed
 
     @property
-    def away(self) -> bool:
+    def unavailable(self) -> bool:
         return self.closed
 
     @property
@@ -81,11 +81,11 @@ class KombuSource:
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
             self._outbox.append((delivery.tag, settlement))
-            self._waiter.ring()
+            self._waiter.notify()
 
     def wake(self) -> None:
         if not self.closed:
-            self._waiter.ring()
+            self._waiter.notify()
 
     def keep_alive(self) -> None:
         """Do nothing: kombu's connections cannot send heartbeats from another thread."""

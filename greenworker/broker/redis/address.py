@@ -28,7 +28,7 @@ class Login:
 
 
 @record
-class Address:
+class RedisAddress:
     """A parsed URL. If ``master_name`` is set, ``hosts`` are sentinels. ``path`` is set for a unix socket."""
 
     hosts: tuple[tuple[str, int], ...]
@@ -40,7 +40,7 @@ class Address:
     sentinel_login: Login = Login()
 
 
-def parse_address(url: str) -> Address:
+def parse_address(url: str) -> RedisAddress:
     """Parse a Redis URL. Raise ValueError if it is invalid; the error never quotes the URL."""
     scheme, _, rest = url.partition("://")
     user_part, _, location = rest.rpartition("@")  # as in mask_url: a password may contain any character
@@ -51,15 +51,15 @@ def parse_address(url: str) -> Address:
         if not location.startswith("/"):
             raise ValueError("expected the absolute path of a socket: redis+socket:///path/to/socket")
         database = _database(query.get("virtual_host") or query.get("db") or "")
-        return Address((), database, login, path=unquote(location))
+        return RedisAddress((), database, login, path=unquote(location))
     hosts_text, _, path = location.partition("/")
     if scheme.lower() != "sentinel":
         host = _host(hosts_text, REDIS_PORT)
-        return Address((host,), _database(path or query.get("db", "")), login, tls=scheme.lower() == "rediss")
+        return RedisAddress((host,), _database(path or query.get("db", "")), login, tls=scheme.lower() == "rediss")
     master_name = query.get("master_name")
     if not master_name:
         raise ValueError("expected it to end in ?master_name=NAME, the name of the master in the sentinels")
-    return Address(
+    return RedisAddress(
         tuple(_host(text, SENTINEL_PORT) for text in re.split("[;,]", hosts_text)),
         _database(path),
         login,

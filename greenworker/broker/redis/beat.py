@@ -15,13 +15,21 @@ from uuid import uuid4
 
 from redis.exceptions import ResponseError
 
-from greenworker.broker.beat import BeatOptions, LeaseOverError, Progress, Tick
+from greenworker.broker.beat import BeatOptions, LeaseExpiredError, Progress, Tick
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.connection_pool import not_published
 from greenworker.broker.publisher import PublisherOptions
-from greenworker.broker.redis.connection import LINK_ERRORS, TEMPORARY, Command, Link, code_of, meaning_of, open_link
+from greenworker.broker.redis.connection import (
+    CONNECTION_ERRORS,
+    TRANSIENT_CODES,
+    Command,
+    RedisConnection,
+    describe_error,
+    error_code,
+    open_redis_connection,
+)
 from greenworker.broker.redis.keys import OWN_PREFIX
-from greenworker.broker.redis.publisher import addressed
+from greenworker.broker.redis.publisher import route_messages
 from greenworker.broker.redis.scripts import Argument, Script
 from greenworker.errors import BrokerError, PublishError
 
@@ -89,14 +97,14 @@ class RedisBeatStore:
         self._lease_key = f"{OWN_PREFIX}beat:{options.app}:lease"
         self._progress_key = f"{OWN_PREFIX}beat:{options.app}:progress"
         self._node = uuid4().hex
-        self._conn: Link | None = None
+        self._conn: RedisConnection | None = None
         self._is_leader = False  # whether the last ``lead`` found that we hold the lease
 
     def lead(self) -> bool:
         holder = self._ask(LEAD([self._lease_key], self._node, self._lease_ms)).decode()
         was_leader, self._is_leader = self._is_leader, holder in ("", self._node)
         if was_leader and not holder:
-            raise LeaseOverError
+            raise LeaseExpiredError
         return self._is_leader
 
     def progress(self) -> dict[str, Progress]:
@@ -114,10 +122,10 @@ class RedisBeatStore:
         lists: list[str] = []
         arguments: list[Argument] = []
         try:
-            for each in addressed(self._connection(), messages, self._timeout):
+            for each in route_messages(self._connection(), messages, self._timeout):
                 lists += each.lists
                 arguments += [each.text, each.expires, len(each.lists), each.channel]
-        except LINK_ERRORS as exc:
+        except CONNECTION_ERRORS as exc:
             raise self._connection_lost(exc) from exc
         except PublishError as exc:
             exc.unpublished = messages
@@ -134,26 +142,26 @@ class RedisBeatStore:
         if conn is None:
             return
         try:
-            conn.ask(RESIGN([self._lease_key], self._node), 1.0)
-        except (*LINK_ERRORS, ResponseError):
+            conn.execute(RESIGN([self._lease_key], self._node), 1.0)
+        except (*CONNECTION_ERRORS, ResponseError):
             pass  # the lease will expire anyway
         finally:
             conn.drop()
 
-    def _connection(self) -> Link:
+    def _connection(self) -> RedisConnection:
         if self._conn is None:
             deadline = time.monotonic() + self._timeout
-            self._conn = open_first(self._urls, self._connecting, deadline, open_link)
+            self._conn = open_first(self._urls, self._connecting, deadline, open_redis_connection)
         return self._conn
 
     def _ask(self, command: Command) -> Any:
         try:
-            return self._connection().ask(command, self._timeout)
-        except LINK_ERRORS as exc:
+            return self._connection().execute(command, self._timeout)
+        except CONNECTION_ERRORS as exc:
             raise self._connection_lost(exc) from exc
         except ResponseError as exc:
-            error_class = BrokerError if code_of(exc) in TEMPORARY else _PermanentError
-            raise error_class(f"Redis refused a command: {meaning_of(exc)}") from exc
+            error_class = BrokerError if error_code(exc) in TRANSIENT_CODES else _PermanentError
+            raise error_class(f"Redis refused a command: {describe_error(exc)}") from exc
 
     def _connection_lost(self, exc: Exception) -> BrokerError:
         """Close the connection, which failed with ``exc``, and return the error to raise."""

@@ -29,11 +29,16 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError, Sentinel
 
-from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, reason_of, with_parameters
-from greenworker.broker.heartbeat_writer import Lifeline
-from greenworker.broker.redis.address import Address, Login, parse_address
-from greenworker.broker.redis.keys import KOMBUS, Layout
-from greenworker.broker.redis.replies import Replies
+from greenworker.broker.connection import (
+    ConnectionOptions,
+    LoginRefusedError,
+    describe_connect_error,
+    with_url_parameters,
+)
+from greenworker.broker.heartbeat_writer import HeartbeatWriter
+from greenworker.broker.redis.address import Login, RedisAddress, parse_address
+from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout
+from greenworker.broker.redis.replies import ReplyReader
 from greenworker.broker.redis.scripts import Argument, ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
@@ -45,7 +50,7 @@ SILENCE_LIMIT = 30.0  # seconds without a reply after which a connection counts 
 Command = ScriptCall | tuple[Argument, ...]
 
 # After one of these, a connection is unusable. Redis may or may not have run the last commands.
-LINK_ERRORS = (OSError, RedisConnectionError, RedisTimeoutError, InvalidResponse)
+CONNECTION_ERRORS = (OSError, RedisConnectionError, RedisTimeoutError, InvalidResponse)
 
 _CODE = re.compile(r"^(?:.*[:\s]-)?([A-Z]{3,}) ")  # Redis < 7 puts other text before the code in a script's error
 _ADVICE = {
@@ -61,11 +66,11 @@ _ADVICE = {
     "CLUSTERDOWN": "it is a Redis Cluster node, which kombu and greenworker do not support",
 }
 # Codes of errors that are transient, or that an operator can fix. The command is retried.
-TEMPORARY = frozenset({"OOM", "READONLY", "MISCONF", "NOREPLICAS", "BUSY", "MASTERDOWN", "TRYAGAIN"})
+TRANSIENT_CODES = frozenset({"OOM", "READONLY", "MISCONF", "NOREPLICAS", "BUSY", "MASTERDOWN", "TRYAGAIN"})
 _CODE_BY_CLASS = {OutOfMemoryError: "OOM", ReadOnlyError: "READONLY", NoPermissionError: "NOPERM"}
 
 
-def code_of(error: ResponseError) -> str:
+def error_code(error: ResponseError) -> str:
     """Return the code of an error reply, such as OOM, or an empty string if it has none."""
     for kind, code in _CODE_BY_CLASS.items():  # redis-py strips the code from errors that have their own class
         if isinstance(error, kind):
@@ -76,16 +81,16 @@ def code_of(error: ResponseError) -> str:
 
 def is_from_replica(reply: Any) -> bool:
     """Return whether ``reply`` is a READONLY error, which the old master returns after a failover."""
-    return isinstance(reply, ResponseError) and code_of(reply) == "READONLY"
+    return isinstance(reply, ResponseError) and error_code(reply) == "READONLY"
 
 
-def meaning_of(error: ResponseError) -> str:
+def describe_error(error: ResponseError) -> str:
     """Return a readable description of an error reply, with advice if there is any."""
-    advice = _ADVICE.get(code_of(error))
+    advice = _ADVICE.get(error_code(error))
     return f"{advice} ({error})" if advice else str(error)
 
 
-def checked(replies: Sequence[Any]) -> Sequence[Any]:
+def check_replies(replies: Sequence[Any]) -> Sequence[Any]:
     """Return ``replies``, or raise the first error among them."""
     for reply in replies:
         if isinstance(reply, ResponseError):
@@ -96,14 +101,14 @@ def checked(replies: Sequence[Any]) -> Sequence[Any]:
 _KEYLESS_COMMANDS = frozenset({"CLIENT", "CONFIG", "INFO", "PING", "SCAN", "SUBSCRIBE"})  # others start with a key
 
 
-class Link:
+class RedisConnection:
     """A connection for one caller at a time. It must be dropped after one of CONNECTION_ERRORS."""
 
-    def __init__(self, connection: Any, layout: Layout = KOMBUS) -> None:
+    def __init__(self, connection: Any, layout: Layout = DEFAULT_LAYOUT) -> None:
         self.layout = layout
         self._connection = connection
-        self._replies = Replies(connection._sock)
-        self._heartbeat_writer = Lifeline()
+        self._replies = ReplyReader(connection._sock)
+        self._heartbeat_writer = HeartbeatWriter()
         self._heartbeat_writer.attach(connection._sock)
 
     def call(
@@ -134,9 +139,9 @@ class Link:
         name, *rest = command
         return command if name in _KEYLESS_COMMANDS else (name, prefix + str(rest[0]), *rest[1:])
 
-    def ask(self, command: Command, timeout: float) -> Any:
+    def execute(self, command: Command, timeout: float) -> Any:
         """Send one command and return its reply. Like ``call``, but raise an error reply as ResponseError."""
-        return checked(self.call([command], timeout))[0]
+        return check_replies(self.call([command], timeout))[0]
 
     @property
     def database(self) -> int:
@@ -159,9 +164,9 @@ class Link:
     def receive(self, timeout: float) -> Any:
         """Return the next reply or pub/sub message, or None after ``timeout`` seconds. Raises CONNECTION_ERRORS."""
         _ = self.socket
-        return self._replies.read() if self._replies.begin_within(timeout) else None
+        return self._replies.read() if self._replies.wait_readable(timeout) else None
 
-    def do_unanswered(self, command: ScriptCall) -> None:
+    def send_without_reply(self, command: ScriptCall) -> None:
         """Run a script with its reply suppressed. Never blocks, and is safe to call from a native thread at any time.
 
         It may be sent between the commands and the replies of a ``call``, which is why there must be no reply.
@@ -202,7 +207,7 @@ class Link:
             raise
 
 
-def open_link(url: str, options: ConnectionOptions) -> Link:
+def open_redis_connection(url: str, options: ConnectionOptions) -> RedisConnection:
     """Connect and authenticate.
 
     Raise BrokerError if Redis is unreachable, and LoginRefusedError if it refuses the login or its certificate is not
@@ -213,24 +218,24 @@ def open_link(url: str, options: ConnectionOptions) -> Link:
     except ValueError as exc:
         raise BrokerError(f"{options.section} {mask_url(url)}: invalid URL: {exc}") from None
     try:
-        connection = _connection(address, with_parameters(options, url))
+        connection = _connection(address, with_url_parameters(options, url))
         connection.connect()
     except MasterNotFoundError as exc:
         raise BrokerError(
             f"{options.section} {mask_url(url)}: no sentinel knows a live master {address.master_name!r}: {exc}"
         ) from exc
     except (OSError, RedisError) as exc:
-        raise refusal(url, options, exc) from exc
-    return Link(connection, Layout.of(options))
+        raise connect_error(url, options, exc) from exc
+    return RedisConnection(connection, Layout.of(options))
 
 
-def refusal(url: str, options: ConnectionOptions, exc: Exception) -> BrokerError:
+def connect_error(url: str, options: ConnectionOptions, exc: Exception) -> BrokerError:
     """Return the error to raise when redis-py failed to connect or log in to ``url`` with ``exc``."""
     reason = _reason(exc, options.section, tls=parse_address(url).tls)
     return _error_class(exc)(f"{options.section} {mask_url(url)}: {reason}")
 
 
-def _connection(address: Address, options: ConnectionOptions) -> Any:
+def _connection(address: RedisAddress, options: ConnectionOptions) -> Any:
     """Create a redis-py connection, without connecting it."""
     arguments: dict[str, Any] = {
         "db": address.database,
@@ -255,7 +260,7 @@ def _connect_arguments(options: ConnectionOptions, login: Login) -> dict[str, An
     }
 
 
-def _tls_arguments(address: Address, options: ConnectionOptions) -> dict[str, Any]:
+def _tls_arguments(address: RedisAddress, options: ConnectionOptions) -> dict[str, Any]:
     if not address.tls:
         return {}
     return {
@@ -267,7 +272,7 @@ def _tls_arguments(address: Address, options: ConnectionOptions) -> dict[str, An
     }
 
 
-def _discover_master(address: Address, options: ConnectionOptions) -> tuple[str, int]:
+def _discover_master(address: RedisAddress, options: ConnectionOptions) -> tuple[str, int]:
     """Ask the sentinels for the master's host and port."""
     assert address.master_name is not None
     arguments = {
@@ -298,9 +303,9 @@ def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     if isinstance(exc, AuthenticationError):
         return f"login refused: check the user and password in [{section}] url ({exc})"
     if isinstance(exc, ResponseError):
-        return meaning_of(exc)
+        return describe_error(exc)
     if isinstance(exc, RedisTimeoutError):
-        reason = reason_of(TimeoutError(), section)
+        reason = describe_connect_error(TimeoutError(), section)
         # A plaintext port never answers the TLS handshake: it takes it for the start of a command.
         return f"{reason} Is this Redis' TLS port?" if tls else reason
     if isinstance(exc, InvalidResponse):
@@ -308,4 +313,4 @@ def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     cause = exc.__cause__ or exc.__context__  # the underlying OS error, which redis-py rewords
     if "closed by server" in str(exc):
         cause = ConnectionResetError("no answer")
-    return reason_of(cause if isinstance(cause, OSError) else exc, section)
+    return describe_connect_error(cause if isinstance(cause, OSError) else exc, section)

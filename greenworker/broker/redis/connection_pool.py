@@ -11,14 +11,21 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.connection_pool import Links
-from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, is_from_replica, meaning_of, open_link
+from greenworker.broker.connection_pool import ConnectionPool
+from greenworker.broker.redis.connection import (
+    CONNECTION_ERRORS,
+    Command,
+    RedisConnection,
+    describe_error,
+    is_from_replica,
+    open_redis_connection,
+)
 from greenworker.errors import BrokerError, GreenworkerError
 
 MIN_TIMEOUT = 1.0  # seconds that Redis always gets to reply, even if the caller's timeout is shorter
 
 
-class RedisLinks:
+class RedisConnectionPool:
     """Up to ``count`` connections, opened on demand. Safe to use from any greenlet or thread.
 
     ``name`` says what is stored, and prefixes error messages. ``unavailable`` is the exception to raise if Redis is
@@ -32,33 +39,33 @@ class RedisLinks:
         count: int,
         *,
         name: str,
-        away: type[GreenworkerError],
+        unavailable: type[GreenworkerError],
         refused: type[GreenworkerError],
         setting: str | None = None,
     ) -> None:
         self._urls = urls
         self._options = options
         self._count = count
-        self._name, self._unavailable, self._refused = name, away, refused
+        self._name, self._unavailable, self._refused = name, unavailable, refused
         self._setting = setting or f"{count} at most"
         self.reopen()
 
     def reopen(self) -> None:
         """Accept calls again after ``close``."""
-        self._links: Links[Link] = Links(
-            self._count, error=self._unavailable, refusal=self._name, setting=self._setting
+        self._pool: ConnectionPool[RedisConnection] = ConnectionPool(
+            self._count, error=self._unavailable, error_prefix=self._name, setting=self._setting
         )
 
     def close(self) -> None:
         """Close the connections and reject further calls."""
-        self._links.close()
+        self._pool.close()
 
-    def open(self) -> Link:
+    def open(self) -> RedisConnection:
         """Open a connection outside the pool, which the caller must close. Raises BrokerError."""
         return self._connect(math.inf, self._options)
 
-    def _connect(self, deadline: float, options: ConnectionOptions) -> Link:
-        conn: Link = open_first(self._urls, options, deadline, open_link)
+    def _connect(self, deadline: float, options: ConnectionOptions) -> RedisConnection:
+        conn: RedisConnection = open_first(self._urls, options, deadline, open_redis_connection)
         return conn
 
     def call(self, commands: Sequence[Command], timeout: float) -> list[Any]:
@@ -69,46 +76,46 @@ class RedisLinks:
         """
         timeout = max(MIN_TIMEOUT, timeout)
         deadline = time.monotonic() + timeout
-        conn = self._links.take(deadline)
+        conn = self._pool.acquire(deadline)
         if conn is not None:
             try:
                 return self._call(conn, commands, timeout)
-            except LINK_ERRORS:
-                other = self._links.take(time.monotonic() + _time_left(deadline))
+            except CONNECTION_ERRORS:
+                other = self._pool.acquire(time.monotonic() + _time_left(deadline))
                 if other is not None:  # idle for just as long, so probably dead too
                     other.drop()
         try:
             return self._call(self._open_reserved(_time_left(deadline)), commands, _time_left(deadline))
-        except LINK_ERRORS as exc:
+        except CONNECTION_ERRORS as exc:
             raise self._unavailable(f"{self._name}: Redis is not responding: {exc}") from exc
 
-    def ask(self, command: Command, timeout: float) -> Any:
+    def execute(self, command: Command, timeout: float) -> Any:
         """Send one command and return its reply. Raise ``refused`` for an error reply."""
         [reply] = self.call([command], timeout)
         if isinstance(reply, ResponseError):
-            raise self._refused(f"{self._name}: Redis refused a command: {meaning_of(reply)}")
+            raise self._refused(f"{self._name}: Redis refused a command: {describe_error(reply)}")
         return reply
 
-    def _open_reserved(self, timeout: float) -> Link:
+    def _open_reserved(self, timeout: float) -> RedisConnection:
         """Open a connection for the pool slot that ``acquire`` reserved. Release the slot if that fails."""
         connect_timeout = min(self._options.connect_timeout, timeout)
         try:
             return self._connect(time.monotonic() + timeout, replace(self._options, connect_timeout=connect_timeout))
         except BrokerError as exc:
-            self._links.give_back(None, usable=False)
+            self._pool.release(None, usable=False)
             raise (self._refused if isinstance(exc, LoginRefusedError) else self._unavailable)(str(exc)) from exc
         except BaseException:  # for example, the calling task's time limit
-            self._links.give_back(None, usable=False)
+            self._pool.release(None, usable=False)
             raise
 
-    def _call(self, conn: Link, commands: Sequence[Command], timeout: float) -> list[Any]:
+    def _call(self, conn: RedisConnection, commands: Sequence[Command], timeout: float) -> list[Any]:
         usable = False
         try:
             replies = conn.call(commands, timeout)
             usable = not any(map(is_from_replica, replies))
             return replies
         finally:
-            self._links.give_back(conn, usable=usable)
+            self._pool.release(conn, usable=usable)
 
 
 def _time_left(deadline: float) -> float:

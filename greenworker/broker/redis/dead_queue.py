@@ -9,9 +9,16 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, open_first
-from greenworker.broker.dead_letters import Letter
+from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
+from greenworker.broker.redis.connection import (
+    CONNECTION_ERRORS,
+    Command,
+    RedisConnection,
+    check_replies,
+    describe_error,
+    open_redis_connection,
+)
 from greenworker.broker.redis.keys import queue_key, queue_keys
 from greenworker.broker.redis.message import pack, priority_of, unpack
 from greenworker.broker.redis.scripts import MOVE
@@ -26,10 +33,10 @@ class RedisDeadQueue:
     def __init__(self, urls: Sequence[str], name: str, connecting: ConnectionOptions, timeout: float) -> None:
         self._name = name
         self._timeout = timeout
-        self._conn: Link = open_first(urls, connecting, math.inf, open_link)
+        self._conn: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
         self._offset = 0  # messages of the current list that were read and are still in it
 
-    def letters(self) -> Iterator[Letter]:
+    def browse(self) -> Iterator[DeadLetter]:
         for key in queue_keys(self._name, self._conn.layout):
             [remaining] = self._ask(("LLEN", key))
             self._offset = 0
@@ -41,15 +48,15 @@ class RedisDeadQueue:
                 self._offset += len(texts)
                 remaining -= len(texts)
                 for text in reversed(texts):
-                    yield Letter(unpack(text, self._name).envelope, (key, text))
+                    yield DeadLetter(unpack(text, self._name).envelope, (key, text))
 
-    def put_back(self) -> None:
+    def release(self) -> None:
         """Nothing to do: browsing removes no messages."""
 
-    def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
+    def reacquire(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         return letters  # a message that is gone is detected when it is moved
 
-    def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
+    def move(self, letters: Sequence[DeadLetter], successors: Sequence[Outgoing]) -> int:
         calls: list[Command] = []
         for letter, successor in zip(letters, successors, strict=True):
             key, text = letter.handle
@@ -58,7 +65,7 @@ class RedisDeadQueue:
             calls.append(MOVE([key, target], text, pack(envelope, "", queue)))
         return self._count_removed(self._ask(*calls))
 
-    def drop(self, letters: Sequence[Letter]) -> int:
+    def drop(self, letters: Sequence[DeadLetter]) -> int:
         return self._count_removed(self._ask(*(("LREM", *_lrem_arguments(letter)) for letter in letters)))
 
     def close(self) -> None:
@@ -71,14 +78,14 @@ class RedisDeadQueue:
 
     def _ask(self, *commands: Command) -> Sequence[Any]:
         try:
-            return checked(self._conn.call(commands, self._timeout))
+            return check_replies(self._conn.call(commands, self._timeout))
         except ResponseError as exc:
-            raise BrokerError(f"dead letters of {self._name}: Redis refused a command: {meaning_of(exc)}") from exc
-        except LINK_ERRORS as exc:
+            raise BrokerError(f"dead letters of {self._name}: Redis refused a command: {describe_error(exc)}") from exc
+        except CONNECTION_ERRORS as exc:
             raise BrokerError(f"dead letters of {self._name}: lost the connection to Redis: {exc}") from exc
 
 
-def _lrem_arguments(letter: Letter) -> tuple[str, int, bytes]:
+def _lrem_arguments(letter: DeadLetter) -> tuple[str, int, bytes]:
     """Return the LREM arguments that remove one dead letter, searching from the oldest end."""
     key, text = letter.handle
     return key, -1, text

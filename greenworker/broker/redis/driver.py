@@ -30,7 +30,7 @@ class RedisDriver(Driver):
     """See Driver."""
 
     has_hub = True
-    takes_login = True
+    uses_url_login = True
     events_exchange = "fanout"
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:

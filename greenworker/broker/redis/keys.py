@@ -47,21 +47,21 @@ class Layout:
     def of(cls, options: ConnectionOptions) -> Layout:
         """Return the layout for these options. Result stores always use the default."""
         if options.section != "broker":
-            return KOMBUS
+            return DEFAULT_LAYOUT
         steps = tuple(sorted(options.priority_steps)) or PRIORITY_STEPS
         return cls(options.global_keyprefix, options.sep or SEPARATOR, steps)
 
 
-KOMBUS = Layout()
+DEFAULT_LAYOUT = Layout()
 
 
-def queue_key(queue: str, priority: int, layout: Layout = KOMBUS) -> str:
+def queue_key(queue: str, priority: int, layout: Layout = DEFAULT_LAYOUT) -> str:
     """Return the key of the list of ``queue`` for this priority."""
     step = layout.steps[bisect(layout.steps, priority) - 1]
     return f"{queue}{layout.separator}{step}" if step else queue
 
 
-def queue_keys(queue: str, layout: Layout = KOMBUS) -> tuple[str, ...]:
+def queue_keys(queue: str, layout: Layout = DEFAULT_LAYOUT) -> tuple[str, ...]:
     """Return the keys of all lists of a queue, in the order in which they are consumed."""
     return tuple(queue_key(queue, step, layout) for step in layout.steps)
 

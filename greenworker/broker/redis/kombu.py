@@ -13,11 +13,11 @@ from urllib.parse import quote
 from kombu.connection import Connection
 from redis.exceptions import RedisError
 
-from greenworker.broker.connection import ConnectionOptions, with_parameters
+from greenworker.broker.connection import ConnectionOptions, with_url_parameters
 from greenworker.broker.driver import KombuAddress
-from greenworker.broker.listening import TURN, ListeningConnection
-from greenworker.broker.redis.address import Address, Login, parse_address
-from greenworker.broker.redis.connection import open_link, refusal
+from greenworker.broker.listening import POLL_TIMEOUT, ListeningConnection
+from greenworker.broker.redis.address import Login, RedisAddress, parse_address
+from greenworker.broker.redis.connection import connect_error, open_redis_connection
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
 
@@ -110,7 +110,7 @@ def lossless_channel(channel: type[Any]) -> type[Any]:
 class RedisListening(ListeningConnection):
     """See ListeningConnection. ``kombu`` may also be a plain kombu connection."""
 
-    copies_by_consumer = True
+    copies_per_consumer = True
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
@@ -131,9 +131,9 @@ class RedisListening(ListeningConnection):
         with channel.conn_or_acquire() as client:
             return int(client.publish(channel._get_publish_topic(mailbox.exchange.name, ""), ""))
 
-    def check_life(self) -> float:
+    def check_alive(self) -> float:
         self.kombu.transport.cycle.maybe_check_subclient_health()  # kombu does this itself only if it has a Hub
-        return TURN
+        return POLL_TIMEOUT
 
     def sockets(self) -> list[Any]:
         opened = self.kombu._connection  # the ``connection`` property would reconnect
@@ -144,8 +144,8 @@ class RedisListening(ListeningConnection):
 
 def open_kombu(url: str, options: ConnectionOptions) -> Any:
     """Connect and return a ``kombu.Connection``. Raises the same errors as ``open_connection``."""
-    options = with_parameters(options, url)
-    open_link(url, options).drop()  # try our own connection first: its errors are more helpful than kombu's
+    options = with_url_parameters(options, url)
+    open_redis_connection(url, options).drop()  # try our own connection first: its errors are more helpful than kombu's
     address = parse_address(url)
     connection = KombuConnection(  # type: ignore[no-untyped-call]
         kombu_redis_url(address),
@@ -158,7 +158,7 @@ def open_kombu(url: str, options: ConnectionOptions) -> Any:
         connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)  # type: ignore[no-untyped-call]
     except (OSError, RedisError) as exc:  # kombu needs more than a login, or Redis has just gone down
         connection.collect()
-        raise refusal(url, options, exc) from exc
+        raise connect_error(url, options, exc) from exc
     transport = connection.transport
     for reader in (transport, *transport._avail_channels):  # the first channel was created while connecting
         reader.brpop_timeout = READ_TIMEOUT
@@ -173,7 +173,7 @@ def address_for_kombu(urls: Sequence[str], options: ConnectionOptions) -> KombuA
     return KombuAddress([kombu_redis_url(address) for address in addresses], tls, sentinel_options(first, options))
 
 
-def sentinel_options(address: Address, options: ConnectionOptions) -> dict[str, Any]:
+def sentinel_options(address: RedisAddress, options: ConnectionOptions) -> dict[str, Any]:
     """Return the transport options that kombu and Celery's result backend need to find the master via sentinels.
 
     The result is empty without sentinels. ``sentinel_kwargs`` go to ``redis.Redis``, which rejects kombu's own options.
@@ -190,7 +190,7 @@ def sentinel_options(address: Address, options: ConnectionOptions) -> dict[str, 
     return {"master_name": address.master_name, "sentinel_kwargs": arguments}
 
 
-def kombu_redis_url(address: Address) -> str:
+def kombu_redis_url(address: RedisAddress) -> str:
     """Return the address as a kombu URL. With sentinels, that is a list with one URL for each."""
     login = _user_part(address.login)
     if address.path is not None:
@@ -222,7 +222,7 @@ def tls_options(options: ConnectionOptions) -> dict[str, Any]:
     }
 
 
-def _transport_options(address: Address, options: ConnectionOptions) -> dict[str, Any]:
+def _transport_options(address: RedisAddress, options: ConnectionOptions) -> dict[str, Any]:
     layout = Layout.of(options)
     timeout = options.heartbeat or options.reply_timeout
     return {

@@ -24,21 +24,21 @@ from redis.exceptions import ResponseError
 
 from greenworker.base import units
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import meaning_of
-from greenworker.broker.redis.connection_pool import RedisLinks
+from greenworker.broker.redis.connection import describe_error
+from greenworker.broker.redis.connection_pool import RedisConnectionPool
 from greenworker.broker.redis.keys import OWN_PREFIX
 from greenworker.broker.redis.scripts import Script, ScriptCall
 from greenworker.errors import BrokerError, LimitBrokerError, LimitStoreError
 from greenworker.limits.store import (
     HORIZON,
     IN_USE_AFTER,
-    LISTED,
-    REMEMBERED,
-    Answer,
-    Claim,
+    MAX_REMEMBERED,
+    SIDE_QUEUE_PAGE_SIZE,
+    ClaimResult,
+    PermitClaim,
     SideQueue,
     Starts,
-    Work,
+    TaskLocation,
 )
 
 CONNECTIONS = 4
@@ -212,32 +212,32 @@ class RedisLimits:
         self._name = ""  # the cached result of ``broker``
         self._digest = ""  # the prefix of our keys
         self._known_until = 0.0 if broker else math.inf  # monotonic
-        self._pool = RedisLinks(
-            [url], connecting, CONNECTIONS, name="limits", away=LimitStoreError, refused=LimitStoreError
+        self._pool = RedisConnectionPool(
+            [url], connecting, CONNECTIONS, name="limits", unavailable=LimitStoreError, refused=LimitStoreError
         )
 
     def start(self) -> None:
         """Do nothing: a server that is down now may come back."""
 
-    def take(self, claims: Sequence[Claim]) -> list[Answer]:
+    def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
         replies = self._call(
             [
                 ACQUIRE(
                     [*self._keys_of(claim), *map(self._our_key, (PURGED, REVOKED))],
                     claim.holder,
-                    claim.places,
+                    claim.permits,
                     _milliseconds(claim.lease),
                     claim.side,
-                    int(claim.puts_aside),
+                    int(claim.will_defer),
                     *_location_arguments(claim),
-                    0 if claim.work is None else int(-1000 * claim.work.age),
+                    0 if claim.location is None else int(-1000 * claim.location.age),
                 )
                 for claim in claims
             ]
         )
         return [_parse_result(reply) for reply in replies]
 
-    def renew(self, claims: Sequence[Claim]) -> list[bool]:
+    def renew(self, claims: Sequence[PermitClaim]) -> list[bool]:
         held: list[bool] = []
         for start in range(0, len(claims), RENEW_CHUNK):
             replies = self._call(
@@ -245,7 +245,7 @@ class RedisLimits:
                     RENEW(
                         self._keys_of(claim),
                         claim.holder,
-                        claim.places,
+                        claim.permits,
                         _milliseconds(claim.lease),
                         claim.side,
                         int(IN_USE_AFTER * 1e6),
@@ -257,35 +257,35 @@ class RedisLimits:
             held += map(bool, replies)
         return held
 
-    def give(self, places: Sequence[tuple[Claim, str]]) -> list[str | None]:
-        replies = self._call([RELEASE(self._keys_of(claim), claim.holder, claim.side, mark) for claim, mark in places])
+    def release(self, permits: Sequence[tuple[PermitClaim, str]]) -> list[str | None]:
+        replies = self._call([RELEASE(self._keys_of(claim), claim.holder, claim.side, mark) for claim, mark in permits])
         return [None if mark is None else mark.decode() for mark in replies]
 
-    def emptied(self, queues: Sequence[str]) -> None:
+    def record_purged(self, queues: Sequence[str]) -> None:
         self._record(PURGED, queues)
 
-    def revoked(self, ids: Sequence[str]) -> None:
+    def record_revoked(self, ids: Sequence[str]) -> None:
         self._record(REVOKED, ids)
 
     def _record(self, key: str, names: Sequence[str]) -> None:
         for start in range(0, len(names), RECORD_CHUNK):
             chunk = names[start : start + RECORD_CHUNK]
-            self._call([RECORD([self._our_key(key)], REMEMBERED, _milliseconds(RECORD_TTL), *chunk)])
+            self._call([RECORD([self._our_key(key)], MAX_REMEMBERED, _milliseconds(RECORD_TTL), *chunk)])
 
-    def put_aside(self, side: SideQueue) -> None:
+    def mark_side_queue(self, side: SideQueue) -> None:
         self._call([MARK_SIDE_QUEUE([self._our_key(SIDE_QUEUES)], side.entry)])
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
         own = self._our_key(SIDE_QUEUES)
         if self._digest:
             self._call([ADOPT([own, SIDE_QUEUES, f"{OWN_PREFIX}adopted:{self._digest}"], int(ADOPTION_PERIOD * 1e6))])
-        [found] = self._call([LIST([own], int(within * 1e6), skip, LISTED)])
+        [found] = self._call([LIST([own], int(within * 1e6), skip, SIDE_QUEUE_PAGE_SIZE)])
         return [SideQueue.of(entry, idle / 1e6) for entry, idle in zip(found[::2], found[1::2], strict=True)]
 
     def forget(self, side: SideQueue, mark: str) -> bool:
         return bool(self._call([FORGET([self._our_key(SIDE_QUEUES)], side.entry, mark)])[0])
 
-    def starts(self, name: str, rate: float, wanted: int) -> Starts:
+    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
         [(delay, count)] = self._call(
             [STARTS([self._our_key(f"{OWN_PREFIX}rate:{name}")], 1e6 / rate, HORIZON * 1e6, wanted)]
         )
@@ -295,7 +295,7 @@ class RedisLimits:
         self._pool.close()
         self._pool.reopen()
 
-    def _keys_of(self, claim: Claim) -> tuple[str, str, str]:
+    def _keys_of(self, claim: PermitClaim) -> tuple[str, str, str]:
         permits, location = f"{OWN_PREFIX}places:{claim.name}", f"{OWN_PREFIX}work:{claim.name}"
         return self._our_key(permits), self._our_key(SIDE_QUEUES), self._our_key(location)
 
@@ -321,22 +321,22 @@ class RedisLimits:
         replies = self._pool.call(calls, CALL_TIMEOUT)
         for reply in replies:
             if isinstance(reply, ResponseError):
-                raise LimitStoreError(f"limits: Redis refused a command: {meaning_of(reply)}")
+                raise LimitStoreError(f"limits: Redis refused a command: {describe_error(reply)}")
         return replies
 
 
-def _location_arguments(claim: Claim) -> tuple[str, str]:
-    return ("", "") if claim.work is None else (claim.work.state, claim.work.queue)
+def _location_arguments(claim: PermitClaim) -> tuple[str, str]:
+    return ("", "") if claim.location is None else (claim.location.state, claim.location.queue)
 
 
-def _parse_result(reply: Sequence[Any]) -> Answer:
+def _parse_result(reply: Sequence[Any]) -> ClaimResult:
     """Parse a reply of ACQUIRE, which is longer if another holder has the permit."""
     holder, mark, *others = reply
     if not others:
-        return Answer(holder.decode(), mark.decode())
+        return ClaimResult(holder.decode(), mark.decode())
     state, queue, age, emptied, revoked = others
-    work = Work(state.decode(), queue.decode(), age / 1000) if state else None
-    return Answer(holder.decode(), mark.decode(), work, bool(emptied), bool(revoked))
+    work = TaskLocation(state.decode(), queue.decode(), age / 1000) if state else None
+    return ClaimResult(holder.decode(), mark.decode(), work, bool(emptied), bool(revoked))
 
 
 def _milliseconds(seconds: float) -> int:

@@ -11,9 +11,9 @@ from typing import Any
 from uuid import uuid4
 
 from greenworker.base.records import record
-from greenworker.broker.delivery import Envelope, ReadBefore
-from greenworker.broker.redis.keys import KOMBUS, Layout, queue_key
-from greenworker.broker.virtual import decode_message, encode_message, envelope_of, own_properties
+from greenworker.broker.delivery import Envelope, PredecodedMessage
+from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout, queue_key
+from greenworker.broker.virtual import decode_message, encode_message, envelope_of, message_properties
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ _REDELIVERED = "redelivered"  # kombu sets this flag both in the headers and in 
 
 
 @record
-class Received:
+class RedisMessage:
     """A decoded message from a queue's list."""
 
     envelope: Envelope
@@ -32,7 +32,7 @@ class Received:
     redelivered: bool
 
 
-class KeptText(ReadBefore):
+class RedisStoredMessage(PredecodedMessage):
     """Holds a message as its raw text, which takes half the memory of the decoded form."""
 
     __slots__ = ("_queue", "_raw")
@@ -50,7 +50,7 @@ class KeptText(ReadBefore):
     def raw(self) -> tuple[bytes, str]:
         return self._raw, self._queue
 
-    def read_anew(self) -> Envelope:
+    def decode_again(self) -> Envelope:
         return unpack(self._raw, self._queue).envelope
 
 
@@ -63,7 +63,7 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
     properties = {
         "delivery_mode": 2,
         "priority": 0,
-        **own_properties(envelope.properties),
+        **message_properties(envelope.properties),
         "body_encoding": _BASE64,
         "delivery_tag": str(uuid4()),
         "delivery_info": {"exchange": exchange, "routing_key": routing_key},
@@ -80,7 +80,7 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
     return frame.encode().replace(b'""', b'"%b"' % binascii.b2a_base64(body, newline=False), 1)
 
 
-def unpack(raw: bytes, queue: str) -> Received:
+def unpack(raw: bytes, queue: str) -> RedisMessage:
     """Decode a message from a list of ``queue``.
 
     If that fails, return an envelope with ``raw`` as its body and no headers, which is later handled like any other
@@ -95,10 +95,10 @@ def unpack(raw: bytes, queue: str) -> Received:
         # Remove the flag from the headers: a retry copies them, and is not a redelivery.
         redelivered = bool(headers.pop(_REDELIVERED, False) or origin.get(_REDELIVERED))
         received = envelope_of(message, body)
-        return Received(received, origin.get("exchange") or "", origin.get("routing_key") or queue, redelivered)
+        return RedisMessage(received, origin.get("exchange") or "", origin.get("routing_key") or queue, redelivered)
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
         logger.error("A message in queue %s is not in kombu's format: %r", queue, exc)
-        return Received(Envelope(raw, None, None, {}, {}), "", queue, False)
+        return RedisMessage(Envelope(raw, None, None, {}, {}), "", queue, False)
 
 
 def _body(message: Mapping[str, Any]) -> str | bytes:
@@ -130,7 +130,7 @@ def entry_end(queue: str) -> str:
 
 
 @record
-class Entry:
+class UnackedEntry:
     """A message from ``unacked`` that is to be requeued."""
 
     message: str | bytes  # marked as redelivered if it could be decoded
@@ -138,19 +138,19 @@ class Entry:
     routing_key: str
     priority: int
 
-    def list_of(self, queue: str, layout: Layout = KOMBUS) -> str:
+    def list_of(self, queue: str, layout: Layout = DEFAULT_LAYOUT) -> str:
         """Return the key of the list of ``queue`` for this message's priority."""
         return queue_key(queue, self.priority, layout)
 
 
-def read_entry(raw: bytes) -> Entry:
+def read_entry(raw: bytes) -> UnackedEntry:
     """Decode an entry of ``unacked``. Raise ValueError if neither kombu nor greenworker wrote it."""
     try:
         parts: Any = decode_message(raw.decode())
         message, exchange, routing_key = parts
         _mark_redelivered(message)
         priority = priority_of(message["properties"])
-        return Entry(encode_message(message), exchange or "", routing_key or "", priority)
+        return UnackedEntry(encode_message(message), exchange or "", routing_key or "", priority)
     except Exception:  # a message must be restorable whatever it contains
         return _read_foreign(raw)
 
@@ -162,7 +162,7 @@ def _mark_redelivered(message: Any) -> None:
     message["properties"].setdefault("delivery_info", {})[_REDELIVERED] = True
 
 
-def _read_foreign(raw: bytes) -> Entry:
+def _read_foreign(raw: bytes) -> UnackedEntry:
     """Read one of our entries whose message is not in kombu's format, and is therefore requeued unchanged.
 
     Whatever the message is, the entry ends as ``entry_end`` wrote it.
@@ -171,4 +171,4 @@ def _read_foreign(raw: bytes) -> Entry:
     if not (raw.startswith(b"[") and end > 0 and raw.endswith(b'"]')):
         raise ValueError("expected [message, exchange, routing key]")
     _, queue = json.loads(b"[" + raw[end + 1 :])
-    return Entry(raw[1:end], "", queue, 0)
+    return UnackedEntry(raw[1:end], "", queue, 0)

@@ -29,19 +29,19 @@ from redis.exceptions import ResponseError
 from greenworker.base.clock import backoff
 from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
-from greenworker.broker.connection_pool import Blockade, Links, not_confirmed, not_published
+from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not_confirmed, not_published
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.broker.redis.connection import (
-    LINK_ERRORS,
-    TEMPORARY,
+    CONNECTION_ERRORS,
+    TRANSIENT_CODES,
     Command,
-    Link,
-    checked,
-    code_of,
+    RedisConnection,
+    check_replies,
+    describe_error,
+    error_code,
     is_from_replica,
-    meaning_of,
-    open_link,
+    open_redis_connection,
 )
 from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import (
@@ -57,7 +57,7 @@ from greenworker.broker.redis.keys import (
 from greenworker.broker.redis.message import pack, priority_of
 from greenworker.broker.redis.routing import FANOUT, bind_calls, matching_queues
 from greenworker.broker.redis.scripts import PUBLISH, Argument
-from greenworker.broker.round_trips import RoundTrips
+from greenworker.broker.round_trips import PublishBatcher
 from greenworker.errors import BrokerError, PublishError
 
 logger = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ class _Producer:
 
     def __init__(self, url: str, options: ConnectionOptions) -> None:
         self.url = url
-        self.conn = open_link(url, options)
+        self.conn = open_redis_connection(url, options)
         self.confirmed_receipt: str | None = None
 
     def drop(self) -> None:
@@ -130,9 +130,9 @@ class RedisPublisher:
         self._urls = list(urls)  # the last one that worked comes first; replaced, never mutated
         self._connecting = connecting
         self._timeout = options.timeout
-        self._links: Links[_Producer] = Links(options.connections)
-        self._batcher = RoundTrips(options.connections, self._publish_batch)
-        self._blocked_state = Blockade()
+        self._pool: ConnectionPool[_Producer] = ConnectionPool(options.connections)
+        self._batcher = PublishBatcher(options.connections, self._publish_batch)
+        self._blocked_state = BlockedState()
 
     @property
     def blocked(self) -> str | None:
@@ -164,24 +164,24 @@ class RedisPublisher:
     def is_empty(self, queue: str) -> bool:
         batch = _Batch((), time.monotonic() + self._timeout, None)
         while True:
-            idle = self._links.take(batch.deadline)
+            idle = self._pool.acquire(batch.deadline)
             producer = idle
             try:
                 producer = self._connected(idle, batch)
                 empty = _is_empty(producer.conn, queue, batch.timeout)
-            except LINK_ERRORS as exc:
-                self._links.give_back(producer, usable=False)
+            except CONNECTION_ERRORS as exc:
+                self._pool.release(producer, usable=False)
                 if producer is not idle or idle is None:  # otherwise it may just have died while idle
                     raise BrokerError(f"queue {queue!r}: Redis is not responding: {exc}") from exc
             except BaseException:  # as in ``_attempt``
-                self._links.give_back(producer, usable=False)
+                self._pool.release(producer, usable=False)
                 raise
             else:
-                self._links.give_back(producer, usable=True)
+                self._pool.release(producer, usable=True)
                 return empty
 
     def close(self) -> None:
-        self._links.close()
+        self._pool.close()
 
     def _publish(self, entries: Sequence[_BatchEntry], timeout: float, origin: str | None = None) -> None:
         for start in range(0, len(entries), CHUNK):
@@ -202,7 +202,7 @@ class RedisPublisher:
         for delay in backoff(RETRY_DELAY, RETRY_DELAY_MAX):
             try:
                 result = self._attempt(batch)
-            except LINK_ERRORS as exc:
+            except CONNECTION_ERRORS as exc:
                 self._raise_if_late(batch, exc)
                 logger.debug("Publishing failed, retrying: %s", exc)
             except PublishError:
@@ -214,12 +214,12 @@ class RedisPublisher:
                     raise error from exc
                 self._raise_if_late(batch, exc)
             except ResponseError as exc:
-                if code_of(exc) not in TEMPORARY:
-                    raise batch.error(meaning_of(exc)) from exc
-                self._blocked_state.begin(meaning_of(exc))
+                if error_code(exc) not in TRANSIENT_CODES:
+                    raise batch.error(describe_error(exc)) from exc
+                self._blocked_state.block(describe_error(exc))
                 self._raise_if_late(batch, exc)
             else:
-                self._blocked_state.end()
+                self._blocked_state.unblock()
                 return result
             time.sleep(min(delay, max(0.0, batch.deadline - time.monotonic())))
         raise AssertionError("unreachable: backoff is infinite")
@@ -227,7 +227,7 @@ class RedisPublisher:
     def _attempt(self, batch: _Batch) -> list[bool]:
         """Make one attempt on one connection. Raises CONNECTION_ERRORS, ResponseError or BrokerError."""
         timeout = batch.timeout  # read first: waiting for the pool on a busy event loop must not shorten it
-        producer = self._links.take(batch.deadline)
+        producer = self._pool.acquire(batch.deadline)
         try:
             producer = self._connected(producer, batch)
             result = _send(producer, batch, timeout)
@@ -237,12 +237,12 @@ class RedisPublisher:
             if replica and producer is not None:
                 refused = producer.url
                 self._urls = sorted(self._urls, key=lambda url: url == refused)  # try it last
-            self._links.give_back(producer, usable=not replica)
+            self._pool.release(producer, usable=not replica)
             raise
         except BaseException:  # the connection failed, or a time limit interrupted this greenlet in mid-write
-            self._links.give_back(producer, usable=False)
+            self._pool.release(producer, usable=False)
             raise
-        self._links.give_back(producer, usable=True)
+        self._pool.release(producer, usable=True)
         return result
 
     def _connected(self, producer: _Producer | None, batch: _Batch) -> _Producer:
@@ -272,16 +272,18 @@ def _pack(message: Outgoing) -> bytes:
     return pack(message.envelope, message.exchange, message.routing_key)
 
 
-def _is_empty(conn: Link, queue: str, timeout: float) -> bool:
-    """Return True if the queue's lists are empty and no parked message is due. Raises LINK_ERRORS and BrokerError.
+def _is_empty(conn: RedisConnection, queue: str, timeout: float) -> bool:
+    """Return True if the queue's lists are empty and no parked message is due. Raise CONNECTION_ERRORS or BrokerError.
 
     A due message stays parked until a worker moves it to its queue. All queues share one set of parked messages.
     """
     due = ("ZCOUNT", PARKED, "-inf", int(time.time() * 1000))
     try:
-        return not any(checked(conn.call([due, *(("LLEN", key) for key in queue_keys(queue, conn.layout))], timeout)))
+        return not any(
+            check_replies(conn.call([due, *(("LLEN", key) for key in queue_keys(queue, conn.layout))], timeout))
+        )
     except ResponseError as exc:
-        raise BrokerError(f"queue {queue!r}: Redis refused the command: {meaning_of(exc)}") from exc
+        raise BrokerError(f"queue {queue!r}: Redis refused the command: {describe_error(exc)}") from exc
 
 
 def _origin(replacements: Sequence[Replacement]) -> str | None:
@@ -343,12 +345,14 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + RECEIPT_TTL
     clean_up: list[Command] = [] if producer.confirmed_receipt is None else [("DEL", producer.confirmed_receipt)]
     if not lists and len(broadcasts) == len(batch.entries):  # only broadcasts: the script has nothing to do
-        checked(producer.conn.call(broadcasts, timeout))
+        check_replies(producer.conn.call(broadcasts, timeout))
         return [True] * len(broadcasts)
     batch.attempts += 1
     try:
-        replies = checked(producer.conn.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], timeout))
-    except LINK_ERRORS:
+        replies = check_replies(
+            producer.conn.call([PUBLISH(keys, expires, *arguments), *clean_up, *broadcasts], timeout)
+        )
+    except CONNECTION_ERRORS:
         batch.in_doubt = True
         raise
     producer.confirmed_receipt = (
@@ -382,7 +386,7 @@ def _expires(message: Outgoing) -> int:
 class _Router:
     """Routes the messages of one batch, looking up each exchange and routing key only once."""
 
-    def __init__(self, conn: Link, timeout: float) -> None:
+    def __init__(self, conn: RedisConnection, timeout: float) -> None:
         self._conn = conn
         self._timeout = timeout
         self._cache: dict[tuple[str, str, str | None], list[str]] = {}
@@ -398,8 +402,8 @@ class _Router:
 
     def _look_up(self, message: Outgoing) -> list[str]:
         for call in bind_calls(message.queue, self._conn.layout) if message.queue is not None else ():
-            self._conn.ask(call, self._timeout)
-        bindings = self._conn.ask(("SMEMBERS", bindings_key(message.exchange)), self._timeout)
+            self._conn.execute(call, self._timeout)
+        bindings = self._conn.execute(("SMEMBERS", bindings_key(message.exchange)), self._timeout)
         queues = matching_queues(bindings, message.routing_key, self._conn.layout)
         if not queues and message.mandatory:
             raise PublishError(
@@ -425,13 +429,13 @@ class RoutedMessage:
     channel: str
 
 
-def addressed(conn: Link, messages: Sequence[Outgoing], timeout: float) -> list[RoutedMessage]:
+def route_messages(conn: RedisConnection, messages: Sequence[Outgoing], timeout: float) -> list[RoutedMessage]:
     """Encode and route ``messages``. Raises PublishError if one is unroutable, EncodeError, or CONNECTION_ERRORS."""
     router = _Router(conn, timeout)
     return [_route(message, conn, router) for message in messages]
 
 
-def _route(message: Outgoing, conn: Link, router: _Router) -> RoutedMessage:
+def _route(message: Outgoing, conn: RedisConnection, router: _Router) -> RoutedMessage:
     if _is_fanout(message):
         channel = conn.layout.prefix + fanout_channel(conn.database, message.exchange, message.routing_key)
         return RoutedMessage(_pack(message), (), 0, channel)

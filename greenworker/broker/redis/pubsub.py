@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from greenworker.base.threads import LoopThread
-from greenworker.broker.redis.connection import LINK_ERRORS, Link
+from greenworker.broker.redis.connection import CONNECTION_ERRORS, RedisConnection
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -56,12 +56,12 @@ class ResultWaiter:
 class RedisChannels:
     """Safe to use from any greenlet or thread. ``_lock`` guards the fields below it and writes to the connection."""
 
-    def __init__(self, opener: Callable[[], Link]) -> None:
+    def __init__(self, opener: Callable[[], RedisConnection]) -> None:
         """``opener`` opens a connection, or raises BrokerError."""
         self._open = opener
         self._lock = threading.Lock()
         self._listeners: dict[str, list[ResultWaiter]] = {}
-        self._link: Link | None = None
+        self._conn: RedisConnection | None = None
         self._thread = LoopThread("results-listener", self._serve)
         self._received_at = 0.0  # this and the next field are used only by the thread
         self._pinged = False
@@ -100,11 +100,11 @@ class RedisChannels:
 
     def _send(self, *command: str) -> None:
         """Send a command, with the lock held. If the connection is dead, the thread reconnects and resubscribes."""
-        if self._link is None:
+        if self._conn is None:
             return
         try:
-            self._link.send(command)
-        except LINK_ERRORS as exc:
+            self._conn.send(command)
+        except CONNECTION_ERRORS as exc:
             logger.debug("Cannot send %s to Redis: %s", command[0], exc)
 
     # --- the background thread
@@ -129,23 +129,23 @@ class RedisChannels:
 
     def _disconnect(self) -> None:
         with self._lock:
-            conn, self._link = self._link, None
+            conn, self._conn = self._conn, None
         if conn is not None:
             conn.drop()
 
     def _connect(self) -> None:
-        if self._link is not None:
+        if self._conn is not None:
             return
         conn = self._open()
         with self._lock:
-            self._link = conn
+            self._conn = conn
             if self._listeners:
                 conn.send(("SUBSCRIBE", *self._listeners))
         self._received_at, self._pinged = time.monotonic(), False
 
     def _listen(self) -> None:
         """Dispatch messages until there has been no listener for IDLE_LIMIT seconds. Raises CONNECTION_ERRORS."""
-        conn = self._link
+        conn = self._conn
         assert conn is not None
         used_at = time.monotonic()
         while not self._thread.stopping and time.monotonic() - used_at < IDLE_LIMIT:

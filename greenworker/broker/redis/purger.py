@@ -12,7 +12,14 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
+from greenworker.broker.redis.connection import (
+    CONNECTION_ERRORS,
+    Command,
+    RedisConnection,
+    check_replies,
+    describe_error,
+    open_redis_connection,
+)
 from greenworker.broker.redis.keys import PARKED, queue_keys
 from greenworker.broker.redis.scripts import CLEAR
 from greenworker.errors import BrokerError
@@ -27,7 +34,7 @@ class RedisPurger:
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, timeout: float) -> None:
         self._timeout = timeout
-        self._conn: Link = open_first(urls, connecting, math.inf, open_link)
+        self._conn: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
         size = len(self._conn.layout.steps)
@@ -60,9 +67,9 @@ class RedisPurger:
         replies: list[Any] = []
         try:
             for start in range(0, len(commands), CHUNK):
-                replies += checked(self._conn.call(commands[start : start + CHUNK], self._timeout))
+                replies += check_replies(self._conn.call(commands[start : start + CHUNK], self._timeout))
         except ResponseError as exc:
-            raise BrokerError(f"purge incomplete: Redis refused a command: {meaning_of(exc)}") from exc
-        except LINK_ERRORS as exc:
+            raise BrokerError(f"purge incomplete: Redis refused a command: {describe_error(exc)}") from exc
+        except CONNECTION_ERRORS as exc:
             raise BrokerError(f"purge incomplete: lost the connection to Redis: {exc}") from exc
         return replies

@@ -23,7 +23,7 @@ _BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
 _parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
 
 
-class Replies:
+class ReplyReader:
     """Reads one socket, for one caller at a time. After an exception, the position in the stream is undefined."""
 
     def __init__(self, socket: Any) -> None:
@@ -31,7 +31,7 @@ class Replies:
         self._data = b""
         self._offset = 0  # read offset in ``_data``
 
-    def begin_within(self, timeout: float) -> bool:
+    def wait_readable(self, timeout: float) -> bool:
         """Return whether the next reply starts to arrive within ``timeout`` seconds. Raises like ``read``."""
         if self._offset == len(self._data):
             previous = self._socket.gettimeout()

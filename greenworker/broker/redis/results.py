@@ -19,14 +19,14 @@ from collections.abc import Mapping, Sequence
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import meaning_of
-from greenworker.broker.redis.connection_pool import RedisLinks
+from greenworker.broker.redis.connection import describe_error
+from greenworker.broker.redis.connection_pool import RedisConnectionPool
 from greenworker.broker.redis.pubsub import RedisChannels
 from greenworker.broker.redis.scripts import Script, ScriptCall
 from greenworker.errors import ResultsAwayError, ResultsError
 from greenworker.protocol.results import ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import ResultsOptions, WrittenResults, final, is_final
+from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
 from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
@@ -62,22 +62,22 @@ return type(reply) == 'table' and reply.err or 1
 _RECORD_ERRORS = re.compile(r"WRONGTYPE|exceeds maximum allowed size|invalid bulk length|Protocol error")
 
 
-class RedisResults(WrittenResults):
+class RedisResults(BufferedResults):
     """The ResultStore (results/store.py) on a Redis server, or on the master behind sentinels."""
 
     def __init__(self, url: str, connecting: ConnectionOptions, options: ResultsOptions) -> None:
         super().__init__(mask_url(url), options)
         self._expires = "0" if not options.expires else str(max(1, math.ceil(options.expires)))
-        self._links = RedisLinks(
+        self._pool = RedisConnectionPool(
             [url],
             connecting,
             max(1, options.connections - 1),
             name="results store",
-            away=ResultsAwayError,
+            unavailable=ResultsAwayError,
             refused=ResultsError,
             setting="[results] connections",
         )
-        self._channels = RedisChannels(self._links.open)
+        self._channels = RedisChannels(self._pool.open)
         # Used only by the writer's thread:
         self._max_value_bytes: int | None = None  # the server's limit; None until it is queried
         self._warned_cannot_publish = False  # whether the missing permission to publish was logged
@@ -85,18 +85,18 @@ class RedisResults(WrittenResults):
 
     def start(self) -> None:
         """Raise ResultsError if Redis refuses the worker's login. If Redis is unreachable, only log that."""
-        self._links.reopen()
+        self._pool.reopen()
         self.writer.start()
         if self.options.create:
             try:
-                self._links.ask(("PING",), CALL_TIMEOUT)
+                self._pool.execute(("PING",), CALL_TIMEOUT)
             except ResultsAwayError as exc:
                 logger.error("%s. Tasks still run, but their acks are delayed.", exc)
 
     def stop(self) -> None:
         self.writer.stop()
         self._channels.close()
-        self._links.close()
+        self._pool.close()
 
     # --- reading
 
@@ -104,7 +104,7 @@ class RedisResults(WrittenResults):
         return self._read(task_id, CALL_TIMEOUT)
 
     def _read(self, task_id: str, timeout: float) -> ResultMeta | None:
-        document = self._links.ask(("GET", KEY_PREFIX + task_id), min(CALL_TIMEOUT, timeout))
+        document = self._pool.execute(("GET", KEY_PREFIX + task_id), min(CALL_TIMEOUT, timeout))
         return None if document is None else self._decoded(task_id, document)
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
@@ -118,13 +118,13 @@ class RedisResults(WrittenResults):
                         meta = self._decoded(task_id, document)
                     else:
                         meta = self._read(task_id, deadline - time.monotonic())
-        return final(meta, task_id, timeout)
+        return require_final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
-        self._links.ask(("DEL", KEY_PREFIX + task_id), CALL_TIMEOUT)
+        self._pool.execute(("DEL", KEY_PREFIX + task_id), CALL_TIMEOUT)
 
     def _decoded(self, task_id: str, document: bytes) -> ResultMeta:
-        return self.decoded(task_id, document, self.content_type, self.content_encoding)
+        return self.decode_document(task_id, document, self.content_type, self.content_encoding)
 
     # --- writing, in the writer's thread
 
@@ -137,7 +137,7 @@ class RedisResults(WrittenResults):
         }
         small = [record for record in batch if record not in failed]
         try:
-            replies = self._links.call([self._store(record) for record in small], CALL_TIMEOUT) if small else []
+            replies = self._pool.call([self._store(record) for record in small], CALL_TIMEOUT) if small else []
         except ResultsAwayError as exc:
             self._max_value_bytes = None  # the next server may have a different limit
             if len(small) != 1 or not self._is_culprit(small[0]):
@@ -163,7 +163,7 @@ class RedisResults(WrittenResults):
 
     def _is_culprit(self, record: Record) -> bool:
         """Return whether Redis has repeatedly disconnected on this large record while it is otherwise responsive."""
-        self._links.ask(("PING",), CALL_TIMEOUT)
+        self._pool.execute(("PING",), CALL_TIMEOUT)
         before, tries = self._suspect
         self._suspect = record, (tries + 1 if before is record else 1)
         return record.size > SUSPECT_BYTES and self._suspect[1] >= SUSPECT_TRIES
@@ -173,7 +173,7 @@ class RedisResults(WrittenResults):
         if self._max_value_bytes is None:
             limits = []
             for name in ("proto-max-bulk-len", "client-query-buffer-limit"):
-                [reply] = self._links.call([("CONFIG", "GET", name)], CALL_TIMEOUT)
+                [reply] = self._pool.call([("CONFIG", "GET", name)], CALL_TIMEOUT)
                 if isinstance(reply, list) and len(reply) == 2:  # otherwise an ACL forbids CONFIG
                     limits.append(int(reply[1]))
             self._max_value_bytes = min([MAX_VALUE_BYTES, *limits])
@@ -181,7 +181,7 @@ class RedisResults(WrittenResults):
 
 
 def _write_error(reply: ResponseError) -> Exception:
-    text = meaning_of(reply)
+    text = describe_error(reply)
     return (
         RefusedRecordError(text)
         if _RECORD_ERRORS.search(str(reply))

@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from kombu.transport.virtual.exchange import TopicExchange
 
 from greenworker.broker.delivery import Binding, QueueSpec
-from greenworker.broker.redis.keys import KOMBUS, Layout, bindings_key, permanent_bindings_key
+from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout, bindings_key, permanent_bindings_key
 from greenworker.broker.redis.scripts import BIND, ScriptCall
 
 FANOUT = "fanout"
 
 
-def bind_calls(queue: QueueSpec, layout: Layout = KOMBUS) -> list[ScriptCall]:
+def bind_calls(queue: QueueSpec, layout: Layout = DEFAULT_LAYOUT) -> list[ScriptCall]:
     """Return the calls that bind ``queue`` to its exchanges, other than the default exchange and fanout exchanges.
 
     The queue itself needs no declaration on Redis.
@@ -38,7 +38,7 @@ def topic_pattern(routing_key: str) -> str:
     return str(TopicExchange(None).key_to_pattern(routing_key))  # type: ignore[no-untyped-call]
 
 
-def matching_queues(bindings: Iterable[bytes], routing_key: str, layout: Layout = KOMBUS) -> list[str]:
+def matching_queues(bindings: Iterable[bytes], routing_key: str, layout: Layout = DEFAULT_LAYOUT) -> list[str]:
     """Return the queues to which an exchange with these bindings routes ``routing_key``."""
     queues: dict[str, None] = {}
     for binding in bindings:

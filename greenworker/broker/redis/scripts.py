@@ -54,7 +54,7 @@ class ScriptCall:
         return ("EVAL", self.script.text, *self.arguments)
 
 
-SESSION_OVER = "SESSIONOVER"  # the error code that TAKE returns if the session's lease has expired
+SESSION_EXPIRED = "SESSIONOVER"  # the error code that TAKE returns if the session's lease has expired
 
 _CLOCK = """
 local time = redis.call('TIME')
@@ -153,7 +153,9 @@ TAKE = Script(
     _CLOCK
     + _NOOP_WRITE
     + f"""
-if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return redis.error_reply('{SESSION_OVER} its lease has expired') end
+if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then
+    return redis.error_reply('{SESSION_EXPIRED} its lease has expired')
+end
 """
     + """
 local number, capacity, strict, bytes = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
@@ -234,7 +236,7 @@ return redis.call('HDEL', KEYS[1], unpack(ARGV))
 # greenworker's tags.
 # Finds messages whose consumer is dead and, if there are any, keeps the lock until RESTORE. Returns the dead session
 # ('' for Celery's messages), the tags, and their entries in unacked. Returns nothing if another consumer has the lock.
-LOOK = Script(
+FIND_ORPHANS = Script(
     _CLOCK
     + _NOOP_WRITE
     + """

@@ -14,10 +14,17 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions, open_first
-from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
-from greenworker.broker.redis.connection_pool import RedisLinks
+from greenworker.broker.redis.connection import (
+    CONNECTION_ERRORS,
+    Command,
+    RedisConnection,
+    check_replies,
+    describe_error,
+    open_redis_connection,
+)
+from greenworker.broker.redis.connection_pool import RedisConnectionPool
 from greenworker.broker.redis.keys import OWN_PREFIX, start_key
-from greenworker.broker.task_stores import KEPT, LIMIT, REVOKED, RevokedTasks, Start
+from greenworker.broker.task_stores import MAX_REVOKES, REVOKED, START_RECORD_TTL, RevokedTasks, StartRecord
 from greenworker.errors import BrokerError
 
 CHUNK = 1_000  # members per command
@@ -38,7 +45,7 @@ class RedisRevokes:
             for start in range(0, len(names), CHUNK):
                 scored = [part for name in names[start : start + CHUNK] for part in (now, name)]
                 commands.append(("ZADD", key, *scored))
-            commands.append(("ZREMRANGEBYRANK", key, 0, -LIMIT - 1))
+            commands.append(("ZREMRANGEBYRANK", key, 0, -MAX_REVOKES - 1))
         self._call(commands, timeout)
 
     def read(self, timeout: float) -> RevokedTasks:
@@ -47,12 +54,12 @@ class RedisRevokes:
 
     def _call(self, commands: Sequence[Command], timeout: float) -> Sequence[Any]:
         deadline = time.monotonic() + timeout
-        conn: Link = open_first(self._urls, self._connecting, deadline, open_link)
+        conn: RedisConnection = open_first(self._urls, self._connecting, deadline, open_redis_connection)
         try:
-            return checked(conn.call(commands, max(0.1, deadline - time.monotonic())))
+            return check_replies(conn.call(commands, max(0.1, deadline - time.monotonic())))
         except ResponseError as exc:
-            raise BrokerError(f"Redis refused a command: {meaning_of(exc)}") from exc
-        except LINK_ERRORS as exc:
+            raise BrokerError(f"Redis refused a command: {describe_error(exc)}") from exc
+        except CONNECTION_ERRORS as exc:
             raise BrokerError(f"Redis did not respond in time: {exc}") from exc
         finally:
             conn.drop()
@@ -67,18 +74,20 @@ class RedisStarts:
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         name = "record of tasks whose process died"
-        self._pool = RedisLinks(urls, connecting, CONNECTIONS, name=name, away=BrokerError, refused=BrokerError)
+        self._pool = RedisConnectionPool(
+            urls, connecting, CONNECTIONS, name=name, unavailable=BrokerError, refused=BrokerError
+        )
 
-    def find(self, key: str) -> Start | None:
-        found = self._pool.ask(("GET", start_key(key)), TIMEOUT)
-        return None if found is None else Start(*json.loads(found))
+    def find(self, key: str) -> StartRecord | None:
+        found = self._pool.execute(("GET", start_key(key)), TIMEOUT)
+        return None if found is None else StartRecord(*json.loads(found))
 
-    def write(self, key: str, start: Start) -> None:
+    def write(self, key: str, start: StartRecord) -> None:
         value = json.dumps([start.deaths, start.alone, start.process])
-        self._pool.ask(("SET", start_key(key), value, "EX", int(KEPT)), TIMEOUT)
+        self._pool.execute(("SET", start_key(key), value, "EX", int(START_RECORD_TTL)), TIMEOUT)
 
-    def strike(self, key: str) -> None:
-        self._pool.ask(("DEL", start_key(key)), TIMEOUT)
+    def delete(self, key: str) -> None:
+        self._pool.execute(("DEL", start_key(key)), TIMEOUT)
 
     def close(self) -> None:
         self._pool.close()

@@ -7,4 +7,4 @@ from __future__ import annotations
 
 from kombu.transport import TRANSPORT_ALIASES
 
-TRANSPORT_ALIASES["sqlite"] = "greenworker.broker.sqlite.transport:Transport"
+TRANSPORT_ALIASES["sqlite"] = "greenworker.broker.sqlite.transport:SqliteTransport"

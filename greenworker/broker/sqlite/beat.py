@@ -11,13 +11,13 @@ from pathlib import Path
 from uuid import uuid4
 
 from greenworker.base.clock import boot_id
-from greenworker.broker.beat import BeatOptions, LeaseOverError, Progress, Tick
+from greenworker.broker.beat import BeatOptions, LeaseExpiredError, Progress, Tick
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.sqlite.publisher import put_messages
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions, Transaction
-from greenworker.broker.sqlite.wakeup import Ringer
+from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.errors import BrokerError, GreenworkerError, PublishError, StateFolderError
-from greenworker.settings.state_files import wake_folder
+from greenworker.settings.state_files import wakeup_directory
 
 # Created whenever beat opens the file rather than with the schema, so that older files get them too.
 TABLES = (
@@ -45,14 +45,14 @@ class SqliteBeatStore:
         self._options = options
         self._app = options.app
         self._node = uuid4().hex
-        self._opened: tuple[QueueStore, Ringer] | None = None
+        self._opened: tuple[QueueStore, WakeupNotifier] | None = None
         self._was_leader = False  # whether the last ``lead`` call held the lease
 
     def lead(self) -> bool:
         holder = self._take_lease()
         was_leader, self._was_leader = self._was_leader, holder in ("", self._node)
         if was_leader and not holder:
-            raise LeaseOverError
+            raise LeaseExpiredError
         return self._was_leader
 
     def _take_lease(self) -> str:
@@ -104,7 +104,7 @@ class SqliteBeatStore:
         except PublishError as exc:
             exc.unpublished = messages
             raise
-        notifier.ring()
+        notifier.notify()
         return True
 
     def close(self) -> None:
@@ -122,7 +122,7 @@ class SqliteBeatStore:
             notifier.close()
             store.close()
 
-    def _open(self) -> tuple[QueueStore, Ringer]:
+    def _open(self) -> tuple[QueueStore, WakeupNotifier]:
         if self._opened is None:
             publishing = self._publishing
             store = QueueStore(
@@ -137,10 +137,12 @@ class SqliteBeatStore:
                 with store.transaction() as tx:
                     for table in TABLES:
                         tx.execute(table)
-                self._opened = store, Ringer(wake_folder(self._path))
+                self._opened = store, WakeupNotifier(wakeup_directory(self._path))
             except OSError as exc:
                 store.close()
-                raise StateFolderError(f"embedded broker: {wake_folder(self._path)} cannot be used: {exc}") from exc
+                raise StateFolderError(
+                    f"embedded broker: {wakeup_directory(self._path)} cannot be used: {exc}"
+                ) from exc
             except BaseException:
                 store.close()
                 raise

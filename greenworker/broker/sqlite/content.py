@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from greenworker.broker.virtual import encode_message, own_properties
+from greenworker.broker.virtual import encode_message, message_properties
 from greenworker.protocol.message import Envelope
 
 MAX_PRIORITY = 255
@@ -19,7 +19,7 @@ MAX_PRIORITY = 255
 def pack_envelope(envelope: Envelope, exchange: str, routing_key: str) -> str:
     """Return the head of ``envelope``. Raise EncodeError if its headers or properties are not JSON-serializable."""
     origin = {"exchange": exchange, "routing_key": routing_key}
-    properties = {**own_properties(envelope.properties), "delivery_info": origin}
+    properties = {**message_properties(envelope.properties), "delivery_info": origin}
     return pack_head(
         {
             "content-type": envelope.content_type,

@@ -62,7 +62,7 @@ class Schema:
 
 
 @record
-class Column:
+class LargeColumn:
     """A table's column whose values may be large."""
 
     table: str
@@ -70,7 +70,7 @@ class Column:
 
 
 @record
-class Opening:
+class DatabaseOptions:
     """How to open a database. ``unavailable`` is raised for transient errors: disk full, lock held, I/O error."""
 
     purpose: Purpose
@@ -85,7 +85,7 @@ class Opening:
 class Database:
     """A connection to the database. It is thread-safe: concurrent reads and transactions are serialized."""
 
-    def __init__(self, path: Path, options: Opening) -> None:
+    def __init__(self, path: Path, options: DatabaseOptions) -> None:
         """Open the file, creating it if ``options.create``. Raise StateFolderError or ``options.unavailable``."""
         if options.synchronous not in SYNCHRONOUS:
             raise ValueError(f"synchronous must be one of {', '.join(SYNCHRONOUS)}, not {options.synchronous!r}")
@@ -136,7 +136,7 @@ class Database:
         """
         return TransactionBlock(self, self._options.lock_timeout if timeout is None else timeout)
 
-    def batch_length(self, column: Column, ids: Sequence[int]) -> int:
+    def batch_length(self, column: LargeColumn, ids: Sequence[int]) -> int:
         """Return how many of these rows, from the first, fit in BATCH_BYTES of ``column``; at least one, if any."""
         sql = f"SELECT ifnull(length(t.{column.name}), 0) FROM json_each(?) LEFT JOIN {column.table} t ON t.id = value"
 
@@ -151,7 +151,9 @@ class Database:
 
         return self._query(measure) if ids else 0
 
-    def delete_batch(self, table: str, condition: str, parameters: Sequence[Any], column: Column, limit: int) -> int:
+    def delete_batch(
+        self, table: str, condition: str, parameters: Sequence[Any], column: LargeColumn, limit: int
+    ) -> int:
         """Delete up to ``limit`` rows that meet ``condition``, or fewer if they are large, and return how many.
 
         ``column`` has the large values that are deleted with them, in rows with the same ids.

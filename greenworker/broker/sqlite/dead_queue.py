@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from greenworker.broker.dead_letters import Letter
+from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
-from greenworker.broker.sqlite.store import Claimed, QueueStore, Row, StoreOptions, declare
-from greenworker.broker.sqlite.wakeup import Ringer
+from greenworker.broker.sqlite.store import ClaimedMessage, MessageRow, QueueStore, StoreOptions, declare
+from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.broker.virtual import decode_message, envelope_of
-from greenworker.settings.state_files import wake_folder
+from greenworker.settings.state_files import wakeup_directory
 
 
 class SqliteDeadQueue:
@@ -22,17 +22,17 @@ class SqliteDeadQueue:
         self._name = name
         self._store = QueueStore(path, StoreOptions())
 
-    def letters(self) -> Iterator[Letter]:
+    def browse(self) -> Iterator[DeadLetter]:
         for row in self._store.browse(self._store.ready(self._name)):
-            yield Letter(_envelope(row), row.tag)
+            yield DeadLetter(_envelope(row), row.tag)
 
-    def put_back(self) -> None:
+    def release(self) -> None:
         """Do nothing: browsing does not take messages off the queue."""
 
-    def find_again(self, letters: Sequence[Letter]) -> Sequence[Letter]:
+    def reacquire(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         return letters  # ``move`` detects messages that are gone
 
-    def move(self, letters: Sequence[Letter], successors: Sequence[Outgoing]) -> int:
+    def move(self, letters: Sequence[DeadLetter], successors: Sequence[Outgoing]) -> int:
         heads = [pack_envelope(successor.envelope, "", successor.routing_key) for successor in successors]
         moved = 0
         with self._store.transaction() as tx:
@@ -42,12 +42,14 @@ class SqliteDeadQueue:
                 if successor.queue is not None and not self._store.route(tx, "", successor.routing_key):
                     declare(self._store, tx, successor.queue)
                 envelope = successor.envelope
-                self._store.put(tx, [Row(successor.routing_key, priority_of(envelope.properties), head, envelope.body)])
+                self._store.put(
+                    tx, [MessageRow(successor.routing_key, priority_of(envelope.properties), head, envelope.body)]
+                )
                 moved += 1
         self._wake_consumers()
         return moved
 
-    def drop(self, letters: Sequence[Letter]) -> int:
+    def drop(self, letters: Sequence[DeadLetter]) -> int:
         with self._store.transaction() as tx:
             return self._store.remove(tx, [letter.handle for letter in letters])
 
@@ -55,12 +57,12 @@ class SqliteDeadQueue:
         self._store.close()
 
     def _wake_consumers(self) -> None:
-        notifier = Ringer(wake_folder(self._store.path))
-        notifier.ring()
+        notifier = WakeupNotifier(wakeup_directory(self._store.path))
+        notifier.notify()
         notifier.close()
 
 
-def _envelope(row: Claimed) -> Envelope:
+def _envelope(row: ClaimedMessage) -> Envelope:
     try:
         return envelope_of(decode_message(row.head), row.body)
     except (ValueError, KeyError, TypeError, AttributeError):  # not written by greenworker; the body can still be shown

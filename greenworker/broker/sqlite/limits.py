@@ -15,19 +15,19 @@ from dataclasses import replace
 from pathlib import Path
 
 from greenworker.base.clock import boot_id
-from greenworker.broker.sqlite.database import Database, Opening, Schema
+from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
 from greenworker.errors import LimitStoreError
 from greenworker.limits.store import (
     IN_USE_AFTER,
-    LISTED,
-    NEVER,
-    REMEMBERED,
-    Answer,
-    Claim,
+    MAX_REMEMBERED,
+    NO_MARK,
+    SIDE_QUEUE_PAGE_SIZE,
+    ClaimResult,
     LimitStoreOptions,
+    PermitClaim,
     SideQueue,
     Starts,
-    Work,
+    TaskLocation,
     next_starts,
 )
 from greenworker.settings.state_files import Purpose
@@ -81,26 +81,26 @@ class SqliteLimits:
     def start(self) -> None:
         self._opened()
 
-    def take(self, claims: Sequence[Claim]) -> list[Answer]:
+    def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
         with self._opened().transaction() as tx:
             _expire_leases(tx)
             return [self._acquire(tx, claim) for claim in claims]
 
-    def _acquire(self, tx: sqlite3.Connection, claim: Claim) -> Answer:
+    def _acquire(self, tx: sqlite3.Connection, claim: PermitClaim) -> ClaimResult:
         holders = [holder for (holder,) in tx.execute("SELECT holder FROM leases WHERE name = ?", (claim.name,))]
-        if claim.holder not in holders and len(holders) >= claim.places:
-            if claim.puts_aside:
+        if claim.holder not in holders and len(holders) >= claim.permits:
+            if claim.will_defer:
                 _mark(tx, claim.side)
             return _denied(tx, claim, holders[0] if holders else "")
         ends = time.monotonic() + claim.lease, time.time() + claim.lease
         tx.execute("INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?)", (claim.name, claim.holder, boot_id(), *ends))
-        if claim.work is not None:
-            now, work = time.time(), claim.work
+        if claim.location is not None:
+            now, work = time.time(), claim.location
             row = claim.name, claim.holder, work.state, work.queue, now, now - work.age
             tx.execute("INSERT OR REPLACE INTO work VALUES (?, ?, ?, ?, ?, ?)", row)
-        return Answer(claim.holder, _mark_of(tx, claim.side))
+        return ClaimResult(claim.holder, _mark_of(tx, claim.side))
 
-    def renew(self, claims: Sequence[Claim]) -> list[bool]:
+    def renew(self, claims: Sequence[PermitClaim]) -> list[bool]:
         now = time.time()
         with self._opened().transaction() as tx:
             tx.executemany(
@@ -109,7 +109,7 @@ class SqliteLimits:
             )
             return [self._renew(tx, claim) for claim in claims]
 
-    def _renew(self, tx: sqlite3.Connection, claim: Claim) -> bool:
+    def _renew(self, tx: sqlite3.Connection, claim: PermitClaim) -> bool:
         update = "UPDATE leases SET lease_until = ?, ends_at = ? WHERE name = ? AND holder = ?"
         ends = time.monotonic() + claim.lease, time.time() + claim.lease
         if tx.execute(update, (*ends, claim.name, claim.holder)).rowcount:
@@ -117,16 +117,16 @@ class SqliteLimits:
         if claim.side:
             _mark(tx, claim.side)
         _expire_leases(tx)
-        return self._acquire(tx, replace(claim, puts_aside=False)).holder == claim.holder
+        return self._acquire(tx, replace(claim, will_defer=False)).holder == claim.holder
 
-    def give(self, places: Sequence[tuple[Claim, str]]) -> list[str | None]:
+    def release(self, permits: Sequence[tuple[PermitClaim, str]]) -> list[str | None]:
         with self._opened().transaction() as tx:
-            return [_release(tx, claim, mark) for claim, mark in places]
+            return [_release(tx, claim, mark) for claim, mark in permits]
 
-    def emptied(self, queues: Sequence[str]) -> None:
+    def record_purged(self, queues: Sequence[str]) -> None:
         self._record("emptied", queues)
 
-    def revoked(self, ids: Sequence[str]) -> None:
+    def record_revoked(self, ids: Sequence[str]) -> None:
         self._record("given_up", ids)
 
     def _record(self, table: str, names: Sequence[str]) -> None:
@@ -138,10 +138,10 @@ class SqliteLimits:
             )
             tx.execute(
                 f"DELETE FROM {table} WHERE rowid IN (SELECT rowid FROM {table} ORDER BY rowid DESC LIMIT -1 OFFSET ?)",
-                (REMEMBERED,),
+                (MAX_REMEMBERED,),
             )
 
-    def put_aside(self, side: SideQueue) -> None:
+    def mark_side_queue(self, side: SideQueue) -> None:
         with self._opened().transaction() as tx:
             _mark(tx, side.entry)
 
@@ -149,7 +149,7 @@ class SqliteLimits:
         now = time.time()
         rows = self._opened().read(
             "SELECT entry, mark FROM side_queues WHERE mark >= ? ORDER BY mark, entry LIMIT ? OFFSET ?",
-            ((now - within) * 1e6, LISTED, skip),
+            ((now - within) * 1e6, SIDE_QUEUE_PAGE_SIZE, skip),
         )
         return [SideQueue.of(entry, now - mark / 1e6) for entry, mark in rows]
 
@@ -159,7 +159,7 @@ class SqliteLimits:
                 tx.execute("DELETE FROM side_queues WHERE entry = ? AND mark = ?", (side.entry, mark or None)).rowcount
             )
 
-    def starts(self, name: str, rate: float, wanted: int) -> Starts:
+    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
         with self._opened().transaction() as tx:
             row = tx.execute("SELECT free_at FROM rates WHERE name = ?", (name,)).fetchone()
             free_at, starts = next_starts(row and row[0], time.time(), 1 / rate, wanted)
@@ -178,7 +178,7 @@ class SqliteLimits:
             if self._database is None:
                 database = Database(
                     self._path,
-                    Opening(
+                    DatabaseOptions(
                         purpose=PURPOSE,
                         schema=SCHEMA,
                         unavailable=LimitStoreError,
@@ -207,7 +207,7 @@ def _expire_leases(tx: sqlite3.Connection) -> None:
     tx.execute("DELETE FROM leases WHERE lease_until <= ?", (time.monotonic(),))
 
 
-def _denied(tx: sqlite3.Connection, claim: Claim, holder: str) -> Answer:
+def _denied(tx: sqlite3.Connection, claim: PermitClaim, holder: str) -> ClaimResult:
     """Return the answer to a claim that got no permit."""
     mark = _mark_of(tx, claim.side)
     revoked = tx.execute("SELECT 1 FROM given_up WHERE name = ?", (holder,)).fetchone() is not None
@@ -217,12 +217,12 @@ def _denied(tx: sqlite3.Connection, claim: Claim, holder: str) -> Answer:
         (claim.name, holder),
     ).fetchone()
     if row is None:
-        return Answer(holder, mark, revoked=revoked)
+        return ClaimResult(holder, mark, revoked=revoked)
     state, queue, true_from, emptied = row
-    return Answer(holder, mark, Work(state, queue, time.time() - true_from), bool(emptied), revoked)
+    return ClaimResult(holder, mark, TaskLocation(state, queue, time.time() - true_from), bool(emptied), revoked)
 
 
-def _release(tx: sqlite3.Connection, claim: Claim, mark: str) -> str | None:
+def _release(tx: sqlite3.Connection, claim: PermitClaim, mark: str) -> str | None:
     found = _mark_of(tx, claim.side)
     if found != mark:
         return found
@@ -232,7 +232,7 @@ def _release(tx: sqlite3.Connection, claim: Claim, mark: str) -> str | None:
 
 def _mark_of(tx: sqlite3.Connection, side: str) -> str:
     row = tx.execute("SELECT mark FROM side_queues WHERE entry = ?", (side,)).fetchone() if side else None
-    return str(row[0]) if row else NEVER
+    return str(row[0]) if row else NO_MARK
 
 
 def _mark(tx: sqlite3.Connection, side: str) -> None:

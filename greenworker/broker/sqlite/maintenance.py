@@ -22,9 +22,9 @@ from pathlib import Path
 from greenworker.base.clock import boot_id
 from greenworker.broker.sqlite.database import NO_CHECKPOINTS
 from greenworker.broker.sqlite.store import CHUNK, QueueStore, Transaction
-from greenworker.broker.sqlite.wakeup import Bell, Ringer
+from greenworker.broker.sqlite.wakeup import WakeupNotifier, WakeupSocket
 from greenworker.errors import BrokerError
-from greenworker.settings.state_files import wake_folder
+from greenworker.settings.state_files import wakeup_directory
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ ALIVE_TIMEOUT = 0.5  # seconds that keep_alive waits for the write lock
 MAINTENANCE_INTERVAL = 1.0  # seconds; also the longest delay that a lost wakeup causes
 
 
-class Upkeep:
+class Maintenance:
     """A consumer's session, wakeup socket and share of the maintenance. Used only by its loop, except
     ``keep_alive``.
     """
@@ -44,7 +44,7 @@ class Upkeep:
 
         Raise OSError, StateFolderError or BrokerError if that fails.
         """
-        folder: Path = wake_folder(store.path)
+        folder: Path = wakeup_directory(store.path)
         self._store = store
         self._redeclare = redeclare
         # A short lease asks for fast detection of dead consumers
@@ -52,23 +52,23 @@ class Upkeep:
         self._next_at = 0.0  # monotonic time at which ``run`` is next due
         self._alive_at = 0.0  # the same for ``keep_alive``
         self._consumed: Sequence[str] = ()
-        self.bell = Bell(folder)
+        self.wakeup = WakeupSocket(folder)
         try:
-            self.notifier = Ringer(folder)
-            self.session = Session(store, lease_timeout)
+            self.notifier = WakeupNotifier(folder)
+            self.session = SqliteSession(store, lease_timeout)
         except BaseException:
-            self.close_bells()
+            self.close_sockets()
             raise
 
-    def ring(self) -> None:
+    def wake_others(self) -> None:
         """Wake every other consumer."""
-        self.notifier.ring(but=self.bell.name)
+        self.notifier.notify(exclude=self.wakeup.name)
 
     def wait_limit(self, wanted: float) -> float:
         """Return ``wanted`` seconds, capped at the time until maintenance is due."""
         return max(0.0, min(wanted, self._next_at - time.monotonic()))
 
-    def keep_lease(self, tx: Transaction) -> None:
+    def renew_if_due(self, tx: Transaction) -> None:
         """Renew the lease if that is due. Every transaction that claims messages must call this first.
 
         The process may have been stalled until its lease expired. No one else can end the session while we hold the
@@ -95,8 +95,8 @@ class Upkeep:
             connection,
         ):
             connection.execute(NO_CHECKPOINTS)
-            self.session.prolong(connection)
-            self._store.keep_queues(connection, self._consumed)
+            self.session.extend(connection)
+            self._store.refresh_queues(connection, self._consumed)
 
     def run(self, consumed: Sequence[str]) -> None:
         """Run the maintenance if it is due, given the names of the ``consumed`` queues. Raise BrokerError on
@@ -111,11 +111,11 @@ class Upkeep:
             raise BrokerError(f"embedded broker: {self._store.path} was moved or deleted while in use")
         if self.session.renew_due:
             with self._store.transaction() as tx:
-                self.keep_lease(tx)
-        neglected = self._store.neglected(consumed)
+                self.renew_if_due(tx)
+        neglected = self._store.needing_refresh(consumed)
         if neglected:
             with self._store.transaction() as tx:
-                gone = self._store.keep_queues(tx, neglected)
+                gone = self._store.refresh_queues(tx, neglected)
                 if gone:
                     logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(gone))
                     self._redeclare(tx, gone)
@@ -138,24 +138,24 @@ class Upkeep:
         self._next_at = 0.0  # there may be another chunk
         if released:
             logger.warning("Requeued %d message(s) of a dead consumer", released)
-            self.ring()
+            self.wake_others()
 
     def close(self) -> None:
         """End the session, which requeues its messages, and remove the wakeup socket."""
         try:
             if self.session.end():
-                self.ring()
+                self.wake_others()
         finally:
-            self.close_bells()
+            self.close_sockets()
 
-    def close_bells(self) -> None:
+    def close_sockets(self) -> None:
         """Remove the wakeup socket, and leave the session to expire. Idempotent."""
-        self.bell.close()
+        self.wakeup.close()
         if hasattr(self, "notifier"):
             self.notifier.close()
 
 
-class Session:
+class SqliteSession:
     """One consumer's lease. Used only by its loop, except ``extend``."""
 
     def __init__(
@@ -176,14 +176,14 @@ class Session:
 
     def renew(self, tx: Transaction) -> bool:
         """Renew the lease and return True. If it has expired and was released, begin a new session and return False."""
-        renewed = self.prolong(tx)
+        renewed = self.extend(tx)
         self.renew_at = self._next_renewal()
         if renewed:
             return True
         self.id = self._insert(tx)
         return False
 
-    def prolong(self, tx: Transaction) -> bool:
+    def extend(self, tx: Transaction) -> bool:
         """Extend the lease, and return False if it has expired and was released. Thread-safe."""
         lease_until = self._monotonic() + self._lease_timeout
         query = "UPDATE sessions SET lease_until = ? WHERE id = ? AND lease_until > 0"

@@ -26,10 +26,10 @@ from typing import Any
 
 from greenworker.base import units
 from greenworker.base.records import record
-from greenworker.base.threads import let_others_run
-from greenworker.broker.source import Project
-from greenworker.broker.sqlite.store import AFTER_SIDE, CHUNK, SIDE, Claimed, QueueStore, Transaction, side_queue
-from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, Claim, read_claim
+from greenworker.base.threads import yield_to_hub
+from greenworker.broker.source import ProjectInfo
+from greenworker.broker.sqlite.store import AFTER_SIDE, CHUNK, SIDE, ClaimedMessage, QueueStore, Transaction, side_queue
+from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim, read_claim
 
 logger = logging.getLogger(__name__)
 
@@ -62,19 +62,19 @@ TABLES = (
 
 
 @record
-class Foreign:
+class ForeignMessage:
     """A message that this worker has claimed, but that belongs to ``project``."""
 
-    row: Claimed
+    row: ClaimedMessage
     task: str
     code: str
     project: str
 
 
-class Projects:
+class ProjectRouter:
     """A worker's view of the other projects on its queue file. Used only by its loop."""
 
-    def __init__(self, store: QueueStore, own: Project) -> None:
+    def __init__(self, store: QueueStore, own: ProjectInfo) -> None:
         self._store = store
         self._own = own
         self._own_claim = f" {own.name}"  # the suffix of our own project's tags
@@ -102,7 +102,7 @@ class Projects:
             return True
         return task in self._own.tasks and (claim is None or str(claim).endswith(self._own_claim))
 
-    def foreign(self, row: Claimed, headers: Mapping[str, Any]) -> Foreign | None:
+    def foreign(self, row: ClaimedMessage, headers: Mapping[str, Any]) -> ForeignMessage | None:
         """Return where to move a message that failed ``is_ours``, or None if this worker must handle it anyway.
 
         Raise BrokerError if the file cannot be read.
@@ -111,9 +111,9 @@ class Projects:
         if claim is not None and claim.project != self._own.name and _is_gone(claim.project):
             claim = None
         project = self._tagged_owner(task, claim) if task in self._own.tasks else self._owner(task, claim)
-        return None if project is None else Foreign(row, task, NO_CODE if claim is None else claim.code, project)
+        return None if project is None else ForeignMessage(row, task, NO_CODE if claim is None else claim.code, project)
 
-    def _tagged_owner(self, task: str, claim: Claim | None) -> str | None:
+    def _tagged_owner(self, task: str, claim: ProjectClaim | None) -> str | None:
         """Return the project that must run a task which we also have, or None to run it here."""
         if claim is None or claim.project == self._own.name:
             return None
@@ -127,7 +127,7 @@ class Projects:
             return False
         return has_workers or code not in {NO_CODE, self._own.code_of(task)}
 
-    def _owner(self, task: str, claim: Claim | None) -> str | None:
+    def _owner(self, task: str, claim: ProjectClaim | None) -> str | None:
         """Return the project that has a task which we lack, or None."""
         own, claimed = self._own.name, "" if claim is None else claim.project
         if claimed == own:
@@ -144,7 +144,7 @@ class Projects:
                 tx.execute("DELETE FROM project_tasks WHERE task = ? AND project = ?", (task, own))
         return next((name for name in names if name != own and not _is_gone(name)), claimed or None)
 
-    def put_aside(self, messages: Sequence[Foreign]) -> None:
+    def move_to_side_queues(self, messages: Sequence[ForeignMessage]) -> None:
         """Move messages to their projects' side queues. The caller must then wake the consumers."""
         awaited_until = time.time() + FIRST_WORKER_TIMEOUT
         with self._store.transaction() as tx:
@@ -175,7 +175,7 @@ class Projects:
         """Return our side queue for each of ``queues``, mapped to that queue."""
         return {side_queue(queue, self._own.name): queue for queue in queues}
 
-    def keep(self, queues: Sequence[str]) -> bool:
+    def refresh(self, queues: Sequence[str]) -> bool:
         """If it is due, record that this project is alive, and reclaim messages that others will not run.
 
         Return whether any were moved back to ``queues``. Raise BrokerError on failure.
@@ -220,7 +220,7 @@ class Projects:
         return taken
 
 
-def take_all_back(store: QueueStore, queue: str) -> None:
+def reclaim_side_queues(store: QueueStore, queue: str) -> None:
     """Move all messages in the side queues of ``queue`` back to it.
 
     This is for a worker with an explicit broker URL, which runs whatever arrives.
@@ -234,7 +234,7 @@ def take_all_back(store: QueueStore, queue: str) -> None:
             ).rowcount
         if not taken:
             return
-        let_others_run()  # release the write lock to other processes, and yield
+        yield_to_hub()  # release the write lock to other processes, and yield
 
 
 def _is_gone(project: str) -> bool:

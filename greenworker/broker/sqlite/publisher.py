@@ -16,10 +16,10 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
 from greenworker.broker.sqlite.database import FILES_CLOSED
 from greenworker.broker.sqlite.source import SqliteSource
-from greenworker.broker.sqlite.store import CHUNK, QueueStore, Row, StoreOptions, Transaction, declare
-from greenworker.broker.sqlite.wakeup import Ringer
+from greenworker.broker.sqlite.store import CHUNK, MessageRow, QueueStore, StoreOptions, Transaction, declare
+from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.errors import BrokerError, PublishError, StateFolderError
-from greenworker.settings.state_files import wake_folder
+from greenworker.settings.state_files import wakeup_directory
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class SqlitePublisher:
         self._path = path
         self._options = options or PublisherOptions()
         self._opening = threading.Lock()
-        self._opened: tuple[QueueStore, Ringer] | None = None
+        self._opened: tuple[QueueStore, WakeupNotifier] | None = None
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         """See Publisher.publish. Also raise StateFolderError if the file cannot be opened, or EncodeError."""
@@ -72,7 +72,7 @@ class SqlitePublisher:
 
     def is_empty(self, queue: str) -> bool:
         store = self._open()[0]
-        due_at = store.look([queue])[0].due_at  # a due message stays parked until a worker moves it to its queue
+        due_at = store.poll([queue])[0].due_at  # a due message stays parked until a worker moves it to its queue
         return (due_at is None or due_at > time.time()) and not store.size(queue, at_most=1)
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class SqlitePublisher:
             self._close()
 
     def __del__(self) -> None:
-        opened: tuple[QueueStore, Ringer] | None = getattr(self, "_opened", None)
+        opened: tuple[QueueStore, WakeupNotifier] | None = getattr(self, "_opened", None)
         if opened is not None and opened[1].is_lost:
             _never_close(opened)
 
@@ -98,7 +98,7 @@ class SqlitePublisher:
         source = replacement.delivery.channel
         return isinstance(source, SqliteSource) and source.path == self._path
 
-    def _open(self) -> tuple[QueueStore, Ringer]:
+    def _open(self) -> tuple[QueueStore, WakeupNotifier]:
         with self._opening:
             if self._opened is not None and self._opened[1].is_lost:
                 raise StateFolderError(f"embedded broker: {FILES_CLOSED.format(self._path)}")
@@ -108,11 +108,11 @@ class SqlitePublisher:
             if self._opened is None:
                 store = QueueStore(self._path, StoreOptions(synchronous=self._options.synchronous))
                 try:
-                    self._opened = store, Ringer(wake_folder(self._path))
+                    self._opened = store, WakeupNotifier(wakeup_directory(self._path))
                 except OSError as exc:
                     store.close()
                     raise StateFolderError(
-                        f"embedded broker: the wakeup folder {wake_folder(self._path)} cannot be used: {exc}; "
+                        f"embedded broker: the wakeup folder {wakeup_directory(self._path)} cannot be used: {exc}; "
                         f"the worker creates it, with the group of [broker] file_group"
                     ) from exc
             return self._opened
@@ -130,7 +130,7 @@ class SqlitePublisher:
             raise
         except (BrokerError, StateFolderError) as exc:
             raise PublishError(f"not published: {exc}") from exc
-        notifier.ring()
+        notifier.notify()
         return result
 
 
@@ -157,7 +157,7 @@ def _replace(
     return replaced, lost
 
 
-def _never_close(opened: tuple[QueueStore, Ringer]) -> None:
+def _never_close(opened: tuple[QueueStore, WakeupNotifier]) -> None:
     """Leak the connection. Closing it would make SQLite write to whatever now has its file descriptors."""
     import ctypes  # only for this rare case
 
@@ -172,7 +172,7 @@ class _TransactionRouter:
         self._tx = tx
         self._found: dict[tuple[str, str, str | None], list[str]] = {}
 
-    def rows(self, message: Outgoing, head: str) -> list[Row]:
+    def rows(self, message: Outgoing, head: str) -> list[MessageRow]:
         """Return one row for each queue of ``message``. Raise PublishError if it is mandatory and unroutable."""
         target = (message.exchange, message.routing_key, message.queue.name if message.queue else None)
         queues = self._found.get(target)
@@ -180,7 +180,7 @@ class _TransactionRouter:
             queues = self._found[target] = self._look_up(message)
         properties, body = message.envelope.properties, message.envelope.body
         priority, time_to_live = priority_of(properties), time_to_live_of(properties)
-        return [Row(queue, priority, head, body, message.delay, time_to_live) for queue in queues]
+        return [MessageRow(queue, priority, head, body, message.delay, time_to_live) for queue in queues]
 
     def _look_up(self, message: Outgoing) -> list[str]:
         store, tx = self._store, self._tx

@@ -11,11 +11,11 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from greenworker.broker.sqlite.database import Column, Database, Opening, Schema
+from greenworker.broker.sqlite.database import Database, DatabaseOptions, LargeColumn, Schema
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import ResultsOptions, WrittenResults, final, is_final
+from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
 from greenworker.settings.state_files import RESULTS_FILE
 
 logger = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ SCHEMA = Schema(
     ),
 )
 
-DOCUMENTS = Column("results", "document")
+DOCUMENTS = LargeColumn("results", "document")
 
 _WRITE = f"""INSERT INTO results (task_id, status, content_type, content_encoding, document, expires_at)
     VALUES (?1, ?2, ?3, ?4, iif(?4 = 'utf-8', CAST(?5 AS TEXT), ?5), ?6) ON CONFLICT (task_id) DO UPDATE SET
@@ -51,7 +51,7 @@ _READ = """SELECT content_type, content_encoding, document FROM results
     WHERE task_id = ? AND (expires_at IS NULL OR expires_at > ?)"""
 
 
-class SqliteResults(WrittenResults):
+class SqliteResults(BufferedResults):
     """Implements ResultStore (results/store.py)."""
 
     def __init__(self, path: Path, options: ResultsOptions | None = None) -> None:
@@ -78,7 +78,7 @@ class SqliteResults(WrittenResults):
             return None
         content_type, content_encoding, document = rows[0]
         accept = (content_type,)  # safe, since only greenworker writes this file; the setting may have changed
-        return self.decoded(task_id, document, content_type, content_encoding, accept)
+        return self.decode_document(task_id, document, content_type, content_encoding, accept)
 
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
         deadline, poll = time.monotonic() + timeout, MIN_POLL
@@ -88,13 +88,13 @@ class SqliteResults(WrittenResults):
                 break
             time.sleep(min(poll, left))
             poll = min(poll * 1.5, MAX_POLL)
-        return final(meta, task_id, timeout)
+        return require_final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
         self._opened().delete_batch("results", "task_id = ?", (task_id,), DOCUMENTS, 1)
 
-    def _opening(self) -> Opening:
-        return Opening(
+    def _opening(self) -> DatabaseOptions:
+        return DatabaseOptions(
             purpose=RESULTS_FILE,
             schema=SCHEMA,
             unavailable=ResultsError,
@@ -138,7 +138,7 @@ class SqliteResults(WrittenResults):
             raise
         return {}
 
-    def upkeep(self) -> float:
+    def maintain(self) -> float:
         self._expired_by = self._expired_by or time.time()
         if self._expire(self._expired_by):
             return 0.0

@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
-from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, ReadBefore, Settlement
-from greenworker.broker.source import SourceOptions, room_by_queue
-from greenworker.broker.sqlite.maintenance import Upkeep
-from greenworker.broker.sqlite.projects import Foreign, Projects, take_all_back
+from greenworker.broker.delivery import Delivery, Envelope, PredecodedMessage, QueueSpec, Settlement
+from greenworker.broker.source import SourceOptions, capacity_by_queue
+from greenworker.broker.sqlite.maintenance import Maintenance
+from greenworker.broker.sqlite.projects import ForeignMessage, ProjectRouter, reclaim_side_queues
 from greenworker.broker.sqlite.store import (
     CHUNK,
     CLAIM_BYTES,
-    Claimed,
+    ClaimedMessage,
     QueueStore,
     StoreOptions,
     Transaction,
@@ -34,7 +34,7 @@ from greenworker.broker.sqlite.store import (
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.green.base import LoopWaiter
-from greenworker.settings.state_files import BROKER_FILE, cannot_open, wake_folder
+from greenworker.settings.state_files import BROKER_FILE, cannot_open, wakeup_directory
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ SIDE_QUEUE_INTERVAL = 0.05  # seconds between polls of our side queues (projects
 _Settled = tuple[int | str, Settlement | None, str]
 
 
-class KeptText(ReadBefore):
+class SqliteStoredMessage(PredecodedMessage):
     """A message kept in its stored form, which takes half the memory of the decoded message."""
 
     __slots__ = ("_body", "_head")
@@ -64,7 +64,7 @@ class KeptText(ReadBefore):
     def raw(self) -> tuple[str, str | bytes]:
         return self._head, self._body
 
-    def read_anew(self) -> Envelope:
+    def decode_again(self) -> Envelope:
         return envelope_of(decode_message(self._head), self._body)
 
 
@@ -140,24 +140,24 @@ class SqliteSource:
         self._poll_again = False  # there may be more messages: run the next iteration without waiting
         self._stopped = self._closed = False
         self._poll_sides_at = 0.0  # monotonic time of the next poll of our side queues
-        self._foreign: list[Foreign] = []  # messages of the last batch that belong to other projects
+        self._foreign: list[ForeignMessage] = []  # messages of the last batch that belong to other projects
         self.path = path
         self._store = QueueStore(
             path, StoreOptions(create=True, synchronous=options.synchronous, file_group=options.file_group)
         )
         try:
-            self._maintenance = Upkeep(self._store, options.lease_timeout, self._declare)
-            self._projects = Projects(self._store, options.project) if options.project is not None else None
+            self._maintenance = Maintenance(self._store, options.lease_timeout, self._declare)
+            self._projects = ProjectRouter(self._store, options.project) if options.project is not None else None
         except BaseException as exc:
             self._store.close()
             if isinstance(exc, OSError):
-                raise StateFolderError(cannot_open(wake_folder(path), BROKER_FILE, str(exc.strerror))) from exc
+                raise StateFolderError(cannot_open(wakeup_directory(path), BROKER_FILE, str(exc.strerror))) from exc
             raise
 
     # --- called by the consumer's steps -------------------------------------------------------------------------
 
     @property
-    def away(self) -> bool:
+    def unavailable(self) -> bool:
         return self.closed
 
     @property
@@ -193,7 +193,7 @@ class SqliteSource:
             self._declare(tx, [queue.name])
         if self._projects is None:
             with _as_connection_loss():
-                take_all_back(self._store, queue.name)
+                reclaim_side_queues(self._store, queue.name)
         self._order.add(queue)
         self.wake()
 
@@ -209,7 +209,7 @@ class SqliteSource:
         if self._stopped:
             return None
         with _as_connection_loss(), self._store.transaction() as tx:
-            self._maintenance.keep_lease(tx)
+            self._maintenance.renew_if_due(tx)
             claimed = self._store.claim(tx, queue.name, self._maintenance.session.id, count)
         for row in claimed:
             self._deliver(dataclasses.replace(row, queue=origin))
@@ -233,7 +233,7 @@ class SqliteSource:
 
     def wake(self) -> None:
         if not self._closed:
-            self._waiter.ring()
+            self._waiter.notify()
 
     def close(self) -> None:
         if self._closed:
@@ -247,7 +247,7 @@ class SqliteSource:
             logger.warning("Cannot requeue unacked messages; they are redelivered when their lease expires: %s", exc)
         finally:
             self._closed = True
-            self._maintenance.close_bells()
+            self._maintenance.close_sockets()
             self._store.close()
             self._outbox.clear()
             self._unsettled.clear()
@@ -260,7 +260,7 @@ class SqliteSource:
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self._closed:  # once closed, the message has already been requeued
             self._outbox.append((delivery.tag, settlement, delivery.queue))
-            self._waiter.ring()
+            self._waiter.notify()
 
     def forget(self, delivery: Delivery) -> None:
         """Mark ``delivery`` as replaced. The publisher calls this after its transaction has deleted the row."""
@@ -272,26 +272,26 @@ class SqliteSource:
         """Stop counting ``delivery`` as unsettled. The publisher calls this when another consumer has claimed it."""
         if not self._closed:
             self._outbox.append((delivery.tag, None, delivery.queue))
-            self._waiter.ring()
+            self._waiter.notify()
 
     # --- the loop -----------------------------------------------------------------------------------------------
 
     def pump(self, timeout: float) -> None:
         with _as_connection_loss():
             self._maintenance.run(self._order.names)
-            if self._projects is not None and self._projects.keep(self._order.names):
-                self._maintenance.ring()
+            if self._projects is not None and self._projects.refresh(self._order.names):
+                self._maintenance.wake_others()
             claimed = self._transact()
         for row in claimed:
             self._deliver(row)
         if self._foreign:
             self._move_foreign()
         if claimed or self._outbox or self._poll_again:
-            self._waiter.give_way()  # let the tasks run before the next batch
+            self._waiter.yield_now()  # let the tasks run before the next batch
             return
         self._poll_sides_at = 0.0  # a consumer that moves a message to our side queue sends a wakeup
-        if self._waiter.wait(self._maintenance.bell.fileno(), self._maintenance.wait_limit(self._wait_for(timeout))):
-            self._maintenance.bell.clear()
+        if self._waiter.wait(self._maintenance.wakeup.fileno(), self._maintenance.wait_limit(self._wait_for(timeout))):
+            self._maintenance.wakeup.clear()
 
     def flush(self) -> None:
         with _as_connection_loss():
@@ -312,9 +312,9 @@ class SqliteSource:
         """Return how many messages may be claimed from each queue. See capacity_by_queue."""
         if self._stopped or self._bytes >= self._prefetch_bytes:
             return {}
-        return room_by_queue(self._order.names, self._prefetch, self._unsettled, settling, strict=self._strict)
+        return capacity_by_queue(self._order.names, self._prefetch, self._unsettled, settling, strict=self._strict)
 
-    def _transact(self) -> list[Claimed]:
+    def _transact(self) -> list[ClaimedMessage]:
         """Write the outbox and claim messages in one transaction. With nothing to do, only read."""
         settlements = self._take_outbox()
         if settlements and self._bytes >= self._prefetch_bytes:
@@ -328,7 +328,7 @@ class SqliteSource:
             now = time.time()
             open_queues = [name for name, capacity in capacities.items() if capacity]
             sides = self._sides(open_queues)
-            states = self._store.look([*open_queues, *sides])
+            states = self._store.poll([*open_queues, *sides])
             ready = [state.name for state in states if state.ready]
             due = [state.name for state in states if state.due_at is not None and state.due_at <= now]
             self._due_at = min((state.due_at for state in states if state.due_at is not None), default=None)
@@ -337,7 +337,7 @@ class SqliteSource:
         try:
             with self._store.transaction() as tx:
                 self._settle(tx, settlements)
-                self._maintenance.keep_lease(tx)
+                self._maintenance.renew_if_due(tx)
                 promoted = sum(self._store.promote(tx, name) for name in due)
                 wanted = {name: capacity for name, capacity in capacities.items() if name in {*ready, *due}}
                 side = next((name for name in ready if name not in capacities), None)
@@ -363,13 +363,13 @@ class SqliteSource:
 
     def _claim_from_side_queue(
         self, tx: Transaction, side: str, queue: str, capacities: Mapping[str, int]
-    ) -> list[Claimed]:
+    ) -> list[ClaimedMessage]:
         rows = self._claim(tx, side, min(CHUNK, capacities[queue]), [])
         self._poll_sides_at = 0.0  # there may be more
         return [dataclasses.replace(row, queue=queue) for row in rows]
 
-    def _claim_in_order(self, tx: Transaction, capacities: Mapping[str, int]) -> list[Claimed]:
-        claimed: list[Claimed] = []
+    def _claim_in_order(self, tx: Transaction, capacities: Mapping[str, int]) -> list[ClaimedMessage]:
+        claimed: list[ClaimedMessage] = []
         for name, capacity in capacities.items():
             wanted = min(capacity, CHUNK - len(claimed))
             rows = self._claim(tx, name, wanted, claimed)
@@ -378,13 +378,13 @@ class SqliteSource:
                 break  # this queue may have more, which must not be overtaken by those of later queues
         return claimed
 
-    def _claim_by_weight(self, tx: Transaction, capacities: Mapping[str, int]) -> list[Claimed]:
+    def _claim_by_weight(self, tx: Transaction, capacities: Mapping[str, int]) -> list[ClaimedMessage]:
         queues = list(capacities)
         capacity = min(CHUNK, *capacities.values()) if capacities else 0
-        claimed: list[Claimed] = []
+        claimed: list[ClaimedMessage] = []
         while len(claimed) < capacity and queues:
             picks = self._order.plan(capacity - len(claimed), queues)
-            rows: dict[str, deque[Claimed]] = {}
+            rows: dict[str, deque[ClaimedMessage]] = {}
             for name in dict.fromkeys(picks):
                 wanted = picks.count(name)
                 rows[name] = deque(self._claim(tx, name, wanted, claimed))
@@ -394,21 +394,23 @@ class SqliteSource:
             claimed += [rows[name].popleft() for name in picks if rows[name]]
         return claimed
 
-    def _claim(self, tx: Transaction, queue: str, count: int, claimed: Sequence[Claimed]) -> list[Claimed]:
+    def _claim(
+        self, tx: Transaction, queue: str, count: int, claimed: Sequence[ClaimedMessage]
+    ) -> list[ClaimedMessage]:
         """Claim up to ``count`` messages within ``prefetch_bytes``, counting those already ``claimed``."""
         capacity = self._prefetch_bytes - self._bytes - sum(len(row.body) for row in claimed)
         if capacity <= 0:
             return []
         return self._store.claim(tx, queue, self._maintenance.session.id, count, capacity)
 
-    def _deliver(self, row: Claimed) -> None:
+    def _deliver(self, row: ClaimedMessage) -> None:
         tag = row.tag
         try:
             head = decode_message(row.head)
             origin = head["properties"].get("delivery_info") or {}
             exchange, routing_key = origin.get("exchange") or "", origin.get("routing_key") or ""
             envelope = envelope_of(head, row.body)
-            content: Envelope | KeptText = KeptText(envelope, row.head, row.body)
+            content: Envelope | SqliteStoredMessage = SqliteStoredMessage(envelope, row.head, row.body)
         except (ValueError, KeyError, TypeError, AttributeError) as exc:
             # Without headers, it is handled like any other malformed message.
             logger.error("Cannot decode the headers of a message in queue %s (row %d): %r", row.queue, row.id, exc)
@@ -442,8 +444,8 @@ class SqliteSource:
         foreign, self._foreign = self._foreign, []
         if foreign and self._projects is not None:
             with _as_connection_loss():
-                self._projects.put_aside(foreign)
-            self._maintenance.ring()
+                self._projects.move_to_side_queues(foreign)
+            self._maintenance.wake_others()
 
     # --- the outbox ---------------------------------------------------------------------------------------------
 
@@ -470,7 +472,7 @@ class SqliteSource:
         acked = [tag for tag, settlement, _ in settlements if settlement is Settlement.ACK]
         requeued = [tag for tag, settlement, _ in settlements if settlement is Settlement.REQUEUE]
         stale = len(acked) - self._store.remove(tx, acked)
-        self._store.give_back(tx, requeued)
+        self._store.requeue(tx, requeued)
         if stale:
             logger.warning("%d message(s) acked after their lease expired; they may have run twice", stale)
 
@@ -483,7 +485,7 @@ class SqliteSource:
                 self._bytes -= self._sizes.pop(row)
                 self._unsettled[queue] -= 1
         if more_is_ready or any(settlement is Settlement.REQUEUE for _, settlement, _ in settlements):
-            self._maintenance.ring()
+            self._maintenance.wake_others()
 
     def _declare(self, tx: Transaction, names: Sequence[str]) -> None:
         for name in names:

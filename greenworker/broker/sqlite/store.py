@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.base.records import record
-from greenworker.base.threads import let_others_run
+from greenworker.base.threads import yield_to_hub
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Column, Database, Opening, TransactionBlock
+from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Database, DatabaseOptions, LargeColumn, TransactionBlock
 from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import BROKER_FILE
@@ -36,7 +36,7 @@ READY, PARKED = "owner IS NULL AND visible_at IS NULL", "visible_at IS NOT NULL"
 # No index has owned messages by queue, but there are few: only what consumers have prefetched. Without the hint, SQLite
 # might scan all messages.
 OWNED = "messages INDEXED BY messages_owned WHERE owner IS NOT NULL"
-BODIES = Column("contents", "body")
+BODIES = LargeColumn("contents", "body")
 
 Transaction = sqlite3.Connection
 
@@ -52,7 +52,7 @@ class StoreOptions:
 
 
 @record
-class Queue:
+class QueueDeclaration:
     """A queue's declaration. The queue is deleted after ``expires_after`` seconds without a consumer, if that is set.
 
     With ``expires_unused``, this time counts from the declaration; otherwise from the first consumer. ``message_ttl``
@@ -66,7 +66,7 @@ class Queue:
 
 
 @record
-class Row:
+class MessageRow:
     """A message for ``QueueStore.put``.
 
     It becomes ready after ``delay`` seconds, and expires ``time_to_live`` seconds after that, if set.
@@ -81,7 +81,7 @@ class Row:
 
 
 @record
-class Claimed:
+class ClaimedMessage:
     """A message that has been claimed from its queue, for the ``attempt``-th time."""
 
     id: int
@@ -127,7 +127,7 @@ class QueueStore:
         self.path = path
         self._database = Database(
             path,
-            Opening(
+            DatabaseOptions(
                 purpose=BROKER_FILE,
                 schema=QUEUE_SCHEMA,
                 unavailable=BrokerError,
@@ -154,7 +154,7 @@ class QueueStore:
 
     # --- queues, exchanges, bindings ----------------------------------------------------------------------------
 
-    def declare_queue(self, tx: Transaction, queue: Queue) -> None:
+    def declare_queue(self, tx: Transaction, queue: QueueDeclaration) -> None:
         """Create the queue if it does not exist; otherwise only restart its expiry timer."""
         counts = queue.expires_after is not None and queue.expires_unused
         tx.execute(
@@ -177,7 +177,7 @@ class QueueStore:
         """Return the names of up to 20 queues, for error messages."""
         return [name for (name,) in tx.execute("SELECT name FROM queues ORDER BY name LIMIT 20")]
 
-    def neglected(self, names: Sequence[str]) -> list[str]:
+    def needing_refresh(self, names: Sequence[str]) -> list[str]:
         """Return those of the consumed queues ``names`` that need ``refresh_queues``. This is one cheap read."""
         return [
             name
@@ -188,17 +188,17 @@ class QueueStore:
             )
         ]
 
-    def count_kept(self, exchange: str, *, but: str) -> int:
+    def count_consumed(self, exchange: str, *, exclude: str) -> int:
         """Count the queues of ``exchange`` that have a live consumer, except ``exclude``. Dead nodes leave queues."""
         return int(
             self.read(
                 "SELECT count(DISTINCT name) FROM bindings JOIN queues ON name = queue"
                 " WHERE exchange = ? AND name != ? AND expires_at > ? + expires_after * 0.6",  # recently refreshed
-                (exchange, but, time.time()),
+                (exchange, exclude, time.time()),
             )[0][0]
         )
 
-    def keep_queues(self, tx: Transaction, names: Iterable[str]) -> list[str]:
+    def refresh_queues(self, tx: Transaction, names: Iterable[str]) -> list[str]:
         """Restart the expiry timers of consumed queues, and return those that no longer exist."""
         now = time.time()
         return [
@@ -278,7 +278,7 @@ class QueueStore:
         deleted = 0
         while batch := self._delete_batch(condition, *parameters):
             deleted += batch
-            let_others_run()  # release the write lock to other processes, and yield
+            yield_to_hub()  # release the write lock to other processes, and yield
         return deleted
 
     def _delete_batch(self, condition: str, *parameters: Any) -> int:
@@ -314,7 +314,7 @@ class QueueStore:
 
     # --- publishing ---------------------------------------------------------------------------------------------
 
-    def put(self, tx: Transaction, rows: Sequence[Row]) -> None:
+    def put(self, tx: Transaction, rows: Sequence[MessageRow]) -> None:
         """Put messages on queues, which must exist."""
         now = time.time()
         queue_ttls: dict[str, float | None] = {}
@@ -344,7 +344,7 @@ class QueueStore:
         )
         return [id for (id,) in rows]
 
-    def browse(self, ids: Sequence[int]) -> Iterator[Claimed]:
+    def browse(self, ids: Sequence[int]) -> Iterator[ClaimedMessage]:
         """Yield the messages with these ascending ``ids`` that are still ready, leaving them on their queue."""
         start = 0
         while start < len(ids):
@@ -354,12 +354,12 @@ class QueueStore:
                 " WHERE m.id IN (SELECT value FROM json_each(?)) AND m.owner IS NULL ORDER BY m.id",
                 (json.dumps(list(ids[start : start + count])),),
             )
-            yield from (Claimed(*row) for row in rows)
+            yield from (ClaimedMessage(*row) for row in rows)
             start += count
 
     # --- consuming ----------------------------------------------------------------------------------------------
 
-    def look(self, queues: Sequence[str]) -> list[QueueState]:
+    def poll(self, queues: Sequence[str]) -> list[QueueState]:
         """Return the states of ``queues``. This is one cheap read."""
         return [
             QueueState(name, bool(ready), due_at)
@@ -383,7 +383,7 @@ class QueueStore:
 
     def claim(
         self, tx: Transaction, queue: str, session: int, limit: int, max_bytes: int = sys.maxsize
-    ) -> list[Claimed]:
+    ) -> list[ClaimedMessage]:
         """Lease up to ``limit`` ready messages to ``session``, by priority and then age. Stop after ``max_bytes``."""
         claimed = list(self._next(tx, queue, limit, min(max_bytes, CLAIM_BYTES)))
         self._change(
@@ -391,13 +391,13 @@ class QueueStore:
         )
         return claimed
 
-    def take(self, tx: Transaction, queue: str, limit: int) -> list[Claimed]:
+    def take(self, tx: Transaction, queue: str, limit: int) -> list[ClaimedMessage]:
         """Like ``claim``, but delete the messages, for no_ack consumers."""
         claimed = list(self._next(tx, queue, limit, CLAIM_BYTES))
         self._change(tx, "DELETE FROM messages", (), [row.id for row in claimed])
         return claimed
 
-    def _next(self, tx: Transaction, queue: str, limit: int, max_bytes: int) -> Iterator[Claimed]:
+    def _next(self, tx: Transaction, queue: str, limit: int, max_bytes: int) -> Iterator[ClaimedMessage]:
         """Yield the next ready messages, and delete the expired ones among them."""
         now, size, expired = time.time(), 0, []
         rows = tx.execute(
@@ -409,7 +409,7 @@ class QueueStore:
             if expires_at is not None and expires_at <= now:
                 expired.append(id)
             else:
-                yield Claimed(id, attempt + 1, queue, head, body)
+                yield ClaimedMessage(id, attempt + 1, queue, head, body)
             size += len(body)
             if size >= max_bytes:
                 break
@@ -428,7 +428,7 @@ class QueueStore:
         """Ack: delete the messages, and return their number. Tags of earlier deliveries are ignored."""
         return self._settle(tx, "DELETE FROM messages", tags)
 
-    def give_back(self, tx: Transaction, tags: Sequence[str | int]) -> int:
+    def requeue(self, tx: Transaction, tags: Sequence[str | int]) -> int:
         """Make the messages ready again at their old positions, and return their number. Stale tags are ignored."""
         return self._settle(tx, "UPDATE messages SET owner = NULL", tags)
 
@@ -475,9 +475,9 @@ def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:
         store.bind(tx, spec.name, spec.exchange, spec.routing_key or spec.name)
 
 
-def queue_of(name: str, arguments: Mapping[str, Any]) -> Queue:
+def queue_of(name: str, arguments: Mapping[str, Any]) -> QueueDeclaration:
     """Return a declaration from RabbitMQ's queue ``arguments``. Only ``x-expires`` and ``x-message-ttl`` apply."""
-    return Queue(name, _seconds(arguments, "x-expires"), _seconds(arguments, "x-message-ttl"))
+    return QueueDeclaration(name, _seconds(arguments, "x-expires"), _seconds(arguments, "x-message-ttl"))
 
 
 def _seconds(arguments: Mapping[str, Any], name: str) -> float | None:

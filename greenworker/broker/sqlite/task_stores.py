@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from greenworker.broker.task_stores import KEPT, LIMIT, REVOKED, RevokedTasks, Start
+from greenworker.broker.task_stores import MAX_REVOKES, REVOKED, START_RECORD_TTL, RevokedTasks, StartRecord
 from greenworker.errors import BrokerError
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class SqliteRevokes:
         with self._open(timeout) as store, store.transaction() as tx:
             tx.execute(_TABLE)
             tx.executemany("INSERT OR REPLACE INTO revoked (kind, name) VALUES (?, ?)", rows)
-            tx.executemany(_TRIM, [(kind, LIMIT) for kind in self._kinds])
+            tx.executemany(_TRIM, [(kind, MAX_REVOKES) for kind in self._kinds])
 
     def read(self, timeout: float) -> RevokedTasks:
         with self._open(timeout) as store:
@@ -88,16 +88,16 @@ class SqliteStarts:
         self._lock = threading.Lock()
         self._opened: Database | None = None
 
-    def find(self, key: str) -> Start | None:
+    def find(self, key: str) -> StartRecord | None:
         rows = self._database().read("SELECT deaths, alone, process FROM starts WHERE key = ?", (key,))
-        return Start(rows[0][0], bool(rows[0][1]), rows[0][2]) if rows else None
+        return StartRecord(rows[0][0], bool(rows[0][1]), rows[0][2]) if rows else None
 
-    def write(self, key: str, start: Start) -> None:
+    def write(self, key: str, start: StartRecord) -> None:
         with self._database().transaction() as tx:
             row = (key, start.deaths, start.alone, start.process, time.time())
             tx.execute("INSERT OR REPLACE INTO starts VALUES (?, ?, ?, ?, ?)", row)
 
-    def strike(self, key: str) -> None:
+    def delete(self, key: str) -> None:
         with self._database().transaction() as tx:
             tx.execute("DELETE FROM starts WHERE key = ?", (key,))
 
@@ -112,14 +112,14 @@ class SqliteStarts:
             if self._opened is None:
                 self._opened = self._open()
                 with self._opened.transaction() as tx:
-                    tx.execute("DELETE FROM starts WHERE at < ?", (time.time() - KEPT,))
+                    tx.execute("DELETE FROM starts WHERE at < ?", (time.time() - START_RECORD_TTL,))
             return self._opened
 
     def _open(self) -> Database:
-        from greenworker.broker.sqlite.database import Database, Opening, Schema
+        from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
         from greenworker.settings.state_files import Purpose
 
-        opening = Opening(
+        opening = DatabaseOptions(
             Purpose("record of tasks whose process died", "[worker] state_directory"),
             Schema(STARTS_ID, 1, (STARTS_TABLE,)),
             BrokerError,

@@ -29,12 +29,21 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from greenworker.broker.listening import ListeningConnection
 from greenworker.broker.sqlite.content import pack_head, priority_of, time_to_live_of
-from greenworker.broker.sqlite.maintenance import Upkeep
-from greenworker.broker.sqlite.store import CHUNK, Claimed, Queue, QueueStore, Row, StoreOptions, Transaction, queue_of
-from greenworker.broker.sqlite.wakeup import Ringer
+from greenworker.broker.sqlite.maintenance import Maintenance
+from greenworker.broker.sqlite.store import (
+    CHUNK,
+    ClaimedMessage,
+    MessageRow,
+    QueueDeclaration,
+    QueueStore,
+    StoreOptions,
+    Transaction,
+    queue_of,
+)
+from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.broker.virtual import decode_message
 from greenworker.errors import BrokerError, StateFolderError
-from greenworker.settings.state_files import BROKER_FILE, cannot_open, wake_folder
+from greenworker.settings.state_files import BROKER_FILE, cannot_open, wakeup_directory
 
 logger = logging.getLogger(__name__)
 
@@ -61,34 +70,34 @@ class QoS(_QoS):  # type: ignore[misc]
         if not requeue:
             self.ack(delivery_tag)
             return
-        self.channel.settle(delivery_tag, QueueStore.give_back)
+        self.channel.settle(delivery_tag, QueueStore.requeue)
         super().ack(delivery_tag)
-        self.channel.connection.ring()
+        self.channel.connection.wake_consumers()
 
     def restore_unacked(self) -> list[Any]:
         """Requeue all unsettled messages. kombu calls this when a channel closes."""
         self._flush()
         tags = list(self._delivered)
         self._delivered.clear()
-        self.channel.give_back(tags)
+        self.channel.requeue(tags)
         return []
 
 
-class Channel(_Channel):  # type: ignore[misc]
+class SqliteChannel(_Channel):  # type: ignore[misc]
     """A channel over the connection's queue file."""
 
     QoS = QoS
     supports_fanout = True
     body_encoding = None  # bodies are stored as they are, text or bytes
     max_priority = 255
-    connection: Transport
+    connection: SqliteTransport
 
-    def __init__(self, connection: Transport, **kwargs: Any) -> None:
+    def __init__(self, connection: SqliteTransport, **kwargs: Any) -> None:
         self._no_ack: set[str] = set()
-        self._declared: dict[str, Queue] = {}
+        self._declared: dict[str, QueueDeclaration] = {}
         self._exclusive: set[str] = set()
         # For each queue: the session that claimed messages, and those not yet handed to kombu.
-        self._claimed: dict[str, tuple[int, deque[Claimed]]] = {}
+        self._claimed: dict[str, tuple[int, deque[ClaimedMessage]]] = {}
         super().__init__(connection, **kwargs)
 
     @property
@@ -104,9 +113,9 @@ class Channel(_Channel):  # type: ignore[misc]
         priority, time_to_live = priority_of(properties), time_to_live_of(properties)
         with self.store.transaction() as tx:
             queues = self.store.route(tx, exchange or "", routing_key)
-            self.store.put(tx, [Row(queue, priority, head, body, time_to_live=time_to_live) for queue in queues])
+            self.store.put(tx, [MessageRow(queue, priority, head, body, time_to_live=time_to_live) for queue in queues])
         if queues:
-            self.connection.ring()
+            self.connection.wake_consumers()
         elif not exchange:
             logger.warning("Dropping a message: the embedded broker has no queue %r", routing_key)
 
@@ -118,7 +127,7 @@ class Channel(_Channel):  # type: ignore[misc]
         else:
             self._no_ack.discard(queue)
         with self.store.transaction() as tx:
-            self.store.keep_queues(tx, [queue])
+            self.store.refresh_queues(tx, [queue])
         return super().basic_consume(queue, no_ack, *args, **kwargs)
 
     @property
@@ -127,7 +136,7 @@ class Channel(_Channel):  # type: ignore[misc]
         return list(self._active_queues)
 
     def _get(self, queue: str, timeout: float | None = None) -> dict[str, Any]:
-        upkeep = self.connection.upkeep()
+        upkeep = self.connection.maintenance()
         session, rows = self._claimed.get(queue) or (0, None)
         if not rows or session != upkeep.session.id:  # the earlier session lost its lease, and so its messages
             rows = self._claim(queue, upkeep)
@@ -136,9 +145,9 @@ class Channel(_Channel):  # type: ignore[misc]
             raise Empty
         return _message(rows.popleft())
 
-    def _claim(self, queue: str, upkeep: Upkeep) -> deque[Claimed]:
+    def _claim(self, queue: str, upkeep: Maintenance) -> deque[ClaimedMessage]:
         """Claim up to BATCH messages, within the prefetch limit."""
-        state = self.store.look([queue])[0]
+        state = self.store.poll([queue])[0]
         due = state.due_at is not None and state.due_at <= time.time()
         if not state.ready and not due:
             return deque()
@@ -146,7 +155,7 @@ class Channel(_Channel):  # type: ignore[misc]
         waiting = sum(len(rows) for _, rows in self._claimed.values())
         count = BATCH if room is None else max(1, min(BATCH, room - waiting))
         with self.store.transaction() as tx:
-            upkeep.keep_lease(tx)
+            upkeep.renew_if_due(tx)
             if due:
                 self.store.promote(tx, queue)
             if queue in self._no_ack:
@@ -155,9 +164,9 @@ class Channel(_Channel):  # type: ignore[misc]
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         """Return one message, or None if the queue is empty."""
-        upkeep = self.connection.upkeep()
+        upkeep = self.connection.maintenance()
         with self.store.transaction() as tx:
-            upkeep.keep_lease(tx)
+            upkeep.renew_if_due(tx)
             self.store.promote(tx, queue)
             rows = self.store.take(tx, queue, 1) if no_ack else self.store.claim(tx, queue, upkeep.session.id, 1)
         if not rows:
@@ -185,8 +194,8 @@ class Channel(_Channel):  # type: ignore[misc]
     def _requeue_claimed(self, queue: str) -> None:
         """Requeue claimed messages that have not been handed to kombu. Those of a no_ack consumer are lost."""
         session, rows = self._claimed.pop(queue, (0, None))
-        if rows and queue not in self._no_ack and session == self.connection.upkeep().session.id:
-            self.give_back([row.tag for row in rows])
+        if rows and queue not in self._no_ack and session == self.connection.maintenance().session.id:
+            self.requeue([row.tag for row in rows])
 
     def settle(self, tag: str, operation: Callable[[QueueStore, Transaction, Sequence[str]], int]) -> None:
         """Settle one message with ``operation``: QueueStore.remove or QueueStore.requeue."""
@@ -194,13 +203,13 @@ class Channel(_Channel):  # type: ignore[misc]
             if not operation(self.store, tx, [tag]):
                 logger.warning("A message was settled after its lease expired; it may have been delivered twice")
 
-    def give_back(self, tags: Sequence[str]) -> None:
+    def requeue(self, tags: Sequence[str]) -> None:
         """Requeue the messages of these delivery tags."""
         for start in range(0, len(tags), CHUNK):
             with self.store.transaction() as tx:
-                self.store.give_back(tx, tags[start : start + CHUNK])
+                self.store.requeue(tx, tags[start : start + CHUNK])
         if tags:
-            self.connection.ring()
+            self.connection.wake_consumers()
 
     # --- declarations -------------------------------------------------------------------------------------------
 
@@ -294,15 +303,15 @@ class Channel(_Channel):  # type: ignore[misc]
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
         with self.store.transaction() as tx:
-            row = Row(queue, priority_of(message["properties"]), pack_head(message), message["body"])
+            row = MessageRow(queue, priority_of(message["properties"]), pack_head(message), message["body"])
             self.store.put(tx, [row])
-        self.connection.ring()
+        self.connection.wake_consumers()
 
 
-class Transport(_Transport):  # type: ignore[misc]
+class SqliteTransport(_Transport):  # type: ignore[misc]
     """One process's connection to a queue file."""
 
-    Channel = Channel
+    Channel = SqliteChannel
     driver_type = driver_name = "sqlite"
     default_port = None
     default_connection_params: ClassVar[dict[str, Any]] = {}  # with kombu's defaults, it logs a missing host
@@ -311,14 +320,14 @@ class Transport(_Transport):  # type: ignore[misc]
     recoverable_connection_errors = connection_errors
 
     store: QueueStore
-    _notifier: Ringer
-    _maintenance: Upkeep | None = None
+    _notifier: WakeupNotifier
+    _maintenance: Maintenance | None = None
     _interrupted = False  # written by any thread
 
     def driver_version(self) -> str:
         return sqlite3.sqlite_version
 
-    def establish_connection(self) -> Transport:
+    def establish_connection(self) -> SqliteTransport:
         """Open the file. Raise StateFolderError or BrokerError if that fails."""
         options = self.client.transport_options
         path = Path("/" + (self.client.virtual_host or "").lstrip("/"))
@@ -331,14 +340,14 @@ class Transport(_Transport):  # type: ignore[misc]
             ),
         )
         try:
-            self._notifier = Ringer(wake_folder(path))
+            self._notifier = WakeupNotifier(wakeup_directory(path))
         except OSError as exc:
             self.store.close()
-            raise StateFolderError(cannot_open(wake_folder(path), BROKER_FILE, str(exc.strerror))) from exc
+            raise StateFolderError(cannot_open(wakeup_directory(path), BROKER_FILE, str(exc.strerror))) from exc
         super().establish_connection()
         return self
 
-    def close_connection(self, connection: Transport) -> None:
+    def close_connection(self, connection: SqliteTransport) -> None:
         try:
             super().close_connection(connection)
             if self._maintenance is not None:
@@ -348,31 +357,31 @@ class Transport(_Transport):  # type: ignore[misc]
             self._notifier.close()
             self.store.close()
 
-    def upkeep(self) -> Upkeep:
+    def maintenance(self) -> Maintenance:
         """Return this connection's session and wakeup socket, created on first use: producers need neither."""
         if self._maintenance is None:
             timeout = float(self.client.transport_options.get("lease_timeout", LEASE_TIMEOUT))
-            self._maintenance = Upkeep(self.store, timeout, self._redeclare)
+            self._maintenance = Maintenance(self.store, timeout, self._redeclare)
         return self._maintenance
 
     def keep_alive(self) -> None:
-        """See Upkeep.keep_alive."""
+        """See Maintenance.keep_alive."""
         if self._maintenance is not None:
             self._maintenance.keep_alive()
 
-    def ring(self) -> None:
+    def wake_consumers(self) -> None:
         """Wake all other consumers of the file."""
-        self._notifier.ring(but=None if self._maintenance is None else self._maintenance.bell.name)
+        self._notifier.notify(exclude=None if self._maintenance is None else self._maintenance.wakeup.name)
 
     def interrupt(self) -> None:
         """Make the current and all later ``drain_events`` calls raise ConnectionResetError. Thread-safe."""
         self._interrupted = True
-        self._notifier.ring()
+        self._notifier.notify()
 
-    def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
+    def drain_events(self, connection: SqliteTransport, timeout: float | None = None) -> None:
         """Deliver one message. Raise TimeoutError if none arrives within ``timeout`` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
-        upkeep = self.upkeep()
+        upkeep = self.maintenance()
         while True:
             if self._interrupted:
                 raise ConnectionResetError("interrupted")
@@ -387,11 +396,11 @@ class Transport(_Transport):  # type: ignore[misc]
             left = MAX_WAIT if deadline is None else deadline - time.monotonic()
             if left <= 0:
                 raise TimeoutError
-            upkeep.bell.wait(upkeep.wait_limit(min(left, self._until_due(consumed))))
+            upkeep.wakeup.wait(upkeep.wait_limit(min(left, self._until_due(consumed))))
 
     def _until_due(self, consumed: Sequence[str]) -> float:
         """Return the seconds until the next parked message of the consumed queues is due."""
-        due = min((state.due_at for state in self.store.look(consumed) if state.due_at is not None), default=None)
+        due = min((state.due_at for state in self.store.poll(consumed) if state.due_at is not None), default=None)
         return MAX_WAIT if due is None else max(0.0, due - time.time())
 
     def _redeclare(self, tx: Transaction, queues: Sequence[str]) -> None:
@@ -403,7 +412,7 @@ class Transport(_Transport):  # type: ignore[misc]
 class SqliteListening(ListeningConnection):
     """Implements ListeningConnection for the embedded broker."""
 
-    pause = 0.0
+    polling_interval = 0.0
 
     def claim(self, channel: Any, queue: Any) -> bool:
         """Bind the queue to its fanout exchange, atomically, and return whether this call was the first to do so."""
@@ -412,14 +421,14 @@ class SqliteListening(ListeningConnection):
 
     def count_others(self, mailbox: Any) -> int:
         store: QueueStore = self.kombu.default_channel.store
-        return store.count_kept(mailbox.exchange.name, but=mailbox.name)
+        return store.count_consumed(mailbox.exchange.name, exclude=mailbox.name)
 
-    def hang_up(self) -> None:
+    def interrupt(self) -> None:
         if self.kombu.connected:  # otherwise kombu would connect again
             self.kombu.transport.interrupt()
 
 
-def _message(row: Claimed) -> dict[str, Any]:
+def _message(row: ClaimedMessage) -> dict[str, Any]:
     """Convert a message of the queue file to kombu's virtual message."""
     message = decode_message(row.head)
     properties = message["properties"]

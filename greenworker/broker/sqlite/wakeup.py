@@ -15,7 +15,7 @@ import stat
 from pathlib import Path
 from uuid import uuid4
 
-from greenworker.broker.heartbeat_writer import identity_of
+from greenworker.broker.heartbeat_writer import socket_identity
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class _Folder:
             self.descriptor = -1
 
 
-class Bell:
+class WakeupSocket:
     """The socket on which one consumer waits. Used only by its loop."""
 
     def __init__(self, folder: Path) -> None:
@@ -99,7 +99,7 @@ class Bell:
             self._folder.close()
 
 
-class Ringer:
+class WakeupNotifier:
     """Wakes all consumers whose sockets are in a folder. Thread-safe."""
 
     def __init__(self, folder: Path) -> None:
@@ -109,14 +109,14 @@ class Ringer:
         self._open()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
-        self._identity = identity_of(self._socket)
+        self._identity = socket_identity(self._socket)
 
     @property
     def is_lost(self) -> bool:
         """Whether the process has closed all its file descriptors behind our back, as a daemon does."""
-        return identity_of(self._socket) != self._identity
+        return socket_identity(self._socket) != self._identity
 
-    def ring(self, but: str | None = None) -> None:
+    def notify(self, exclude: str | None = None) -> None:
         """Wake all consumers except the one named ``exclude``, the caller's own. Never blocks or raises."""
         try:
             folder = self._folder or self._open()
@@ -127,7 +127,7 @@ class Ringer:
             logger.warning("Cannot wake consumers; messages wait for their next poll: %s", exc)
             return
         for name in names:
-            if name != but:
+            if name != exclude:
                 self._send(folder, name)
 
     def _open(self) -> _Folder | None:

@@ -15,16 +15,16 @@ from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
 from greenworker.cli.invocation import Invocation
-from greenworker.cli.output import warn, warn_of_settings
-from greenworker.cli.project import load_project, with_missed_file
+from greenworker.cli.output import warn, warn_about_settings
+from greenworker.cli.project import load_project, with_app_config_file
 from greenworker.errors import EXIT_OK, BrokerError, SettingsError, StateFolderError
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.schedules import time_zone
-from greenworker.service.early_signals import KEPT
+from greenworker.service.early_signals import DEFERRED_SIGNALS
 from greenworker.service.logs import set_up
 from greenworker.settings.command_line import BROKER_SETTINGS, add_arguments, settings_from
-from greenworker.worker.process.restart import NO_RESTART, Trial
-from greenworker.worker.process.signals import Hangup
+from greenworker.worker.process.restart import RESTART_REFUSED, Preflight
+from greenworker.worker.process.signals import HangupAction
 
 logger = logging.getLogger(__name__)
 
@@ -65,42 +65,42 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Send periodic tasks until a signal arrives, or list them."""
-    invocation = Invocation.of_this_process()
+    invocation = Invocation.current()
     settings = settings_from(namespace)
     if settings.worker.app is None:
         raise SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
-    warn_of_settings(COMMAND, settings)
+    warn_about_settings(COMMAND, settings)
     app = load_project(settings.worker.app)
-    app.use_settings(with_missed_file(settings, app, namespace))
+    app.use_settings(with_app_config_file(settings, app, namespace))
     with app:
         if invocation.is_trial:
             return EXIT_OK
         if namespace.list:
             return _list(app)
-        set_up(settings.log, library("threads"))  # nothing is patched here
-        restart = _serve(app, Trial(invocation.try_out))
+        set_up(settings.log, get_backend("threads"))  # nothing is patched here
+        restart = _serve(app, Preflight(invocation.spawn_trial))
     if restart:
-        invocation.repeat({})
+        invocation.reexec({})
     return EXIT_OK
 
 
-def _serve(app: App, trial: Trial) -> bool:
+def _serve(app: App, trial: Preflight) -> bool:
     """Send tasks until a signal arrives. Return whether to restart."""
     scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
-    hangup = Hangup.now()
-    handled = {*_END_SIGNALS, *KEPT} - ({signal.SIGHUP} if hangup is Hangup.IGNORED else set())
+    hangup = HangupAction.detect()
+    handled = {*_END_SIGNALS, *DEFERRED_SIGNALS} - ({signal.SIGHUP} if hangup is HangupAction.IGNORED else set())
     signal.pthread_sigmask(signal.SIG_BLOCK, handled)  # before starting threads, which inherit the mask
     scheduler.start()
     restart = False
     while not restart:
         signum = signal.Signals(signal.sigwait(handled))
-        if signum in _END_SIGNALS or (signum is signal.SIGHUP and hangup is Hangup.ENDS):
+        if signum in _END_SIGNALS or (signum is signal.SIGHUP and hangup is HangupAction.ENDS):
             logger.info("Beat: stopping on %s", signum.name)
             break
         if signum is signal.SIGHUP:
-            fault = trial.fault()
+            fault = trial.run()
             restart = fault is None
-            logger.log(*((logging.ERROR, NO_RESTART, fault) if fault else (logging.WARNING, "Beat: restarting")))
+            logger.log(*((logging.ERROR, RESTART_REFUSED, fault) if fault else (logging.WARNING, "Beat: restarting")))
         else:
             logger.info("Beat: ignoring %s", signum.name)
     scheduler.stop()

@@ -14,8 +14,8 @@ from greenworker.app.app import App
 from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
 from greenworker.base import units
-from greenworker.cli.output import warn, warn_of_settings
-from greenworker.cli.project import load_project, with_missed_file
+from greenworker.cli.output import warn, warn_about_settings
+from greenworker.cli.project import load_project, with_app_config_file
 from greenworker.cli.values import duration, json_object, json_or_text
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, AppError, EncodeError, ResultTimeoutError, UsageError
 from greenworker.settings.command_line import BROKER_SETTINGS, WORDS, add_arguments, settings_from
@@ -28,7 +28,7 @@ SUMMARY = "Send a task, and optionally wait for its result."
 EXIT_TASK_FAILED = 1
 WAIT_TIMEOUT = 300.0
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id")
-QUIET_TIME = 1.5  # seconds before a notice says that the command is waiting for the broker
+NOTICE_DELAY = 1.5  # seconds before a notice says that the command is waiting for the broker
 SHOWN = (
     "worker.app",
     *BROKER_SETTINGS,
@@ -107,7 +107,7 @@ def run(namespace: argparse.Namespace) -> int:
     settings = settings_from(namespace)
     if settings.origin("worker", "queues").kind == "override":
         raise UsageError("-Q sets the queues that a worker consumes from; use --queue to choose where to send")
-    warn_of_settings(COMMAND, settings)
+    warn_about_settings(COMMAND, settings)
     app = _app(namespace, settings, name)
     with app:
         if namespace.wait:
@@ -131,7 +131,7 @@ def _app(namespace: argparse.Namespace, settings: Settings, task: str) -> App:
     try:
         if name is not None:
             app = load_project(name)
-            settings = with_missed_file(settings, app, namespace)
+            settings = with_app_config_file(settings, app, namespace)
     except AppError as exc:
         if explicit:
             raise
@@ -163,7 +163,7 @@ def _long_wait_notice(settings: Settings) -> Iterator[None]:
     """On a terminal, print what the command is waiting for if the block takes longer than NOTICE_DELAY."""
     timeout = units.format_duration(settings.broker.publish_timeout)
     text = f"greenworker call: waiting up to {timeout} for the broker {mask(settings.broker.url)}"
-    timer = threading.Timer(QUIET_TIME, print, [text], {"file": sys.stderr})
+    timer = threading.Timer(NOTICE_DELAY, print, [text], {"file": sys.stderr})
     if sys.stderr.isatty():
         timer.start()
     try:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 
 from greenworker.app.app import App
-from greenworker.app.loader import add_folder
+from greenworker.app.loader import add_cwd_to_path
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.output import tell, warn_of_settings
-from greenworker.cli.project import import_project, own_tasks, project_lines, project_steps
+from greenworker.cli.output import print_stderr, warn_about_settings
+from greenworker.cli.project import import_project, project_lines, project_steps, task_count
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
@@ -52,12 +52,12 @@ def run(namespace: argparse.Namespace) -> int:
             settings = app.settings
         _check_steps(settings, app)
     except SettingsError as error:
-        tell(f"{error}\n{_count(len(error.problems))}")
+        print_stderr(f"{error}\n{_count(len(error.problems))}")
         return EXIT_CONFIG
     print(_summary(settings))
     if app is not None:
-        print("\n".join([f"  tasks    {own_tasks(app)}", *project_lines(app, settings)]))
-    warn_of_settings("check-config", settings)
+        print("\n".join([f"  tasks    {task_count(app)}", *project_lines(app, settings)]))
+    warn_about_settings("check-config", settings)
     return EXIT_OK
 
 
@@ -66,7 +66,7 @@ def _check_steps(settings: Settings, app: App | None) -> None:
     if settings.worker.steps or settings.consumer.steps or app is not None:
         from greenworker.worker.steps import check_steps  # imported lazily: it imports the worker
 
-        add_folder()
+        add_cwd_to_path()
         check_steps(settings, app, {} if app is None else project_steps(app))
 
 
@@ -75,7 +75,7 @@ def _count(problems: int) -> str:
 
 
 def _summary(settings: Settings) -> str:
-    given = sum(origin.is_operators for origin in settings.origins.values())
+    given = sum(origin.is_set_by_operator for origin in settings.origins.values())
     return "\n".join(
         (
             f"OK: {given} {'setting' if given == 1 else 'settings'} given, the rest are defaults",
@@ -83,6 +83,6 @@ def _summary(settings: Settings) -> str:
             f"  pool     {settings.worker.pool}, {settings.worker.concurrency} slots",
             f"  broker   {mask(settings.broker.url)}",
             f"  results  {mask(settings.results.url) or 'none'}",
-            f"  queues   {', '.join(settings.worker.taken_queues)}",
+            f"  queues   {', '.join(settings.worker.consumed_queues)}",
         )
     )

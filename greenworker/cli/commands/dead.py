@@ -20,15 +20,21 @@ from rich.table import Table
 from rich.text import Text
 
 from greenworker.app.app import App
-from greenworker.app.remote.dead_letters import CHUNK, Found, dead_name, find_letters, send_again
+from greenworker.app.remote.dead_letters import (
+    CHUNK,
+    FoundDeadLetter,
+    dead_name,
+    find_dead_letters,
+    requeue_dead_letters,
+)
 from greenworker.broker.dead_letters import DeadQueue
 from greenworker.cli.commands.purge import SHOWN
-from greenworker.cli.output import harmless, may_delete
+from greenworker.cli.output import confirm_delete, escape_control_chars
 from greenworker.cli.project import client_app
-from greenworker.cli.replies import make_console, make_table, span
-from greenworker.cli.values import whole_number
+from greenworker.cli.replies import format_elapsed, make_console, make_table
+from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK, MalformedMessage, UsageError
-from greenworker.protocol.dead_letters import Burial, Buried, has_body
+from greenworker.protocol.dead_letters import DeadLetterInfo, DeathRecord, has_body
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import BROKER_HEADERS, Envelope, decode_task
 from greenworker.settings.command_line import WORDS, add_arguments
@@ -90,7 +96,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="select all messages (retry, drop)")
     parser.add_argument(
         "--limit",
-        type=whole_number(MAX_MESSAGES),
+        type=positive_int(MAX_MESSAGES),
         metavar="N",
         help=f"maximum number of messages (default for list: {DEFAULT_LIST_LIMIT})",
     )
@@ -115,9 +121,9 @@ def run(namespace: argparse.Namespace) -> int:
     app = client_app(COMMAND, namespace)
     limit = namespace.limit or (DEFAULT_LIST_LIMIT if action == "list" else MAX_MESSAGES)
     with contextlib.ExitStack() as stack:
-        letters = matching(find_letters(app, app.settings.worker.taken_queues, stack), ids, namespace)
+        letters = matching(find_dead_letters(app, app.settings.worker.consumed_queues, stack), ids, namespace)
         found = sorted(
-            itertools.islice(letters, min(limit, MAX_MESSAGES)), key=lambda each: each.buried.burial.at or ""
+            itertools.islice(letters, min(limit, MAX_MESSAGES)), key=lambda each: each.content.last_death.at or ""
         )
         is_complete = next(letters, None) is None
         if action in READ_ONLY_ACTIONS:
@@ -125,11 +131,11 @@ def run(namespace: argparse.Namespace) -> int:
             stack.close()
         found = _resolve_ids(ids, found)
         if not found:
-            names = ", ".join(dead_name(name) for name in app.settings.worker.taken_queues)
+            names = ", ".join(dead_name(name) for name in app.settings.worker.consumed_queues)
             print(f"No {'matching ' if chosen else ''}dead letters in {names}.", file=sys.stderr)
             return EXIT_NOT_FOUND
         code = ACTIONS[action](app, found, namespace)
-        missing = [word for word in ids if not any(each.buried.id.startswith(word) for each in found)]
+        missing = [word for word in ids if not any(each.content.id.startswith(word) for each in found)]
         if not is_complete:
             print(f"Stopped after {len(found)}, but there are more; see --limit.", file=sys.stderr)
         elif missing:
@@ -141,32 +147,34 @@ def run(namespace: argparse.Namespace) -> int:
 # --- finding
 
 
-def matching(letters: Iterator[Found], ids: Sequence[str], namespace: argparse.Namespace) -> Iterator[Found]:
+def matching(
+    letters: Iterator[FoundDeadLetter], ids: Sequence[str], namespace: argparse.Namespace
+) -> Iterator[FoundDeadLetter]:
     """Yield the selected dead letters. Stop reading once every ID has an exact match."""
     missing = set(ids)
     for each in letters:
-        if _matches(each.buried, ids, namespace.task, namespace.reason):
+        if _matches(each.content, ids, namespace.task, namespace.reason):
             yield each
-            missing.discard(each.buried.id)
+            missing.discard(each.content.id)
             if ids and not missing:
                 return
 
 
-def _matches(buried: Buried, ids: Sequence[str], task: str | None, reason: str | None) -> bool:
+def _matches(buried: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: str | None) -> bool:
     if ids and not buried.id.startswith(tuple(ids)):
         return False
     if task is not None and not fnmatch.fnmatchcase(buried.task or "", task):
         return False
-    burial = buried.burial
+    burial = buried.last_death
     return reason is None or reason == burial.kind or reason.lower() in burial.reason.lower()
 
 
-def _resolve_ids(ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
+def _resolve_ids(ids: Sequence[str], found: Sequence[FoundDeadLetter]) -> list[FoundDeadLetter]:
     """Return the dead letters that ``ids`` refer to. An exact match excludes longer IDs with that prefix.
 
     Raise UsageError if an abbreviated ID is ambiguous.
     """
-    known = {each.buried.id for each in found}
+    known = {each.content.id for each in found}
     short = [word for word in ids if word not in known]
     for word in short:
         candidates = sorted(each for each in known if each.startswith(word))
@@ -174,22 +182,22 @@ def _resolve_ids(ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
             raise UsageError(
                 f"{word!r} is ambiguous: it matches {len(candidates)} IDs, such as {candidates[0]} and {candidates[1]}"
             )
-    return [each for each in found if not ids or each.buried.id in ids or each.buried.id.startswith(tuple(short))]
+    return [each for each in found if not ids or each.content.id in ids or each.content.id.startswith(tuple(short))]
 
 
 # --- actions
 
 
-def _list(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> int:
+def _list(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
     if namespace.json:
-        print_json([each.buried for each in found])
+        print_json([each.content for each in found])
     else:
-        show_list(make_console(), [each.buried for each in found])
+        show_list(make_console(), [each.content for each in found])
     return EXIT_OK
 
 
-def _show(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> int:
-    letters = [(each.buried, each.letter.envelope) for each in found]
+def _show(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
+    letters = [(each.content, each.letter.envelope) for each in found]
     if namespace.json:
         print_json([buried for buried, _ in letters], [envelope for _, envelope in letters])
     else:
@@ -197,29 +205,29 @@ def _show(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> in
     return EXIT_OK
 
 
-def _retry(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> int:
-    truncated = [each.buried.id for each in found if not has_body(each.letter.envelope)]
+def _retry(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
+    truncated = [each.content.id for each in found if not has_body(each.letter.envelope)]
     if truncated:
         print(f"Not requeued because their bodies were too large to store: {', '.join(truncated)}", file=sys.stderr)
-        found = [each for each in found if each.buried.id not in truncated]
+        found = [each for each in found if each.content.id not in truncated]
 
-    return _apply("requeued", _by_queue(found), functools.partial(send_again, app))
+    return _apply("requeued", _by_queue(found), functools.partial(requeue_dead_letters, app))
 
 
-def _drop(app: App, found: Sequence[Found], namespace: argparse.Namespace) -> int:
+def _drop(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
     letters = "1 dead letter" if len(found) == 1 else f"{len(found)} dead letters"
     groups = {queue: [each.letter for each in group] for queue, group in _by_queue(found).items()}
     if not namespace.force:
         for queue in groups:
-            queue.put_back()  # the user may take a long time to answer
-        if not may_delete(f"{letters} on {mask(app.settings.broker.url)}"):
+            queue.release()  # the user may take a long time to answer
+        if not confirm_delete(f"{letters} on {mask(app.settings.broker.url)}"):
             return EXIT_NOT_FOUND
-        groups = {queue: list(queue.find_again(group)) for queue, group in groups.items()}
+        groups = {queue: list(queue.reacquire(group)) for queue, group in groups.items()}
     return _apply("deleted", groups, lambda queue, group: queue.drop(group))
 
 
-def _by_queue(found: Sequence[Found]) -> dict[DeadQueue, list[Found]]:
-    groups: dict[DeadQueue, list[Found]] = {}
+def _by_queue(found: Sequence[FoundDeadLetter]) -> dict[DeadQueue, list[FoundDeadLetter]]:
+    groups: dict[DeadQueue, list[FoundDeadLetter]] = {}
     for each in found:
         groups.setdefault(each.queue, []).append(each)
     return groups
@@ -244,10 +252,10 @@ READ_ONLY_ACTIONS = {"list", "show"}
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
-def print_json(letters: Sequence[Buried], envelopes: Sequence[Envelope] = ()) -> None:
+def print_json(letters: Sequence[DeadLetterInfo], envelopes: Sequence[Envelope] = ()) -> None:
     """Print one line of JSON per dead letter. With ``envelopes``, include the messages themselves."""
     for index, buried in enumerate(letters):
-        burial, *history = [asdict(each) for each in buried.burials]
+        burial, *history = [asdict(each) for each in buried.deaths]
         fields = {"id": buried.id, "task": buried.task, **burial, "history": history}
         if envelopes:
             envelope = envelopes[index]
@@ -255,10 +263,10 @@ def print_json(letters: Sequence[Buried], envelopes: Sequence[Envelope] = ()) ->
         print(json.dumps(fields, default=str))
 
 
-def show_list(console: Console, letters: Sequence[Buried]) -> None:
+def show_list(console: Console, letters: Sequence[DeadLetterInfo]) -> None:
     """Print a table with a row per dead letter. The reason is truncated to fit the terminal."""
     size = _distinct_prefix_length({buried.id for buried in letters})
-    several = len({buried.burial.queue for buried in letters}) > 1
+    several = len({buried.last_death.queue for buried in letters}) > 1
     table = make_table("ID", "Task", *(["Queue"] if several else []), "Age", "Attempts", "Reason")
     rows = [_cells(buried, size, several, console.width // 3) for buried in letters]
     names = [str(column.header) for column in table.columns]
@@ -269,21 +277,21 @@ def show_list(console: Console, letters: Sequence[Buried]) -> None:
     console.print(table)
 
 
-def _cells(buried: Buried, size: int, queue: bool, max_width: int) -> list[str]:
-    burial = buried.burial
+def _cells(buried: DeadLetterInfo, size: int, queue: bool, max_width: int) -> list[str]:
+    burial = buried.last_death
     cells = [buried.id[:size], buried.task or "-", *([burial.queue] if queue else []), _age(burial.at)]
     cells = [bounded_text(cell, max_width) for cell in [*cells, str(burial.tries or "-")]]
     return [_plain(cell, breaks=False) for cell in [*cells, f"{burial.kind}: {burial.reason}"]]
 
 
-def show_details(console: Console, letters: Sequence[tuple[Buried, Envelope]]) -> None:
+def show_details(console: Console, letters: Sequence[tuple[DeadLetterInfo, Envelope]]) -> None:
     """Print the full details of each dead letter."""
     for buried, envelope in letters:
         console.print(Text(_plain(f"{buried.task or 'no task'}  {buried.id}"), "bold"))
         table = Table(box=None, pad_edge=False, show_header=False)
         table.add_column(style="dim", no_wrap=True)
         table.add_column(overflow="fold")
-        for number, burial in enumerate(buried.burials):
+        for number, burial in enumerate(buried.deaths):
             table.add_row("previously" if number else "reason", Text(_plain(_describe(burial))))
         headers = {name: value for name, value in envelope.headers.items() if not _is_redundant(name, value)}
         rows = {**_content(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
@@ -309,7 +317,7 @@ def _is_redundant(header: str, value: Any) -> bool:
     return value is None or header.startswith("x-greenworker-") or header in _NOT_SHOWN
 
 
-def _describe(burial: Burial) -> str:
+def _describe(burial: DeathRecord) -> str:
     tries = f", after {burial.tries} {'attempt' if burial.tries == 1 else 'attempts'}" if burial.tries else ""
     where = f" by {burial.hostname}" if burial.hostname else ""
     return (
@@ -319,7 +327,7 @@ def _describe(burial: Burial) -> str:
 
 def _age(at: str | None) -> str:
     try:
-        return span((datetime.now(UTC) - datetime.fromisoformat(at or "")).total_seconds())
+        return format_elapsed((datetime.now(UTC) - datetime.fromisoformat(at or "")).total_seconds())
     except (ValueError, TypeError):  # missing or naive, so not written by greenworker
         return "-"
 
@@ -334,5 +342,5 @@ def _distinct_prefix_length(ids: set[str]) -> int:
 
 def _plain(text: str, *, breaks: bool = True) -> str:
     """Return ``text`` with control characters escaped, including newlines unless ``breaks`` is set."""
-    shown: str = harmless(text)
+    shown: str = escape_control_chars(text)
     return shown if breaks else shown.replace("\n", "\\n")

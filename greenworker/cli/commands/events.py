@@ -24,19 +24,19 @@ from rich.text import Text
 
 from greenworker.app.remote.events import Events
 from greenworker.base.clock import Clock, SystemClock
-from greenworker.cli.output import harmless
+from greenworker.cli.output import escape_control_chars
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import make_console, make_table, span
-from greenworker.cli.values import whole_number
+from greenworker.cli.replies import format_elapsed, make_console, make_table
+from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
 
 SUMMARY = "Monitor tasks and workers in real time."
 REFRESHES_PER_SECOND = 4
 MAX_EVENTS = 1_000_000_000
-MOST_TASKS = 500  # task names that get their own row
-MOST_NODES = 500
-MOST_IDS = 50_000  # cached task names by id, because most events carry only the id
+MAX_TASKS = 500  # task names that get their own row
+MAX_NODES = 500
+MAX_IDS = 50_000  # cached task names by id, because most events carry only the id
 MAX_LINES = 50
 OTHERS = "(others)"
 MIN_WIDTH_FOR_TIMES = 80  # minimum terminal width for the rate and runtime columns
@@ -70,7 +70,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.add_argument("--json", action="store_true", help="print each event as one line of JSON")
-    parser.add_argument("--limit", metavar="N", type=whole_number(MAX_EVENTS), help="exit after N events")
+    parser.add_argument("--limit", metavar="N", type=positive_int(MAX_EVENTS), help="exit after N events")
     add_arguments(parser, shown=SHOWN)
 
 
@@ -84,7 +84,7 @@ def run(namespace: argparse.Namespace) -> int:
         elif not sys.stdout.isatty():
             names = TaskNames()
             for event in itertools.islice(events, namespace.limit):
-                print(line_of(harmless({**event, "name": names.name_of(event)})), flush=True)
+                print(format_event(escape_control_chars({**event, "name": names.name_of(event)})), flush=True)
         else:
             _watch(events, namespace.limit)
     except KeyboardInterrupt:
@@ -93,10 +93,10 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _watch(events: Events, limit: int | None) -> None:
-    view = EventView(lambda: events.trouble, SystemClock())
+    view = EventView(lambda: events.connection_error, SystemClock())
     with Live(view, console=make_console(), refresh_per_second=REFRESHES_PER_SECOND):
         for event in itertools.islice(events, limit):
-            view.add(harmless(event))
+            view.add(escape_control_chars(event))
 
 
 # --- the live view ----------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class TaskNames:
         task_id = str(event.get("uuid"))
         if event.get("name"):
             self._names[task_id] = str(event["name"])
-            if len(self._names) > MOST_IDS:
+            if len(self._names) > MAX_IDS:
                 self._names.popitem(last=False)
         return self._names.get(task_id, "")
 
@@ -180,7 +180,7 @@ class EventView:
             elif group == "task":
                 self._add_task(name or OTHERS, kind, event, now)
             if kind != "heartbeat":
-                self._lines.append(line_of({**event, "name": name}))
+                self._lines.append(format_event({**event, "name": name}))
 
     def _add_node(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
         if kind == "offline":
@@ -188,11 +188,11 @@ class EventView:
             return
         self._nodes[name] = NodeRow(now, event)
         self._nodes.move_to_end(name)
-        if len(self._nodes) > MOST_NODES:
+        if len(self._nodes) > MAX_NODES:
             self._nodes.popitem(last=False)
 
     def _add_task(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
-        if name not in self._tasks and len(self._tasks) >= MOST_TASKS:
+        if name not in self._tasks and len(self._tasks) >= MAX_TASKS:
             name = OTHERS
         row = self._tasks.setdefault(name, TaskRow())
         row.counts[kind] += 1
@@ -227,7 +227,7 @@ class EventView:
             load = node.event.get("loadavg")
             latest = str(load[0]) if isinstance(load, list) and load else "?"
             cells = [name, str(node.event.get("active", "?")), str(node.event.get("processed", "?")), latest]
-            table.add_row(*cells, f"{span(silence)} ago", style="red" if lost else "")
+            table.add_row(*cells, f"{format_elapsed(silence)} ago", style="red" if lost else "")
         return table
 
     def _task_table(self, now: float, max_rows: int, width: int) -> Table:
@@ -250,7 +250,7 @@ def number(value: Any) -> float:
     return value if isinstance(value, (int, float)) else 0.0
 
 
-def line_of(event: Mapping[str, Any]) -> str:
+def format_event(event: Mapping[str, Any]) -> str:
     """Format an event as one line: time, type, task, exception, id and node."""
     try:
         at = datetime.fromtimestamp(float(event["timestamp"])).strftime("%H:%M:%S")

@@ -9,8 +9,8 @@ import sys
 import textwrap
 from collections.abc import Sequence
 
-from greenworker.cli.output import warn, warn_of_settings
-from greenworker.cli.project import import_project, ini_of_project
+from greenworker.cli.output import warn, warn_about_settings
+from greenworker.cli.project import import_project, project_as_ini
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
@@ -51,7 +51,7 @@ def run(namespace: argparse.Namespace) -> int:
     """Print the settings as an INI file."""
     settings = settings_from(namespace)
     if namespace.imports:
-        settings, remarks = ini_of_project(import_project(settings, namespace))
+        settings, remarks = project_as_ini(import_project(settings, namespace))
         masked = sys.stdout.isatty()
         _keep_private(sys.stdout.fileno())
         print(_project_text(settings, remarks, masked=masked), end="")
@@ -61,7 +61,7 @@ def run(namespace: argparse.Namespace) -> int:
     names = ", ".join(row.name for row in masked_rows(settings)) if masked else ""
     if names:
         warn("print-config", f"fill in the masked values before using the output as an INI file: {names}")
-    warn_of_settings("print-config", settings)
+    warn_about_settings("print-config", settings)
     return EXIT_OK
 
 

@@ -6,8 +6,8 @@ import argparse
 from collections import Counter
 from collections.abc import Mapping
 
-from greenworker.app.remote.purge import Place, Purge
-from greenworker.cli.output import may_delete, warn
+from greenworker.app.remote.purge import Purge, PurgeLocation
+from greenworker.cli.output import confirm_delete, warn
 from greenworker.cli.project import client_app
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import BROKER_SETTINGS, add_arguments
@@ -41,14 +41,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Ask for confirmation, delete the messages and print the counts."""
     app = client_app("purge", namespace)
-    queues = app.settings.worker.taken_queues
+    queues = app.settings.worker.consumed_queues
     purge = Purge(app.settings, [app.queue_spec(name) for name in queues])
     try:
         existing = {name: count for name, count in purge.waiting.items() if count is not None}
         for name in queues:
             if name not in existing:
                 print(f"{name}: no such queue")
-        if not namespace.force and not may_delete(
+        if not namespace.force and not confirm_delete(
             f"messages on {mask(app.settings.broker.url)}: {_describe_waiting(queues, existing)}"
         ):
             return EXIT_OK
@@ -70,9 +70,9 @@ def _describe_waiting(queues: tuple[str, ...], existing: Mapping[str, int]) -> s
     return ", ".join([*counts, "plus any that are prefetched or delayed for these queues"])
 
 
-def _lines(queues: list[str], deleted: Counter[Place]) -> list[str]:
+def _lines(queues: list[str], deleted: Counter[PurgeLocation]) -> list[str]:
     """Return a line per location, starting with ``queues`` even if they were empty."""
-    own = [Place(name) for name in queues]
+    own = [PurgeLocation(name) for name in queues]
     side = [location for location in deleted if not location.where and location.queue not in queues]
     elsewhere = [location for location in deleted if location.where]
     lines = [

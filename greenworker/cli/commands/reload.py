@@ -13,8 +13,8 @@ from pathlib import Path
 
 from greenworker.base.records import record
 from greenworker.cli.order import command_first
-from greenworker.cli.output import harmless, tell
-from greenworker.cli.values import whole_number
+from greenworker.cli.output import escape_control_chars, print_stderr
+from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings import add_arguments, settings_from
 from greenworker.settings.command_line import config_files
@@ -54,7 +54,7 @@ class LocalWorker:
     ignores_hangup: bool
 
     def __str__(self) -> str:
-        return f"process {self.pid}: {harmless(' '.join(('greenworker', *self.arguments)))}"
+        return f"process {self.pid}: {escape_control_chars(' '.join(('greenworker', *self.arguments)))}"
 
     def uses_configs(self, configs: Sequence[str]) -> bool:
         """Return whether the command line names all these config files."""
@@ -80,7 +80,7 @@ class LocalWorker:
 def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
-    parser.add_argument("pids", nargs="*", type=whole_number(MAX_PID), metavar="PID", help="the worker's PID")
+    parser.add_argument("pids", nargs="*", type=positive_int(MAX_PID), metavar="PID", help="the worker's PID")
     parser.add_argument("--pidfile", metavar="FILE", help="reload the worker that was started with this --pidfile")
     parser.add_argument("--all", action="store_true", help="reload all matching workers")
     add_arguments(parser, shown=())
@@ -105,7 +105,7 @@ def run(namespace: argparse.Namespace) -> int:
         raise UsageError(f"several workers match; pass a PID or --all. {_listing(found)}")
     for worker in found:
         worker.reload()
-        tell(f"Sent HUP to {worker}; see its log for the result of the reload")
+        print_stderr(f"Sent HUP to {worker}; see its log for the result of the reload")
     return EXIT_OK
 
 

@@ -13,10 +13,10 @@ from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import Control
 from greenworker.cli import remote
-from greenworker.cli.output import harmless
+from greenworker.cli.output import escape_control_chars
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import error_of, make_console, make_table, span
-from greenworker.control.inspect_commands import MOST_TOLD
+from greenworker.cli.replies import error_of, format_elapsed, make_console, make_table
+from greenworker.control.inspect_commands import MAX_LISTED_TASKS
 from greenworker.settings.command_line import add_arguments
 
 SUMMARY = "List the running workers and their activity."
@@ -38,7 +38,7 @@ examples:
 def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = remote.EXIT_CODES + _EXAMPLES
-    remote.add_reach(parser)
+    remote.add_destination_flags(parser)
     add_arguments(parser, shown=SHOWN)
 
 
@@ -50,7 +50,7 @@ def run(namespace: argparse.Namespace) -> int:
     if namespace.json:
         remote.print_json(nodes)
     elif nodes:
-        make_console().print(_table(harmless(nodes)))
+        make_console().print(_table(escape_control_chars(nodes)))
     stats = {name: node[STATS] for name, node in nodes.items()}
     return remote.exit_code("status", STATS, stats, namespace.destination, timeout)
 
@@ -80,7 +80,7 @@ def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
         pool = stats.get("pool") or {}
         slots = pool.get("max-concurrency", "?")
         running = len(active) if isinstance(active, list) else "?"
-        if running == MOST_TOLD:  # the list may be truncated; only greenworker nodes report the full count
+        if running == MAX_LISTED_TASKS:  # the list may be truncated; only greenworker nodes report the full count
             running = pool.get("busy", running)
         state = _consumer_state(stats)
         names = [_queue(queue, state.get("paused") or {}) for queue in queues] if isinstance(queues, list) else ["?"]
@@ -90,7 +90,7 @@ def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
             f"{running} of {slots}",
             str(sum((stats.get("total") or {}).values())),
             QUIET if state.get("quiet") else ", ".join(names),
-            span(float(stats.get("uptime") or 0)),
+            format_elapsed(float(stats.get("uptime") or 0)),
             f"{memory_kib // 1024} MiB" if isinstance(memory_kib, int) else "?",
         )
     return table

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from greenworker.green.base import Library, SlotHandle
+from greenworker.green.base import Backend, SlotHandle
 
 POLL_INTERVAL = 1.0  # seconds between checks that the hub is still serving calls
 
@@ -23,7 +23,7 @@ Returned = TypeVar("Returned")
 class HubCalls:
     """Forwards calls from any thread to the hub. In pools without green threads, calls are made directly."""
 
-    def __init__(self, backend: Library) -> None:
+    def __init__(self, backend: Backend) -> None:
         """Must be called in the hub's thread."""
         self._green = backend.green
         self._thread_ident = backend.original("_thread", "get_ident")
@@ -49,7 +49,7 @@ class HubCalls:
             raise call.error
         return cast(Returned, call.result)
 
-    def reach(self, get: Callable[[], Returned]) -> Returned:
+    def proxy(self, get: Callable[[], Returned]) -> Returned:
         """Return the result of ``get()``. Native threads get a proxy whose methods are called in the hub."""
         return get() if self._can_call_directly() else cast(Returned, _HubProxy(self.call(get), self.call))
 

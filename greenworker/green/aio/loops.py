@@ -36,8 +36,8 @@ from weakref import ReferenceType, ref
 import greenlet
 
 from greenworker.green.aio.hub_calls import HubCalls
-from greenworker.green.base import Library
-from greenworker.green.run_queue import LONGEST_TURN
+from greenworker.green.base import Backend
+from greenworker.green.run_queue import TIME_SLICE
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class StateSwitcher:
     that step switches to the hub, the loop resumes in the meantime.
     """
 
-    def __init__(self, backend: Library) -> None:
+    def __init__(self, backend: Backend) -> None:
         self.hub: Any = backend.hub()
         self.waiting_loop: Any = None
         self.run_soon = backend.run_soon
@@ -137,7 +137,7 @@ class StateSwitcher:
                 saved.restore()
 
 
-def _selector_class(backend: Library, switcher: StateSwitcher) -> Any:
+def _selector_class(backend: Backend, switcher: StateSwitcher) -> Any:
     """Create the selector class that waits in the hub. It is built here because its base class must be unpatched."""
     base: Any = backend.original("selectors", "EpollSelector")
 
@@ -147,7 +147,7 @@ def _selector_class(backend: Library, switcher: StateSwitcher) -> Any:
         def __init__(self) -> None:
             super().__init__()
             self._waiter = backend.make_waiter()
-            self.notify = self._waiter.ring
+            self.notify = self._waiter.notify
             self._resumed_at = time.monotonic()  # no other greenlet has run since then
 
         def select(self, timeout: float | None = None) -> Any:
@@ -162,7 +162,7 @@ def _selector_class(backend: Library, switcher: StateSwitcher) -> Any:
 
         def yield_if_due(self) -> None:
             """Yield to other greenlets if this loop has used up its time slice."""
-            if time.monotonic() - self._resumed_at > LONGEST_TURN:
+            if time.monotonic() - self._resumed_at > TIME_SLICE:
                 self._wait(0.0)
 
         def _wait(self, timeout: float) -> None:
@@ -186,7 +186,7 @@ def _selector_class(backend: Library, switcher: StateSwitcher) -> Any:
     return HubSelector
 
 
-def patch_asyncio(backend: Library) -> None:
+def patch_asyncio(backend: Backend) -> None:
     """Patch asyncio as described in the module docstring. Call once, in the thread whose hub runs the tasks."""
     backend.allow_nested_greenlets()
     switcher = StateSwitcher(backend)
@@ -300,7 +300,7 @@ def _track_tasks_per_loop() -> None:
 class NativeExecutor:
     """The default executor of all loops: up to MAX_THREADS native threads, which exit when the queue is empty."""
 
-    def __init__(self, backend: Library) -> None:
+    def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._thread_context: Callable[[], AbstractContextManager[None]] | None = (

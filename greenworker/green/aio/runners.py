@@ -83,7 +83,7 @@ class BoundCoroutine(CoroutineWrapper):
         "state",
     )
 
-    def __init__(self, body: Coroutine[Any, Any, Any], runner: Host) -> None:
+    def __init__(self, body: Coroutine[Any, Any, Any], runner: StepRunner) -> None:
         super().__init__(body)
         self.runner = runner
         self.context: Any = None  # the asyncio task's context
@@ -127,7 +127,7 @@ class BoundCoroutine(CoroutineWrapper):
 
     def _step(self, function: Callable[[Any], Any], argument: Any) -> Any:
         runner, current = self.runner, getcurrent()
-        if runner.over or current is not self._loop_greenlet:
+        if runner.stopped or current is not self._loop_greenlet:
             return function(argument)
         self._function, self._argument, self.context, self.finished = function, argument, current.gr_context, False
         if runner.busy:
@@ -162,13 +162,13 @@ class SharedLoop(asyncio.SelectorEventLoop):
         super().__init__()
         self.greenlet = getcurrent()
         self.yield_if_due = self._selector.yield_if_due  # type: ignore[attr-defined]
-        self.runners: set[Host] = set()
+        self.runners: set[StepRunner] = set()
         self.set_task_factory(_make_task)  # type: ignore[arg-type]  # only valid for this loop class
 
     def close(self) -> None:
         super().close()
         for runner in tuple(self.runners):
-            runner.end()
+            runner.stop()
             self.switcher.run_soon(runner.wake)
 
     def _check_thread(self) -> None:
@@ -179,16 +179,16 @@ def _make_task(loop: SharedLoop, body: Any, **options: Any) -> asyncio.Task[Any]
     """Create an asyncio task that inherits the runner of the current one. This is the loop's task factory."""
     parent = asyncio.current_task(loop)
     runner = None if parent is None else getattr(parent.get_coro(), "runner", None)
-    if isinstance(runner, Host) and not runner.over:
+    if isinstance(runner, StepRunner) and not runner.stopped:
         body = BoundCoroutine(body, runner)
     return asyncio.Task(body, loop=loop, **options)
 
 
-class Host:
+class StepRunner:
     """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``."""
 
     def __init__(self, loop: SharedLoop) -> None:
-        self.over = False  # makes ``serve`` return; the loop then runs the steps itself
+        self.stopped = False  # makes ``serve`` return; the loop then runs the steps itself
         self.loop = loop
         self.switcher = loop.switcher
         self.yield_if_due = loop.yield_if_due
@@ -203,9 +203,9 @@ class Host:
         self.loop.call_soon_threadsafe(int)  # wake the loop, which may be asleep and unaware of the task
         return task
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Ask ``serve`` to return."""
-        self.over = True
+        self.stopped = True
 
     def wake(self) -> None:
         """Resume ``serve`` so that it checks whether to return. Call from the hub."""
@@ -223,7 +223,7 @@ class Host:
         own_context = greenlet.gr_context
         waiting_loop = None  # the loop greenlet that submitted the last step, if it is still waiting
         try:
-            while not self.over:
+            while not self.stopped:
                 if waiting_loop is None and queue:
                     coroutine = queue.popleft()
                     greenlet.gr_context = coroutine.context
@@ -248,9 +248,9 @@ class Host:
             if waiting_loop is not None:
                 self._return_to_loop(waiting_loop)
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Stop serving for good, leaving the remaining steps to the loop."""
-        self.over = True
+        self.stopped = True
         self.loop.runners.discard(self)
         while self._queue:
             self._queue.popleft().notify_loop()

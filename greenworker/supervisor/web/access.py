@@ -15,8 +15,8 @@ from collections.abc import Callable
 from http import HTTPStatus
 from urllib.parse import SplitResult, urlsplit
 
-from greenworker.settings.kinds import Address
-from greenworker.supervisor.web.server import BadRequestError, Request
+from greenworker.settings.kinds import SocketAddress
+from greenworker.supervisor.web.server import BadRequestError, HttpRequest
 
 PUBLIC_PATHS = ("/", "/favicon.ico", "/livez", "/readyz")
 BEARER = "bearer "
@@ -26,11 +26,11 @@ NEEDS_TOKEN = "expected the header Authorization: Bearer TOKEN with the [http] t
 class Access:
     """Authorizes requests. ``find_token`` returns the current token, which a reload may change, or None."""
 
-    def __init__(self, address: Address, find_token: Callable[[], str | None]) -> None:
+    def __init__(self, address: SocketAddress, find_token: Callable[[], str | None]) -> None:
         self._address = address
         self._find_token = find_token
 
-    def check(self, request: Request) -> bool:
+    def check(self, request: HttpRequest) -> bool:
         """Return whether the request is authenticated. Raise BadRequestError if it is not allowed."""
         token = self._find_token()
         trusted = _has_token(request, token)
@@ -40,20 +40,20 @@ class Access:
             self._check_anonymous_read(request)
         return trusted
 
-    def _check_anonymous_read(self, request: Request) -> None:
+    def _check_anonymous_read(self, request: HttpRequest) -> None:
         if not self._address.is_local:
             raise BadRequestError(HTTPStatus.UNAUTHORIZED, NEEDS_TOKEN)
         if self._address.path:
             return
         host = _split_url(f"//{request.headers.get('host', '')}").hostname or ""
-        if host not in (self._address.host, "localhost") and not Address(host).is_local:
+        if host not in (self._address.host, "localhost") and not SocketAddress(host).is_local:
             raise BadRequestError(
                 HTTPStatus.MISDIRECTED_REQUEST,
                 f"without a token, the Host header must be {self._address} or localhost",
             )
 
 
-def _has_token(request: Request, expected: str | None) -> bool:
+def _has_token(request: HttpRequest, expected: str | None) -> bool:
     given = request.headers.get("authorization", "")
     if not given:
         return False
@@ -65,7 +65,7 @@ def _has_token(request: Request, expected: str | None) -> bool:
     )
 
 
-def _check_write(request: Request, token: str | None, trusted: bool) -> None:
+def _check_write(request: HttpRequest, token: str | None, trusted: bool) -> None:
     if token is None:
         raise BadRequestError(HTTPStatus.FORBIDDEN, "this server is read-only: [http] token is not set")
     if not trusted:

@@ -18,7 +18,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
 from greenworker.base.records import record
-from greenworker.supervisor.web.metrics import METRICS, OF_TASKS, TOLD_BOUNDS, Labels, Row
+from greenworker.supervisor.web.metrics import EXPORTED_BOUNDS, METRICS, TASK_METRIC_PREFIX, Labels, MetricRow
 from greenworker.supervisor.web.overview import Overview
 
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
@@ -38,7 +38,7 @@ class MetricTemplate:
     arguments for it from the series' label values and numbers.
     """
 
-    row: Row
+    row: MetricRow
     head: bytes
     lines: bytes
     pick: Callable[[Sequence[Any]], Any]
@@ -88,14 +88,14 @@ def _escaped(labels: Labels) -> tuple[bytes, ...]:
 def _format(accept: str) -> ExpositionFormat:
     encode, content_type = choose_encoder(accept)
     try:
-        per_task = [_template(row, encode) for row in METRICS if row.name.startswith(OF_TASKS)]
-        others = [_template(row, encode) for row in METRICS if not row.name.startswith(OF_TASKS)]
+        per_task = [_template(row, encode) for row in METRICS if row.name.startswith(TASK_METRIC_PREFIX)]
+        others = [_template(row, encode) for row in METRICS if not row.name.startswith(TASK_METRIC_PREFIX)]
         return ExpositionFormat(content_type, per_task, others, _render(encode))
     except NotImplementedError:  # the client negotiated an OpenMetrics version that it cannot render yet
         return _format(OPENMETRICS)
 
 
-def _template(row: Row, encode: Encode) -> MetricTemplate:
+def _template(row: MetricRow, encode: Encode) -> MetricTemplate:
     lines = _render(encode, _with_placeholders(row)).removesuffix(END).splitlines(keepends=True)
     head = b"".join(line for line in lines if line.startswith(b"#"))
     samples = b"".join(line for line in lines if not line.startswith(b"#"))
@@ -108,11 +108,11 @@ def _template(row: Row, encode: Encode) -> MetricTemplate:
     return MetricTemplate(row, head, _PLACEHOLDER.sub(specifier, samples), itemgetter(*indexes))
 
 
-def _with_placeholders(row: Row) -> Metric:
+def _with_placeholders(row: MetricRow) -> Metric:
     """Return the metric with one time series, in which each label and number is its own index."""
     labels, first = [f"@{index}@" for index in range(len(row.labels))], len(row.labels)
     if row.kind == "histogram":
-        buckets = [(bound, index) for index, bound in enumerate([*map(str, TOLD_BOUNDS), "+Inf"], first)]
+        buckets = [(bound, index) for index, bound in enumerate([*map(str, EXPORTED_BOUNDS), "+Inf"], first)]
         histogram = HistogramMetricFamily(row.name, row.help, labels=row.labels)
         histogram.add_metric(labels, buckets, first + len(buckets))
         return histogram

@@ -17,9 +17,9 @@ from greenworker.protocol.metrics import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_
 from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
 
 # A subset of the buckets, because each one is a time series for every task.
-TOLD_BOUNDS = (0.01, 0.05, 0.2, 1.0, 5.0, 20.0, 100.0, 1_000.0)
-_exported = itemgetter(*map(BOUNDS.index, TOLD_BOUNDS), -1)
-OF_TASKS = "greenworker_task_"  # prefix of the metrics that come from Totals.tasks and Totals.failures
+EXPORTED_BOUNDS = (0.01, 0.05, 0.2, 1.0, 5.0, 20.0, 100.0, 1_000.0)
+_exported = itemgetter(*map(BOUNDS.index, EXPORTED_BOUNDS), -1)
+TASK_METRIC_PREFIX = "greenworker_task_"  # prefix of the metrics that come from Totals.tasks and Totals.failures
 
 Labels = tuple[str, ...]
 # One tuple for each time series: its label values, then its value. A histogram has the cumulative count for each of
@@ -28,7 +28,7 @@ Values = Iterable[tuple[Any, ...]]
 
 
 @record
-class Row:
+class MetricRow:
     """One metric."""
 
     name: str
@@ -89,130 +89,130 @@ def _backlog(key: str) -> Callable[[Overview], Values]:
 
 
 METRICS = (
-    Row(
+    MetricRow(
         "greenworker_info",
         "gauge",
         "Always 1; the label is greenworker's version.",
         ("version",),
         lambda _: [((greenworker.__version__,), 1)],
     ),
-    Row(
+    MetricRow(
         "greenworker_ready",
         "gauge",
         "1 if a worker is consuming tasks, otherwise 0.",
         (),
-        lambda overview: [((), not overview.why_not_ready())],
+        lambda overview: [((), not overview.readiness_problem())],
     ),
-    Row("greenworker_task_run_seconds", "histogram", "Task run time.", ("task",), _histogram(RUN, RUN_SUM)),
-    Row(
+    MetricRow("greenworker_task_run_seconds", "histogram", "Task run time.", ("task",), _histogram(RUN, RUN_SUM)),
+    MetricRow(
         "greenworker_task_wait_seconds",
         "histogram",
         "Time that tasks waited in the worker before starting, counted from the ETA if they have one.",
         ("task",),
         _histogram(WAIT, WAIT_SUM),
     ),
-    Row(
+    MetricRow(
         "greenworker_task_outcomes_total",
         "counter",
         "Task runs by outcome: succeeded, failed, retried, rejected, ignored, revoked, put_back (at shutdown).",
         ("task", "outcome"),
         _outcomes,
     ),
-    Row(
+    MetricRow(
         "greenworker_task_failures_total",
         "counter",
         "Failed runs, by exception class.",
         ("task", "exception"),
         _failures,
     ),
-    Row("greenworker_tasks_running", "gauge", "Running tasks.", ("task",), _running),
-    Row(
+    MetricRow("greenworker_tasks_running", "gauge", "Running tasks.", ("task",), _running),
+    MetricRow(
         "greenworker_slots_free",
         "gauge",
         "Slots without a running task.",
         (),
         _free_slots,
     ),
-    Row(
+    MetricRow(
         "greenworker_slots",
         "gauge",
         "Slots: the maximum number of concurrent tasks.",
         (),
         _sum("slots"),
     ),
-    Row(
+    MetricRow(
         "greenworker_tasks_prefetched",
         "gauge",
         "Prefetched tasks that have not started.",
         (),
         _sum("prefetched"),
     ),
-    Row("greenworker_results_waiting", "gauge", "Results waiting to be stored.", (), _sum("results_waiting")),
-    Row("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
-    Row(
+    MetricRow("greenworker_results_waiting", "gauge", "Results waiting to be stored.", (), _sum("results_waiting")),
+    MetricRow("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
+    MetricRow(
         "greenworker_queue_oldest_seconds",
         "gauge",
         "Longest time in the queue among recently consumed messages.",
         ("queue",),
         _backlog("ages"),
     ),
-    Row(
+    MetricRow(
         "greenworker_dead_letters", "gauge", "Messages in the queue's dead-letter queue.", ("queue",), _backlog("dead")
     ),
-    Row(
+    MetricRow(
         "greenworker_loop_lag_seconds",
         "gauge",
         "Maximum event loop lag in the last minute.",
         ("process",),
         _per_process("lag"),
     ),
-    Row(
+    MetricRow(
         "greenworker_blocked_seconds",
         "gauge",
         "How long a task has been blocking the event loop of a worker process; 0 if it is not blocked.",
         ("process",),
         lambda overview: [((name_of(each),), blocked_for(each)) for each in overview.workers],
     ),
-    Row(
+    MetricRow(
         "greenworker_blocks_total",
         "counter",
         "Times that a task blocked the event loop for longer than [guardian] block_after.",
         (),
         _total("blocks"),
     ),
-    Row(
+    MetricRow(
         "greenworker_block_seconds_total",
         "counter",
         "Total time that tasks blocked the event loop, including short blocks.",
         (),
         _total("blocked_seconds"),
     ),
-    Row(
+    MetricRow(
         "greenworker_reconnects_total",
         "counter",
         "Reconnections to the broker.",
         (),
         _total("reconnects"),
     ),
-    Row(
+    MetricRow(
         "greenworker_process_memory_bytes",
         "gauge",
         "Resident memory of a worker process.",
         ("process",),
         lambda overview: [((name_of(each),), each.memory()) for each in overview.workers],
     ),
-    Row(
+    MetricRow(
         "greenworker_cpu_seconds_total",
         "counter",
         "CPU time of all worker processes.",
         (),
         _total("cpu_seconds"),
     ),
-    Row(
+    MetricRow(
         "greenworker_process_ends_total",
         "counter",
         "Worker processes that have exited, because they were recycled or crashed.",
         (),
-        lambda overview: [((), overview.ends)],
+        lambda overview: [((), overview.exits)],
     ),
 )

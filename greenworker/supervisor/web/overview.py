@@ -13,7 +13,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import greenworker
-from greenworker.protocol.metrics import TaskNumbers, added_up, quantiles
+from greenworker.protocol.metrics import TaskNumbers, quantiles, sum_metrics
 from greenworker.service.ipc import REPORT_INTERVAL
 from greenworker.supervisor.web.totals import POINT_INTERVAL
 
@@ -26,8 +26,8 @@ SILENCE_TIMEOUT = 2.5 * REPORT_INTERVAL  # a worker that is silent for longer co
 BLOCKED_TIMEOUT = 10.0  # seconds; a worker that is blocked for longer is not ready
 STALL_TIMEOUT = 10.0  # seconds without a loop iteration after which the supervisor fails its liveness check
 QUANTILES = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
-MOST_QUEUES = 500
-NO_RUNS = TaskNumbers(added_up(()))
+MAX_QUEUES = 500
+NO_RUNS = TaskNumbers(sum_metrics(()))
 
 
 class Overview:
@@ -40,7 +40,7 @@ class Overview:
     def __init__(self, supervisor: Supervisor, totals: Totals) -> None:
         self.totals = totals
         self.backlog: Mapping[str, Mapping[str, Any]] = {}
-        self.backlog_fault = ""
+        self.backlog_error = ""
         self._supervisor = supervisor
         self._started_at = time.time()
         self._cached: tuple[list[dict[str, Any]], dict[str, Any]] = ([], {})  # see ``_task_stats``
@@ -56,7 +56,7 @@ class Overview:
         return [child for child in self.workers if child.measured and not blocked_for(child)]
 
     @property
-    def ends(self) -> int:
+    def exits(self) -> int:
         """The number of worker processes that have exited."""
         return self._supervisor.exits
 
@@ -66,25 +66,25 @@ class Overview:
         depths = self.backlog.get("depths")
         return sum(depths.values()) if depths else None
 
-    def why_dead(self) -> str:
+    def liveness_problem(self) -> str:
         """Return why the supervisor itself is unhealthy, or an empty string."""
-        stalled = time.monotonic() - self._supervisor.turned_at
+        stalled = time.monotonic() - self._supervisor.last_iteration_at
         return f"the supervisor's loop has been stalled for {stalled:.0f} s" if stalled > STALL_TIMEOUT else ""
 
-    def why_not_ready(self) -> str:
+    def readiness_problem(self) -> str:
         """Return why no worker is consuming, or an empty string if one is."""
         reasons = []
         for child in self.workers:
-            reason = _why_not_ready(child)
+            reason = _readiness_problem(child)
             if not reason:
-                return self.why_dead()
+                return self.liveness_problem()
             reasons.append(f"{name_of(child)}: {reason}")
         return "; ".join(reasons) or "no worker is running"
 
     def status(self, detailed: bool) -> dict[str, Any]:
         """Return the body of /status."""
         workers = sorted(self.workers, key=lambda child: (len(name_of(child)), name_of(child)))  # shop, shop-2, shop-10
-        reason = self.why_not_ready()
+        reason = self.readiness_problem()
         measured = [child.measured for child in workers]
         running: Counter[str] = Counter()
         for each in measured:
@@ -119,10 +119,10 @@ class Overview:
                 }
                 for (exception, task), found in sorted(self.totals.failures.items(), key=lambda item: -item[1].last_at)
             ],
-            "queues": queues[:MOST_QUEUES],
-            "queues_fault": self.backlog_fault if detailed or not self.backlog_fault else "see the log",
+            "queues": queues[:MAX_QUEUES],
+            "queues_fault": self.backlog_error if detailed or not self.backlog_error else "see the log",
             "dead": [{"queue": queue, "count": count} for queue, count in self.backlog.get("dead", {}).items()],
-            "more": {"queues": max(0, len(queues) - MOST_QUEUES)},
+            "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }
 
     def history(self) -> dict[str, Any]:
@@ -137,12 +137,12 @@ class Overview:
         state = self.totals.version, running
         if state != self._cache_key:
             all_time = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
-            last_minute = self.totals.lately()
+            last_minute = self.totals.recent()
             tasks = [
                 _task(name, all_time.get(name, NO_RUNS), last_minute.get(name, NO_RUNS), running.get(name, 0))
                 for name in {**all_time, **running}
             ]
-            recent = TaskNumbers(added_up(each.numbers for each in last_minute.values()))
+            recent = TaskNumbers(sum_metrics(each.numbers for each in last_minute.values()))
             sums = {key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")}
             self._cached = tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
             self._cache_key = state
@@ -164,7 +164,7 @@ class Overview:
         now, report, measured = time.monotonic(), child.report, child.measured
         renewals, last_end = self._supervisor.history(child)
         return {
-            "number": child.number,
+            "number": child.index,
             "name": name_of(child),
             "pid": child.pid,
             "state": _state_of(child),
@@ -178,14 +178,14 @@ class Overview:
             "blocked_by": child.blocked and {key: child.blocked[key] for key in ("id", "name")},
             "silent_for": round(now - child.reported_at, 1),
             "memory_bytes": child.memory(),
-            "cpu_seconds": child.processor_time(),
+            "cpu_seconds": child.cpu_time(),
             "started_at": time.time() - (now - child.started_at),
             "renewals": renewals,
             "last_end": last_end,
         }
 
     def _state(self, reason: str) -> str:
-        report = self._supervisor.told
+        report = self._supervisor.last_report
         if report.ending:
             return "ending"
         if report.reloading:
@@ -221,12 +221,12 @@ def blocked_for(child: Child) -> float:
 
 def _state_of(child: Child) -> str:
     report = child.report
-    if report.ending or child.told:
+    if report.ending or child.stopping:
         return "ending"
     return "reloading" if report.reloading else "ready" if report.ready else "starting"
 
 
-def _why_not_ready(child: Child) -> str:
+def _readiness_problem(child: Child) -> str:
     if not child.report.ready:
         return f"it is {_state_of(child)}"
     if blocked_for(child) > BLOCKED_TIMEOUT:

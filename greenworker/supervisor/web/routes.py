@@ -22,11 +22,11 @@ from greenworker.supervisor.child import Child
 from greenworker.supervisor.web.access import Access
 from greenworker.supervisor.web.exposition import Exposition
 from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
-from greenworker.supervisor.web.server import BadRequestError, Request, Response
+from greenworker.supervisor.web.server import BadRequestError, HttpRequest, HttpResponse
 
 logger = logging.getLogger(__name__)
 
-PAGE = Path(__file__).with_name("dashboard.html")
+DASHBOARD = Path(__file__).with_name("dashboard.html")
 ANSWER_TIMEOUT = 1.0  # seconds for a request that a worker answers from memory
 BROKER_TIMEOUT = 10.0  # seconds for a request that involves the broker or other nodes
 BACKLOG_INTERVAL = 5.0  # minimum seconds between polls of the queue depths
@@ -43,10 +43,10 @@ SECURITY_HEADERS = {
 }
 DENY_ALL = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-RouteHandler = Callable[[Request, bool], Awaitable[Any]]
+RouteHandler = Callable[[HttpRequest, bool], Awaitable[Any]]
 
 
-class Site:
+class HttpRoutes:
     """Request handlers, which run in the HTTP server's thread. ``request_reload`` replaces all workers."""
 
     def __init__(self, overview: Overview, access: Access, request_reload: Callable[[], None]) -> None:
@@ -56,9 +56,9 @@ class Site:
         self._exposition = Exposition(overview)
         self._backlog_poller: asyncio.Task[None] | None = None
         self._wanted_at = 0.0  # monotonic; when a client last needed the queue depths
-        page = PAGE.read_bytes()
-        headers = {**SECURITY_HEADERS, "Content-Security-Policy": policy(page)}
-        self._dashboard = Response(page, "text/html; charset=utf-8", headers=headers)
+        page = DASHBOARD.read_bytes()
+        headers = {**SECURITY_HEADERS, "Content-Security-Policy": content_security_policy(page)}
+        self._dashboard = HttpResponse(page, "text/html; charset=utf-8", headers=headers)
         self._reads: Mapping[str, RouteHandler] = {
             "/status": self._status,
             "/history": self._history,
@@ -75,7 +75,7 @@ class Site:
             "/renew": self._reload,
         }
 
-    async def answer(self, request: Request) -> Response:
+    async def answer(self, request: HttpRequest) -> HttpResponse:
         """Return the response to a request. Raise BadRequestError if it is refused."""
         trusted = self._access.check(request)
         plain = {"/": self._show_dashboard, "/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics}
@@ -92,33 +92,33 @@ class Site:
 
     # --- static page, health checks and metrics ---------------------------------------------------------------------
 
-    def _show_dashboard(self, request: Request) -> Response:
+    def _show_dashboard(self, request: HttpRequest) -> HttpResponse:
         return self._dashboard
 
-    def _livez(self, request: Request) -> Response:
-        return _health(self._overview.why_dead())
+    def _livez(self, request: HttpRequest) -> HttpResponse:
+        return _health(self._overview.liveness_problem())
 
-    def _readyz(self, request: Request) -> Response:
-        return _health(self._overview.why_not_ready())
+    def _readyz(self, request: HttpRequest) -> HttpResponse:
+        return _health(self._overview.readiness_problem())
 
-    def _metrics(self, request: Request) -> Response:
+    def _metrics(self, request: HttpRequest) -> HttpResponse:
         self._want_backlog()
         text, content_type = self._exposition.text(request.headers.get("accept", ""))
-        return Response(text, content_type, headers=SECURITY_HEADERS)
+        return HttpResponse(text, content_type, headers=SECURITY_HEADERS)
 
     # --- the dashboard's data ---------------------------------------------------------------------------------------
 
-    async def _status(self, request: Request, trusted: bool) -> Any:
+    async def _status(self, request: HttpRequest, trusted: bool) -> Any:
         self._want_backlog()
         return self._overview.status(trusted)
 
-    async def _history(self, request: Request, trusted: bool) -> Any:
+    async def _history(self, request: HttpRequest, trusted: bool) -> Any:
         return self._overview.history()
 
-    async def _running(self, request: Request, trusted: bool) -> Any:
+    async def _running(self, request: HttpRequest, trusted: bool) -> Any:
         limit = _number(request.query.get("limit", "100"), MAX_RUNNING)
         task, process = request.query.get("task"), request.query.get("process")
-        workers = [each for each in self._overview.workers if process in (None, str(each.number))]
+        workers = [each for each in self._overview.workers if process in (None, str(each.index))]
         answers = await self._ask_each(workers, "running", limit=limit, task=task, detailed=trusted)
         answered = [child for child, _ in answers]
         silent = [child for child in workers if child not in answered]
@@ -135,7 +135,7 @@ class Site:
             "silent": self._silent(workers, answered),
         }
 
-    async def _stack(self, request: Request, trusted: bool) -> Any:
+    async def _stack(self, request: HttpRequest, trusted: bool) -> Any:
         self._require_token(trusted)
         task_id = request.query.get("id", "")
         for child in self._overview.workers:
@@ -149,7 +149,7 @@ class Site:
             raise BadRequestError(HTTPStatus.NOT_FOUND, f"this task is not running here: it has finished{unknown}")
         return found
 
-    async def _dead(self, request: Request, trusted: bool) -> Any:
+    async def _dead(self, request: HttpRequest, trusted: bool) -> Any:
         self._require_token(trusted)
         queue, limit = request.query.get("queue", ""), _number(request.query.get("limit", "50"), MAX_DEAD_LETTERS)
         answer = await self._ask_one("dead", queue=self._known_queue(queue), limit=limit)
@@ -158,25 +158,25 @@ class Site:
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    async def _pause(self, request: Request, trusted: bool) -> Any:
+    async def _pause(self, request: HttpRequest, trusted: bool) -> Any:
         return await self._broadcast("pause", queue=_field(request, "queue", str))
 
-    async def _resume(self, request: Request, trusted: bool) -> Any:
+    async def _resume(self, request: HttpRequest, trusted: bool) -> Any:
         return await self._broadcast("resume", queue=_field(request, "queue", str))
 
-    async def _revoke(self, request: Request, trusted: bool) -> Any:
+    async def _revoke(self, request: HttpRequest, trusted: bool) -> Any:
         terminate = _field(request, "terminate", bool, False)
         return await self._broadcast("revoke", task_id=_ids(request), terminate=terminate)
 
-    async def _retry(self, request: Request, trusted: bool) -> Any:
+    async def _retry(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_retry", queue=self._queue_in(request), ids=_ids(request))
         return _counted(answer["count"], "requeued")
 
-    async def _drop(self, request: Request, trusted: bool) -> Any:
+    async def _drop(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_drop", queue=self._queue_in(request), ids=_ids(request))
         return _counted(answer["count"], "deleted")
 
-    async def _reload(self, request: Request, trusted: bool) -> Any:
+    async def _reload(self, request: HttpRequest, trusted: bool) -> Any:
         self._request_reload()
         return {"ok": "replacing the workers one at a time"}
 
@@ -232,14 +232,14 @@ class Site:
         while (began := time.monotonic()) - self._wanted_at < BACKLOG_IDLE_TIMEOUT:
             pause = BACKLOG_INTERVAL
             try:
-                overview.backlog, overview.backlog_fault = await self._ask_one("backlog"), ""
+                overview.backlog, overview.backlog_error = await self._ask_one("backlog"), ""
                 pause = max(pause, BACKLOG_PAUSE_FACTOR * (time.monotonic() - began))
             except BadRequestError as exc:
-                if not overview.backlog_fault:
+                if not overview.backlog_error:
                     logger.info("Queue depths are unavailable: %s", exc)
-                overview.backlog, overview.backlog_fault = {}, str(exc)
+                overview.backlog, overview.backlog_error = {}, str(exc)
             await asyncio.sleep(pause)
-        overview.backlog, overview.backlog_fault = {}, ""  # it would be stale by the next request
+        overview.backlog, overview.backlog_error = {}, ""  # it would be stale by the next request
 
     # --- arguments --------------------------------------------------------------------------------------------------
 
@@ -247,7 +247,7 @@ class Site:
         if not trusted:
             raise BadRequestError(HTTPStatus.UNAUTHORIZED, "task details require the [http] token")
 
-    def _queue_in(self, request: Request) -> str:
+    def _queue_in(self, request: HttpRequest) -> str:
         return self._known_queue(_field(request, "queue", str))
 
     def _known_queue(self, queue: str) -> str:
@@ -279,7 +279,7 @@ async def _ask(child: Child, timeout: float, question: str, arguments: Mapping[s
     return answer
 
 
-def policy(page: bytes) -> str:
+def content_security_policy(page: bytes) -> str:
     """Return the Content-Security-Policy: only the page's inline scripts and styles, and requests to its origin."""
     allowed = [DENY_ALL, "connect-src 'self'", "img-src data:"]
     for tag in "script", "style":
@@ -289,13 +289,13 @@ def policy(page: bytes) -> str:
     return "; ".join(allowed)
 
 
-def _json(value: Any) -> Response:
-    return Response(json.dumps(value).encode(), "application/json", headers=SECURITY_HEADERS)
+def _json(value: Any) -> HttpResponse:
+    return HttpResponse(json.dumps(value).encode(), "application/json", headers=SECURITY_HEADERS)
 
 
-def _health(problem: str) -> Response:
+def _health(problem: str) -> HttpResponse:
     status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
-    return Response(f"{problem or 'ok'}\n".encode(), status=status, headers=SECURITY_HEADERS)
+    return HttpResponse(f"{problem or 'ok'}\n".encode(), status=status, headers=SECURITY_HEADERS)
 
 
 def _counted(count: int, what: str) -> Any:
@@ -308,7 +308,7 @@ def _number(text: str, maximum: int) -> int:
     return min(int(text), maximum)
 
 
-def _field(request: Request, name: str, kind: type, default: Any = None) -> Any:
+def _field(request: HttpRequest, name: str, kind: type, default: Any = None) -> Any:
     """Return a field of the request's JSON body. Raise BadRequestError if it is missing or has another type."""
     try:
         fields = json.loads(request.body)
@@ -320,7 +320,7 @@ def _field(request: Request, name: str, kind: type, default: Any = None) -> Any:
     return value
 
 
-def _ids(request: Request) -> list[str]:
+def _ids(request: HttpRequest) -> list[str]:
     ids: list[Any] = _field(request, "ids", list)
     if not ids or len(ids) > MAX_DEAD_LETTERS or not all(isinstance(each, str) for each in ids):
         raise BadRequestError(HTTPStatus.BAD_REQUEST, f"ids: expected a list of 1 to {MAX_DEAD_LETTERS} strings")

@@ -29,11 +29,11 @@ from urllib.parse import parse_qsl, urlsplit
 import h11
 
 from greenworker.base.records import record
-from greenworker.settings.kinds import Address
+from greenworker.settings.kinds import SocketAddress
 
 logger = logging.getLogger(__name__)
 
-MOST_CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 BACKLOG = 128  # the listen backlog
 MAX_HEADER_BYTES = 16 * 1024
 BODY_BYTES = 64 * 1024
@@ -47,7 +47,7 @@ SOCKET_MODE = 0o660
 
 
 @record
-class Request:
+class HttpRequest:
     """An HTTP request. Header names are lower case. ``client`` is the peer's address, for the log."""
 
     method: str
@@ -59,7 +59,7 @@ class Request:
 
 
 @record
-class Response:
+class HttpResponse:
     """An HTTP response."""
 
     body: bytes
@@ -76,10 +76,10 @@ class BadRequestError(Exception):
         self.status = status
 
 
-def refusal(status: int, text: str) -> Response:
+def error_response(status: int, text: str) -> HttpResponse:
     """Return a JSON error response."""
     headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
-    return Response(json.dumps({"error": text}).encode() + b"\n", "application/json", status, headers)
+    return HttpResponse(json.dumps({"error": text}).encode() + b"\n", "application/json", status, headers)
 
 
 class HttpServer:
@@ -90,8 +90,8 @@ class HttpServer:
 
     def __init__(
         self,
-        address: Address,
-        answer: Callable[[Request], Awaitable[Response]],
+        address: SocketAddress,
+        answer: Callable[[HttpRequest], Awaitable[HttpResponse]],
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         self.url = ""
@@ -129,7 +129,7 @@ class HttpServer:
         self._serving = asyncio.current_task()
         with await self._listen() as listener:
             scheme = "unix" if self._address.path else "http" if self._tls is None else "https"
-            self.url = f"{scheme}://{self._address.path or Address(*listener.getsockname()[:2])}"
+            self.url = f"{scheme}://{self._address.path or SocketAddress(*listener.getsockname()[:2])}"
             logger.info("Serving HTTP at %s", self.url)
             try:
                 await self._accept(listener)
@@ -149,7 +149,7 @@ class HttpServer:
             task = loop.create_task(self._serve_connection(connection, str(client[0]) if client else "unix"))
             self._connections[task] = None
             task.add_done_callback(lambda task: self._connections.pop(task, None))
-            if len(self._connections) > MOST_CONNECTIONS:
+            if len(self._connections) > MAX_CONNECTIONS:
                 oldest = next(iter(self._connections))
                 del self._connections[oldest]
                 oldest.cancel()
@@ -181,7 +181,7 @@ class HttpServer:
             tls = None if self._tls is None else self._tls()
             transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=tls, **timeouts)
             transport.set_write_buffer_limits(high=0)  # ``drain`` then waits until all is sent
-            await self.converse(reader, asyncio.StreamWriter(transport, protocol, reader, loop), client)
+            await self.serve_requests(reader, asyncio.StreamWriter(transport, protocol, reader, loop), client)
             transport.close()
         except (OSError, TimeoutError, h11.LocalProtocolError) as exc:  # the client's fault
             logger.debug("HTTP connection from %s closed: %r", client, exc)
@@ -191,7 +191,7 @@ class HttpServer:
             elif not transport.is_closing():
                 transport.abort()
 
-    async def converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: str) -> None:
+    async def serve_requests(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: str) -> None:
         """Answer the requests of one connection in order, until either side closes it."""
         protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
         while True:
@@ -202,9 +202,9 @@ class HttpServer:
                     return
                 response = await self._respond(request)
             except BadRequestError as exc:
-                response = refusal(exc.status, str(exc))
+                response = error_response(exc.status, str(exc))
             except h11.RemoteProtocolError as exc:
-                response = refusal(exc.error_status_hint, str(exc))
+                response = error_response(exc.error_status_hint, str(exc))
             async with asyncio.timeout(REQUEST_TIMEOUT):
                 writer.write(_serialize(protocol, response, with_body=request is None or request.method != "HEAD"))
                 await writer.drain()
@@ -219,17 +219,17 @@ class HttpServer:
                 self._connections[task] = self._connections.pop(task)
             await asyncio.sleep(0)  # nothing above yields if a client pipelines requests and reads fast
 
-    async def _respond(self, request: Request) -> Response:
+    async def _respond(self, request: HttpRequest) -> HttpResponse:
         try:
             return await self._answer(request)
         except BadRequestError as exc:
-            return refusal(exc.status, str(exc))
+            return error_response(exc.status, str(exc))
         except Exception:  # our bug; keep serving
             logger.exception("Error while handling %s %s", request.method, request.path)
-            return refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the supervisor's log")
+            return error_response(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the supervisor's log")
 
 
-async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: str) -> Request | None:
+async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: str) -> HttpRequest | None:
     """Return the next request, or None at EOF. Raise BadRequestError, RemoteProtocolError or TimeoutError."""
     if not protocol.trailing_data[0]:
         async with asyncio.timeout(IDLE_TIMEOUT):
@@ -254,7 +254,7 @@ async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: 
         target = urlsplit(head.target.decode("latin-1"))
     except ValueError as exc:
         raise BadRequestError(HTTPStatus.BAD_REQUEST, f"invalid request target: {exc}") from None
-    return Request(
+    return HttpRequest(
         method=head.method.decode("ascii"),
         path=target.path,
         query=dict(parse_qsl(target.query, keep_blank_values=True)),
@@ -264,7 +264,7 @@ async def _read(protocol: h11.Connection, reader: asyncio.StreamReader, client: 
     )
 
 
-def _serialize(protocol: h11.Connection, response: Response, *, with_body: bool) -> bytes:
+def _serialize(protocol: h11.Connection, response: HttpResponse, *, with_body: bool) -> bytes:
     """Serialize a response."""
     headers = {"Content-Type": response.content_type, "Content-Length": str(len(response.body)), **response.headers}
     if protocol.their_state is not h11.DONE:
@@ -276,7 +276,7 @@ def _serialize(protocol: h11.Connection, response: Response, *, with_body: bool)
     return b"".join(protocol.send(event) or b"" for event in (*events, h11.EndOfMessage()))
 
 
-def _bind(address: Address) -> socket.socket:
+def _bind(address: SocketAddress) -> socket.socket:
     """Return a socket that listens on ``address``. Raise OSError if it cannot be bound."""
     if address.path:
         return _bind_unix(address.path)

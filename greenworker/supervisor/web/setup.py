@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.errors import SettingsError
-from greenworker.settings.credentials import secret
+from greenworker.settings.credentials import resolve_secret
 from greenworker.settings.model import HttpSettings
 from greenworker.supervisor.supervisor import Supervisor
 from greenworker.supervisor.web.access import Access
 from greenworker.supervisor.web.overview import Overview
-from greenworker.supervisor.web.routes import Site
+from greenworker.supervisor.web.routes import HttpRoutes
 from greenworker.supervisor.web.server import HttpServer
 from greenworker.supervisor.web.totals import Totals
 
@@ -29,7 +29,7 @@ def open_server(http: HttpSettings, supervisor: Supervisor, environ: Mapping[str
 
     def find_token() -> str | None:
         given = supervisor.settings.http.token  # as of the last reload
-        return None if given is None else secret("[http] token", given, environ)
+        return None if given is None else resolve_secret("[http] token", given, environ)
 
     token = find_token()
     if token is not None and len(token) < MIN_TOKEN_LENGTH:
@@ -42,10 +42,10 @@ def open_server(http: HttpSettings, supervisor: Supervisor, environ: Mapping[str
 
     def on_measures(measures: Mapping[str, Any]) -> None:
         totals.add(measures)
-        totals.note(sum(child.report.running for child in supervisor.workers), overview.waiting)
+        totals.record_point(sum(child.report.running for child in supervisor.workers), overview.waiting)
 
     supervisor.on_measures = on_measures
-    routes = Site(overview, Access(http.listen, find_token), supervisor.renew)
+    routes = HttpRoutes(overview, Access(http.listen, find_token), supervisor.request_reload)
     return HttpServer(http.listen, routes.answer, None if certificate is None else certificate.context)
 
 

@@ -13,9 +13,9 @@ from operator import add, sub
 from typing import Any
 
 from greenworker.base.records import record
-from greenworker.protocol.metrics import LENGTH, MOST_SERIES, OTHER, TaskNumbers, added_up, quantile
+from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, quantile, sum_metrics
 
-LATELY = 60.0  # seconds that count as recent
+RECENT_WINDOW = 60.0  # seconds that count as recent
 SNAPSHOT_INTERVAL = 10.0  # seconds between the snapshots from which recent values are computed
 POINT_INTERVAL = 5.0  # seconds between two points of the history
 HISTORY = 15 * 60.0  # seconds
@@ -58,7 +58,7 @@ class Totals:
         self.version = 0
         self.history: deque[Point] = deque(maxlen=int(HISTORY / POINT_INTERVAL))
         self._point_at = time.monotonic() + POINT_INTERVAL
-        self._at_last_point = added_up(())
+        self._at_last_point = sum_metrics(())
         self._snapshots: deque[tuple[float, dict[str, tuple[float, ...]]]] = deque([(time.monotonic(), {})])
 
     def add(self, measures: Mapping[str, Any]) -> None:
@@ -76,12 +76,12 @@ class Totals:
         self.counts.update(measures["added"])
         self._snapshot()
 
-    def note(self, running: int, waiting: int | None = None) -> None:
+    def record_point(self, running: int, waiting: int | None = None) -> None:
         """Add a point to the history if one is due. Call at least every POINT_INTERVAL."""
         if time.monotonic() < self._point_at:
             return
         self._point_at = time.monotonic() + POINT_INTERVAL
-        now = added_up(self.tasks.values())
+        now = sum_metrics(self.tasks.values())
         new, self._at_last_point = TaskNumbers(list(map(sub, now, self._at_last_point))), now
         point = Point(
             time=time.time(),
@@ -94,7 +94,7 @@ class Totals:
         )
         self.history.append(point)
 
-    def lately(self) -> dict[str, TaskNumbers]:
+    def recent(self) -> dict[str, TaskNumbers]:
         """Return the numbers of the tasks that finished in about the last minute."""
         before = self._snapshots[0][1]
         return {
@@ -107,13 +107,13 @@ class Totals:
         now = time.monotonic()
         if now - self._snapshots[-1][0] >= SNAPSHOT_INTERVAL:
             self._snapshots.append((now, dict(self.tasks)))
-        while len(self._snapshots) > 1 and now - self._snapshots[1][0] > LATELY:
+        while len(self._snapshots) > 1 and now - self._snapshots[1][0] > RECENT_WINDOW:
             self._snapshots.popleft()
             self.version += 1
 
     @staticmethod
     def _bounded_key(series: Mapping[Any, object], name: Any, other: Any) -> Any:
-        return name if name in series or len(series) < MOST_SERIES else other
+        return name if name in series or len(series) < MAX_SERIES else other
 
 
 def _clean(name: str) -> str:

@@ -15,21 +15,27 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from greenworker.app.remote.dead_letters import CHUNK, Found, dead_name, find_letters, send_again
+from greenworker.app.remote.dead_letters import (
+    CHUNK,
+    FoundDeadLetter,
+    dead_name,
+    find_dead_letters,
+    requeue_dead_letters,
+)
 from greenworker.broker.connection import queue_depth
 from greenworker.consumer.backlog import Backlog
 from greenworker.errors import GreenworkerError
-from greenworker.execution.executor import AROUND_BODIES
+from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
-from greenworker.green.stacks import stack_of, text_of
+from greenworker.green.stacks import format_stack, thread_stack
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
-from greenworker.protocol.metrics import MOST_SERIES
-from greenworker.watchdog.preemption import body_on
+from greenworker.protocol.metrics import MAX_SERIES
+from greenworker.watchdog.preemption import find_request
 
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer
-    from greenworker.middleware.metrics import Measures
+    from greenworker.middleware.metrics import TaskMetrics
     from greenworker.worker.controller import WorkController
 
 MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
@@ -42,7 +48,7 @@ SAMPLE_SIZE = 50  # messages per queue whose age is sampled
 class WorkerInspector:
     """The worker's implementation of ipc.Inspector."""
 
-    def __init__(self, worker: WorkController, measures: Measures) -> None:
+    def __init__(self, worker: WorkController, measures: TaskMetrics) -> None:
         self._worker = worker
         self._measures = measures
         # Counter values as last reported. A worker that restarted in the same process has already used CPU time.
@@ -63,8 +69,8 @@ class WorkerInspector:
             "slots": worker.pool.size,
             "prefetched": len(worker.ledger) - len(running),
             "results_waiting": worker.consumer.parts.results.waiting,
-            "lag": max(worker.loop_watch.lag.late(), default=0.0),
-            "running": dict(by_task.most_common(MOST_SERIES)),
+            "lag": max(worker.loop_watch.lag.delays(), default=0.0),
+            "running": dict(by_task.most_common(MAX_SERIES)),
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
             "added": self._added(),
             **self._measures.take(),
@@ -83,7 +89,7 @@ class WorkerInspector:
         source = consumer.source
         if consumer.closing.is_set():
             return "it is shutting down"
-        if source is None or source.away:
+        if source is None or source.unavailable:
             return "it has no connection to the broker"
         if consumer.queues.quiet:
             return "it was paused by SIGTSTP"
@@ -95,12 +101,12 @@ class WorkerInspector:
 
     def block(self, thread: int) -> dict[str, Any]:
         """Describe the code that is blocking ``thread``: see ipc.Inspector.block."""
-        stack = stack_of(thread)
-        found = body_on(stack)
+        stack = thread_stack(thread)
+        found = find_request(stack)
         if found is None:
-            return {"id": "", "name": "", "queue": "", "age": 0.0, "stack": text_of(stack)}
-        own = list(itertools.takewhile(lambda frame: frame.f_code.co_filename not in AROUND_BODIES, stack))
-        return {**_describe(found[0], time.monotonic(), False), "stack": text_of(own)}
+            return {"id": "", "name": "", "queue": "", "age": 0.0, "stack": format_stack(stack)}
+        own = list(itertools.takewhile(lambda frame: frame.f_code.co_filename not in BODY_CALLER_FILES, stack))
+        return {**_describe(found[0], time.monotonic(), False), "stack": format_stack(own)}
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
@@ -145,25 +151,25 @@ class WorkerInspector:
 
     def _dead(self, queue: str, limit: int) -> dict[str, Any]:
         with contextlib.ExitStack() as cleanup:
-            found = list(itertools.islice(find_letters(self._worker.app, [queue], cleanup), limit))
+            found = list(itertools.islice(find_dead_letters(self._worker.app, [queue], cleanup), limit))
         letters = [
             {
-                "id": each.buried.id,
-                "name": each.buried.task,
-                "reason": each.buried.burial.kind,
-                "at": each.buried.burial.at,
-                "text": each.buried.burial.reason,
+                "id": each.content.id,
+                "name": each.content.task,
+                "reason": each.content.last_death.kind,
+                "at": each.content.last_death.at,
+                "text": each.content.last_death.reason,
             }
             for each in found
         ]
         return {"letters": letters}
 
     def _retry(self, queue: str, ids: Sequence[str]) -> dict[str, Any]:
-        def retry(group: Sequence[Found]) -> int:
-            truncated = next((each.buried.id for each in group if not has_body(each.letter.envelope)), None)
+        def retry(group: Sequence[FoundDeadLetter]) -> int:
+            truncated = next((each.content.id for each in group if not has_body(each.letter.envelope)), None)
             if truncated is not None:
                 raise GreenworkerError(f"{truncated} cannot be requeued: its body was too large to be kept")
-            return send_again(self._worker.app, group[0].queue, group)
+            return requeue_dead_letters(self._worker.app, group[0].queue, group)
 
         return {"count": self._each_chunk(queue, ids, retry)}
 
@@ -172,20 +178,20 @@ class WorkerInspector:
             "count": self._each_chunk(queue, ids, lambda group: group[0].queue.drop([each.letter for each in group]))
         }
 
-    def _each_chunk(self, queue: str, ids: Sequence[str], action: Callable[[Sequence[Found]], int]) -> int:
+    def _each_chunk(self, queue: str, ids: Sequence[str], action: Callable[[Sequence[FoundDeadLetter]], int]) -> int:
         with contextlib.ExitStack() as cleanup:
-            letters = itertools.islice(find_letters(self._worker.app, [queue], cleanup), MAX_SCANNED)
+            letters = itertools.islice(find_dead_letters(self._worker.app, [queue], cleanup), MAX_SCANNED)
             selected = list(_select(letters, ids))
             return sum(action(selected[start : start + CHUNK]) for start in range(0, len(selected), CHUNK))
 
 
-def _select(letters: Iterator[Found], ids: Sequence[str]) -> Iterator[Found]:
+def _select(letters: Iterator[FoundDeadLetter], ids: Sequence[str]) -> Iterator[FoundDeadLetter]:
     """Yield the dead letters with one of ``ids``, stopping as soon as each id has been seen."""
     missing = set(ids)
     for each in letters:
-        if each.buried.id in ids:
+        if each.content.id in ids:
             yield each
-            missing.discard(each.buried.id)
+            missing.discard(each.content.id)
             if not missing:
                 return
 

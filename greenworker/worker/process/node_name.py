@@ -35,13 +35,13 @@ from greenworker.worker.state_db import STATE_FILE, state_file
 
 logger = logging.getLogger(__name__)
 
-HANDED_ON = "_GREENWORKER_NAME"  # environment variable passed across exec: pid, lock, conflicts, name
+NAME_VARIABLE = "_GREENWORKER_NAME"  # environment variable passed across exec: pid, lock, conflicts, name
 DEFAULT_NAME = "greenworker"
 MAX_NUMBER = 1_000  # automatically named workers per state folder
-REFUSALS = 12  # consecutive name conflicts on the broker before giving up
+MAX_CONFLICTS = 12  # consecutive name conflicts on the broker before giving up
 
 
-class OwnName:
+class NodeName:
     """This process's node name, which it holds until it exits."""
 
     def __init__(self, name: str, *, settings: Settings, lock: int | None = None, conflicts: int | None = None) -> None:
@@ -56,7 +56,7 @@ class OwnName:
         self._conflicts = conflicts
 
     @classmethod
-    def choose(cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False) -> OwnName:
+    def choose(cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False) -> NodeName:
         """Return the configured name, or else one that no other worker on this host appears to have.
 
         With ``numbered``, several workers share the configured name, and all but the first append a number.
@@ -64,7 +64,7 @@ class OwnName:
         given = not settings.origin("worker", "name").is_default
         if given and not numbered:
             return cls(node_name(settings.worker.name, socket.gethostname()), settings=settings)
-        pid, lock, conflicts, name = environ.get(HANDED_ON, "0 -1 0 -").split(" ", 3)
+        pid, lock, conflicts, name = environ.get(NAME_VARIABLE, "0 -1 0 -").split(" ", 3)
         if int(pid) == os.getpid():  # otherwise this worker was started by a task and merely inherited the variable
             if int(lock) >= 0:
                 os.set_inheritable(int(lock), False)
@@ -79,21 +79,21 @@ class OwnName:
         """The settings with this name filled in."""
         return replace(self._settings, worker=replace(self._settings.worker, name=self.name))
 
-    def handed_on(self) -> dict[str, str]:
+    def exec_environ(self) -> dict[str, str]:
         """Return the environment variables that preserve the name and its lock across an exec."""
         if self._conflicts is None:
             return {}
         if self._lock is not None:
             os.set_inheritable(self._lock, True)
         lock = -1 if self._lock is None else self._lock
-        return {HANDED_ON: f"{os.getpid()} {lock} {self._conflicts} {self.name}"}
+        return {NAME_VARIABLE: f"{os.getpid()} {lock} {self._conflicts} {self.name}"}
 
-    def after(self, refusal: NameTakenError, environ: Mapping[str, str]) -> OwnName:
+    def after_conflict(self, refusal: NameTakenError, environ: Mapping[str, str]) -> NodeName:
         """Return another name, because the broker refused this one. Call after the worker's state file is closed.
 
         Raise ``refusal`` if the name was configured, or if there have been too many conflicts.
         """
-        if self._conflicts is None or self._conflicts >= REFUSALS:
+        if self._conflicts is None or self._conflicts >= MAX_CONFLICTS:
             raise refusal
         folder = state_directory(self._settings, environ)
         names = _names(self._settings, folder, environ)
@@ -105,7 +105,7 @@ class OwnName:
         if self._lock is not None and lock is not None:
             _move_state(state_file(folder, self.name), state_file(folder, name))
         logger.warning("%s. This worker has no configured name, so it continues as %s", refusal.reason, name)
-        return OwnName(name, settings=self._settings, lock=lock, conflicts=self._conflicts + 1)
+        return NodeName(name, settings=self._settings, lock=lock, conflicts=self._conflicts + 1)
 
 
 def _names(settings: Settings, folder: Path, environ: Mapping[str, str]) -> Iterator[str]:

@@ -12,18 +12,18 @@ import time
 from collections.abc import Callable
 
 from greenworker.base.threads import LoopThread
-from greenworker.service.ipc import SHORTEST_RELOAD
+from greenworker.service.ipc import MIN_RELOAD_TIME
 
 logger = logging.getLogger(__name__)
 
 PREFLIGHT_TIMEOUT = 60.0  # seconds to read the settings and import the app
 STOP_TIMEOUT = 5.0
-NO_RESTART = "Not restarting, because the current code or settings failed to load:\n%s"
+RESTART_REFUSED = "Not restarting, because the current code or settings failed to load:\n%s"
 
 SpawnPreflight = Callable[[], "subprocess.Popen[str]"]
 
 
-class Trial:
+class Preflight:
     """Checks whether a newly started worker would come up. Not for concurrent use."""
 
     def __init__(self, spawn: SpawnPreflight | None) -> None:
@@ -34,7 +34,7 @@ class Trial:
         self._spawn = spawn
         self._process: subprocess.Popen[str] | None = None
 
-    def fault(self) -> str | None:
+    def run(self) -> str | None:
         """Run the check and wait for it. Return the problem with the code or settings, or None."""
         if self._spawn is None:
             return None
@@ -67,14 +67,14 @@ class Restarter:
     def __init__(self, spawn: SpawnPreflight | None, restart: Callable[[], None]) -> None:
         """``spawn`` is as for Preflight. ``restart`` initiates the restart, without waiting."""
         self._restart = restart
-        self._preflight = Trial(spawn)
+        self._preflight = Preflight(spawn)
         self._thread = LoopThread("restart", self._serve)
         self._requested_at = -math.inf  # monotonic
 
     @property
     def in_progress(self) -> bool:
         """Whether a check is running, or a restart was requested just now. Thread-safe."""
-        return self._thread.running or time.monotonic() - self._requested_at < SHORTEST_RELOAD
+        return self._thread.running or time.monotonic() - self._requested_at < MIN_RELOAD_TIME
 
     def request(self) -> None:
         """Request a restart, without waiting. A running check is repeated, since it may have read outdated files."""
@@ -88,11 +88,11 @@ class Restarter:
         self._thread.stop(STOP_TIMEOUT)
 
     def _serve(self) -> None:
-        problem = self._preflight.fault()
+        problem = self._preflight.run()
         if self._thread.stopping:
             return
         if problem is not None:
-            logger.error(NO_RESTART, problem)
+            logger.error(RESTART_REFUSED, problem)
             return
         logger.warning("Restarting with the current code and settings once running tasks have finished")
         self._restart()

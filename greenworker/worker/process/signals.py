@@ -26,9 +26,9 @@ from types import FrameType
 from typing import Any
 
 from greenworker.app.context import CURRENT, worker_context
-from greenworker.base.threads import keep_running
+from greenworker.base.threads import run_with_restart
 from greenworker.execution.request import Request
-from greenworker.service.early_signals import END_SIGNALS, HARMLESS, EarlySignals, on_terminal
+from greenworker.service.early_signals import HARMLESS_SIGNALS, SHUTDOWN_SIGNALS, EarlySignals, on_terminal
 from greenworker.watchdog.guardian import Guardian
 from greenworker.watchdog.preemption import SIGNAL, is_interruptible
 
@@ -40,19 +40,19 @@ NO_SIGNAL = 255  # a fake signal number, meaning that there is something to repo
 LISTEN_TIMEOUT = 60.0  # seconds per wait; a signal or the guardian's exit interrupts it
 
 
-class End(enum.Enum):
+class ShutdownMode(enum.Enum):
     """The kind of shutdown that was requested."""
 
     WARM = "warm"
     COLD = "cold"
 
 
-WORK_SIGNALS = (signal.SIGTSTP, signal.SIGCONT)  # stop consuming; resume consuming
-OTHER_SIGNALS = (signal.SIGUSR1, *HARMLESS)  # the app and its tasks may handle these
+PAUSE_SIGNALS = (signal.SIGTSTP, signal.SIGCONT)  # stop consuming; resume consuming
+OTHER_SIGNALS = (signal.SIGUSR1, *HARMLESS_SIGNALS)  # the app and its tasks may handle these
 IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)  # each only means that one task's write failed
 
 
-class Hangup(enum.Enum):
+class HangupAction(enum.Enum):
     """What to do on SIGHUP."""
 
     IGNORED = "ignored"  # as under ``nohup``
@@ -60,34 +60,34 @@ class Hangup(enum.Enum):
     RESTARTS = "restarts"  # a request to reload code and settings, or to reopen log files
 
     @classmethod
-    def now(cls) -> Hangup:
+    def detect(cls) -> HangupAction:
         """Return the action for this process. Call it at startup, because the terminal may be gone later."""
         if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
             return cls.IGNORED
         return cls.ENDS if on_terminal() else cls.RESTARTS
 
 
-class EndSignals:
+class ShutdownSignals:
     """Maps signals to shutdown modes.
 
     TERM and the first INT request a warm shutdown; QUIT and any later INT request a cold one. HUP requests a warm one
     if the terminal has closed. An instance counts INTs, so each listener needs its own.
     """
 
-    def __init__(self, hangup: Hangup = Hangup.RESTARTS) -> None:
+    def __init__(self, hangup: HangupAction = HangupAction.RESTARTS) -> None:
         self._hangup = hangup
         self._interrupted = False
 
-    def asks_for(self, signum: signal.Signals) -> End | None:
+    def mode_for(self, signum: signal.Signals) -> ShutdownMode | None:
         """Return the shutdown mode that ``signum`` requests, or None."""
-        if signum is signal.SIGHUP and self._hangup is Hangup.ENDS:
-            return End.WARM
-        if signum not in END_SIGNALS:
+        if signum is signal.SIGHUP and self._hangup is HangupAction.ENDS:
+            return ShutdownMode.WARM
+        if signum not in SHUTDOWN_SIGNALS:
             return None
         if signum is signal.SIGQUIT or (signum is signal.SIGINT and self._interrupted):
-            return End.COLD
+            return ShutdownMode.COLD
         self._interrupted = self._interrupted or signum is signal.SIGINT
-        return End.WARM
+        return ShutdownMode.WARM
 
 
 class SignalListener:
@@ -107,7 +107,7 @@ class SignalListener:
         self._old_handlers: dict[signal.Signals, Any] = {}
         self._old_wakeup_fd = -1
         self._ignored: set[signal.Signals] = set()  # written by the listener thread
-        self._guard = HandlerGuard(self._signals, guardian.pass_on)
+        self._guard = HandlerGuard(self._signals, guardian.inject)
 
     def __enter__(self) -> SignalListener:
         reader, writer = socket.socketpair()
@@ -118,7 +118,7 @@ class SignalListener:
         for signum in (*self._signals, *OTHER_SIGNALS):
             old = signal.getsignal(signum)
             if isinstance(old, EarlySignals):
-                received_early |= old.came & {signum}
+                received_early |= old.received & {signum}
             elif signum in OTHER_SIGNALS and old is not signal.SIG_DFL:
                 continue  # the app has its own handler
             elif callable(old) and old is not signal.default_int_handler:
@@ -127,12 +127,12 @@ class SignalListener:
         self._guard.install(wakeup_fd)
         threading.Thread(target=self._listen, args=(reader,), name="signals", daemon=True).start()
         for number in received_early:
-            self._guardian.pass_on(number)
+            self._guardian.inject(number)
         return self
 
     def __exit__(self, *exc_info: object) -> None:
         self._guard.uninstall()
-        if self._guardian.counting:
+        if self._guardian.has_deadline:
             return
         for signum, handler in self._old_handlers.items():
             signal.signal(signum, handler)
@@ -141,7 +141,7 @@ class SignalListener:
 
     def _listen(self, reader: socket.socket) -> None:
         with reader:
-            keep_running("signals", lambda: self._receive(reader))
+            run_with_restart("signals", lambda: self._receive(reader))
 
     def _receive(self, reader: socket.socket) -> None:
         while True:
@@ -153,7 +153,7 @@ class SignalListener:
                 return
             if not numbers:
                 return
-            self._guardian.heard()
+            self._guardian.listener_ran()
             self._guard.report()
             for number in numbers:
                 # Signals that other code handles are written to the descriptor too.
@@ -161,7 +161,7 @@ class SignalListener:
                     self._act(signal.Signals(number))
 
     def _act(self, signum: signal.Signals) -> None:
-        if signum in HARMLESS:  # a task's timer may send one every millisecond
+        if signum in HARMLESS_SIGNALS:  # a task's timer may send one every millisecond
             level = logging.DEBUG if signum in self._ignored else logging.WARNING
             self._ignored.add(signum)
             logger.log(level, "Ignoring %s, which has no handler", signum.name)

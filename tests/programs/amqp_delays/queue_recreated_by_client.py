@@ -24,7 +24,7 @@ with kombu.Connection(URL) as other:
     assert came() == 2
     wait_until(lambda: came() == 1, timeout=10)
     channel.queue_delete("q")
-    delays.TRUSTED_FOR = 0.0
+    delays.ROUTE_TTL = 0.0
     publisher.publish(outgoing(3, delay=1.0, queue=queue))
     wait_until(lambda: came() == 3, timeout=10)
 client.close()

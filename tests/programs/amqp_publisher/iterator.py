@@ -1,4 +1,4 @@
-from greenworker.broker.amqp.publisher import PART
+from greenworker.broker.amqp.publisher import CHUNK_SIZE
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
 from tests.programs.amqp_common import URL, fetch, outgoing
@@ -13,17 +13,17 @@ def made(*numbers):
 
 
 publisher = open_publisher(URL)
-publisher.publish(made(*range(PART + 5)))
+publisher.publish(made(*range(CHUNK_SIZE + 5)))
 publisher.publish(made())
 try:
-    publisher.publish(made(*range(1000, 1000 + PART), 3000, None))
+    publisher.publish(made(*range(1000, 1000 + CHUNK_SIZE), 3000, None))
 except LookupError:
     pass
 else:
     raise AssertionError("the error was swallowed")
-assert fetch(URL, 2 * PART + 5) == [*range(PART + 5), *range(1000, 1000 + PART)]
+assert fetch(URL, 2 * CHUNK_SIZE + 5) == [*range(CHUNK_SIZE + 5), *range(1000, 1000 + CHUNK_SIZE)]
 lost = Outgoing(envelope(9), "nowhere")
-messages = [*outgoing(*range(2 * PART)), lost, *outgoing(*range(PART))]
+messages = [*outgoing(*range(2 * CHUNK_SIZE)), lost, *outgoing(*range(CHUNK_SIZE))]
 try:
     publisher.publish(iter(messages))
 except PublishError as exc:

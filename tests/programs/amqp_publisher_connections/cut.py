@@ -1,7 +1,7 @@
 import sys
 import time
 
-from greenworker.broker.amqp.publisher import PART
+from greenworker.broker.amqp.publisher import CHUNK_SIZE
 from tests.programs.amqp_common import URL, fetch, outgoing
 from tests.support.amqp_scenes import open_publisher
 
@@ -9,7 +9,7 @@ publisher = open_publisher(URL)
 number = rounds = 0
 deadline = time.monotonic() + 3
 while time.monotonic() < deadline:
-    count = 20 if rounds % 2 else 3 * PART  # the latter while they are being made
+    count = 20 if rounds % 2 else 3 * CHUNK_SIZE  # the latter while they are being made
     made = outgoing(*range(number, number + count))
     publisher.publish(made if rounds % 2 else iter(made), timeout=20)
     number += count

@@ -7,7 +7,7 @@ from tests.programs.amqp_common import URL, got
 from tests.support.amqp_scenes import open_source, publish, pump_quiet, pump_until
 from tests.support.patched import POOL
 
-module.SHORTEST_DELAY = 0.2
+module.MIN_RETRY_DELAY = 0.2
 ours, theirs = QueueSpec("ours"), QueueSpec("theirs")
 not_ours = QueueSpec("theirs", declare=False)
 publish(URL, theirs, [])

@@ -13,7 +13,7 @@ source.add_queue(QueueSpec("late"))
 publish(URL, QueueSpec("late"), [3])
 pump_until(source, lambda: len(got) == 4)
 for name in ("side", "empty"):  # the first as an older greenworker has declared it
-    queue = queues[0].beside(name)
+    queue = queues[0].auxiliary_queue(name)
     publish(URL, queue if name == "empty" else QueueSpec(name), [])
     source.discard(queue)
 source.pump(0.1)

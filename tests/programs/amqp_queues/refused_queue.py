@@ -7,7 +7,7 @@ from tests.programs.amqp_common import URL, got
 from tests.support.amqp_scenes import number_of, open_source, publish, pump_until
 from tests.support.patched import POOL
 
-module.SHORTEST_DELAY = 0.2
+module.MIN_RETRY_DELAY = 0.2
 queue, paused = QueueSpec("q"), QueueSpec("paused")
 publish(URL, queue, [1])
 source = open_source(POOL, URL, got.append)

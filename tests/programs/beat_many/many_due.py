@@ -25,12 +25,12 @@ app = App("shop", settings=load_settings(environ={"GREENWORKER_BROKER_URL": sys.
 for number in range(4_000):
     app.schedule(f"report {number}", "shop.report", 10)
 scheduler = Scheduler(app, beat_store(app, create=True), clock)
-scheduler._turn()
+scheduler._run_once()
 clock.advance(10)
 scheduler._send = lambda ticks: sent.extend(ticks) or True  # the real one yields while it waits
 sent = []
 began, samples[:] = time.process_time(), [time.thread_time()]
-scheduler._turn()
+scheduler._run_once()
 samples.append(time.thread_time())
 elapsed = time.process_time() - began
 assert len(sent) == 4_000

@@ -1,7 +1,7 @@
 import time
 
 from greenworker.base.clock import SystemClock
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.watchdog import blocking as blocks
 from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
@@ -17,13 +17,13 @@ block_policy = blocks.BlockPolicy(
     held_limit=60.0,
     on_held=lambda seconds: None,
 )
-watch = blocks.BlockWatch(library(POOL), lag, clock, block_policy)
+watch = blocks.BlockWatch(get_backend(POOL), lag, clock, block_policy)
 timer.start()
 lag.start()
 watch.start()
 while len(alive) < 2:
     pass
-blocks.LONGEST_BLOCK = blocks.LONG_BLOCK  # this block has lasted longer
+blocks.MAX_BLOCK = blocks.LONG_BLOCK  # this block has lasted longer
 before, until = len(alive), time.monotonic() + 3 * blocks.LONG_BLOCK
 while time.monotonic() < until:
     pass

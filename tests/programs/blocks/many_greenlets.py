@@ -4,15 +4,15 @@ import threading
 import time
 
 from greenworker.base.clock import SystemClock
-from greenworker.green.backends import library
-from greenworker.watchdog.blocking import LOOK_INTERVAL, BlockPolicy, BlockWatch
+from greenworker.green.backends import get_backend
+from greenworker.watchdog.blocking import SAMPLE_INTERVAL, BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 
 logging.basicConfig()
-green, clock, alive = library(POOL), SystemClock(), []
+green, clock, alive = get_backend(POOL), SystemClock(), []
 timer = HeapTimer(clock)
 lag = Lag(timer, clock)
 
@@ -35,7 +35,7 @@ while time.monotonic() < until:
     pass
 wait_until(lambda: watch.longest, what="the end of the block to be seen")
 assert len(alive) >= 3 and len(watch.longest) == 1, (alive, watch.longest)
-looks = (alive[-1] - alive[0]) / (0.25 * (len(alive) - 1)) * LOOK_INTERVAL
+looks = (alive[-1] - alive[0]) / (0.25 * (len(alive) - 1)) * SAMPLE_INTERVAL
 watch.stop()
 lag.stop()
 print(looks, flush=True)

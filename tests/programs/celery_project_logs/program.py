@@ -7,8 +7,8 @@ import sys
 from celery import Celery, signals  # noqa: F401 (used by the code that is passed in)
 from celery.utils.log import get_task_logger
 
-from greenworker.bridge.logs import begin_logging
-from greenworker.green.backends import library
+from greenworker.bridge.logs import set_up_project_logging
+from greenworker.green.backends import get_backend
 from greenworker.service.logs import set_up
 from greenworker.settings import load_settings
 
@@ -27,10 +27,10 @@ def change(logger, **kwargs):
 
 def log(project):
     settings = load_settings(environ={})
-    set_up(settings.log, library("threads"))
+    set_up(settings.log, get_backend("threads"))
     app = Celery("logs")
     exec(project, {**globals(), "app": app})
-    begin_logging(app, settings)
+    set_up_project_logging(app, settings)
     get_task_logger("shop.tasks").info("task")
     for name in ("shop", "greenworker.task", "celery.app.trace"):
         logging.getLogger(name).info(name)

@@ -1,11 +1,11 @@
 import asyncio
 
 from greenworker.execution.coroutines import CoroutineRunner
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 from tests.support.pool_scenes import started_pool
 
-LIB = library(POOL)
+LIB = get_backend(POOL)
 runner = CoroutineRunner(LIB)
 get_ident = LIB.original("_thread", "get_ident")
 never = asyncio.Event()

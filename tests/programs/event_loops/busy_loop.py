@@ -2,7 +2,7 @@ import asyncio
 import threading
 import time
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 
 turns = []
@@ -22,7 +22,7 @@ async def busy():
 
 async def waits():  # for a call from another thread
     loop, future = asyncio.get_running_loop(), asyncio.get_running_loop().create_future()
-    library(POOL).original("_thread", "start_new_thread")(loop.call_soon_threadsafe, (future.set_result, 5))
+    get_backend(POOL).original("_thread", "start_new_thread")(loop.call_soon_threadsafe, (future.set_result, 5))
     return await asyncio.wait_for(future, 10)
 
 

@@ -1,10 +1,10 @@
 import asyncio
 import threading
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 
-blocked = library(POOL).original("_thread", "allocate_lock")()
+blocked = get_backend(POOL).original("_thread", "allocate_lock")()
 blocked.acquire()
 
 

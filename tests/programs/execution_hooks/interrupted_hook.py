@@ -33,9 +33,9 @@ ended = []
 def job(run):
     request = make_request(app=app, task="tests.hangs", task_id=run.subject)
     request.run = run
-    hooks.began(request)
+    hooks.before_run(request)
     time.sleep(0.05)  # the body: nothing meant for a hook may come here
-    hooks.ended(request, Succeeded(None))
+    hooks.after_run(request, Succeeded(None))
     ended.append((run.subject, run.interruptible))
 
 

@@ -1,11 +1,11 @@
 import contextvars
 import threading
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 
-LIB = library(POOL)
+LIB = get_backend(POOL)
 LIB.install_context_inheritance()
 LIB.install_context_inheritance()
 task_id = contextvars.ContextVar("task_id", default=None)

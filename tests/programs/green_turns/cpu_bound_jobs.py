@@ -1,6 +1,6 @@
 import time
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.worker.pool import make_pool
 from tests.support.patched import POOL
 
@@ -16,7 +16,7 @@ def compute(run):
         jobs.submit(compute)
 
 
-jobs = make_pool(POOL, library(POOL), 50, wake=lambda: None)
+jobs = make_pool(POOL, get_backend(POOL), 50, wake=lambda: None)
 jobs.start()
 for _ in range(50):
     jobs.submit(compute)

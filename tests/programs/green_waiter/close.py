@@ -4,7 +4,7 @@ from tests.support.polling import wait_until
 waiter.wait(fd, 0.01)
 waiter.close()
 waiter.close()
-waiter.ring()
+waiter.notify()
 done = []
-start_native(lambda: (waiter.ring(), done.append(True)), ())
+start_native(lambda: (waiter.notify(), done.append(True)), ())
 wait_until(lambda: done)

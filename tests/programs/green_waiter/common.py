@@ -2,10 +2,10 @@ import socket
 import sys
 import time
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 
-LIB = library(POOL)
+LIB = get_backend(POOL)
 waiter = LIB.make_waiter()
 near, far = socket.socketpair()
 near.setblocking(False)

@@ -16,7 +16,7 @@ threading.Thread(target=neighbour, daemon=True).start()
 far.send(b"x")
 heard, waits = False, 0
 while not (heard and len(turns) == 20):
-    waiter.ring()
+    waiter.notify()
     heard = waiter.wait(fd, 5.0) or heard
     waits += 1
     assert waits < 100_000, (heard, len(turns))

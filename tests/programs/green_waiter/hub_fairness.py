@@ -11,5 +11,5 @@ assert timed(lambda: waiter.wait(fd, 0.2))[1] < 0.9
 assert heard == [b"x"] and called, (heard, called)
 before = len(called)
 while len(called) < before + 5:  # a loop that is always busy only gives way
-    waiter.give_way()
+    waiter.yield_now()
 assert waiter.wait(fd, 0.0) is False

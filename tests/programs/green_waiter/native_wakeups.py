@@ -8,7 +8,7 @@ outbox, TOTAL, taken = deque(), 3000, 0
 def produce():
     for number in range(TOTAL):
         outbox.append(number)
-        waiter.ring()
+        waiter.notify()
         if number % 50 == 0:
             native_sleep(0.001)
 
@@ -19,7 +19,7 @@ while taken < TOTAL:
         outbox.popleft()
         taken += 1
     if taken % 3 == 0:
-        waiter.give_way()  # after which the loop looks for work, as after a wait
+        waiter.yield_now()  # after which the loop looks for work, as after a wait
         while outbox:
             outbox.popleft()
             taken += 1

@@ -18,5 +18,5 @@ while not fired.is_set() and turns < 50:
     began = time.monotonic()
     while time.monotonic() - began < 0.01:
         pass
-    waiter.give_way()
+    waiter.yield_now()
 assert turns < 20, turns

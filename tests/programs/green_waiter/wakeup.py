@@ -4,18 +4,18 @@ import time
 from tests.programs.green_waiter.common import fd, native_sleep, start_native, timed, waiter
 from tests.support.polling import wait_until
 
-waiter.ring()
+waiter.notify()
 result, took = timed(lambda: waiter.wait(fd, 10.0))
 assert result is False and took < 1.0, took
 assert timed(lambda: waiter.wait(fd, 0.2))[1] > 0.15  # one ring ends one wait
-threading.Timer(0.1, waiter.ring).start()  # while it waits, from a green thread (or a thread)
+threading.Timer(0.1, waiter.notify).start()  # while it waits, from a green thread (or a thread)
 result, took = timed(lambda: waiter.wait(fd, 10.0))
 assert result is False and took < 5.0, took
 
 
 def from_native():
     native_sleep(0.1)
-    waiter.ring()
+    waiter.notify()
 
 
 start_native(from_native, ())  # while it waits, from a native thread
@@ -25,7 +25,7 @@ rung = []
 
 
 def before_wait():
-    waiter.ring()
+    waiter.notify()
     rung.append(True)
 
 

@@ -5,6 +5,6 @@ from tests.support.polling import wait_until
 
 lag.stop()
 wait_until(lambda: watch._wake_at > time.monotonic() + 1)  # without beats, its pause is long
-watch.hurry()
+watch.wake()
 hold(0.5)
 watch.stop()

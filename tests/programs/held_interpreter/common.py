@@ -2,7 +2,7 @@ import os
 import time
 
 from greenworker.base.clock import SystemClock
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
@@ -20,7 +20,7 @@ block_policy = BlockPolicy(
     held_limit=0.2,
     on_held=lambda seconds: print("it was held", flush=True),
 )
-watch = BlockWatch(library(POOL), lag, clock, block_policy)
+watch = BlockWatch(get_backend(POOL), lag, clock, block_policy)
 
 
 def looked():

@@ -1,4 +1,4 @@
 from tests.programs.held_interpreter.common import watch
 
-watch.hurry()
+watch.wake()
 watch.stop()

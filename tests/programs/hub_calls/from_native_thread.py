@@ -5,7 +5,7 @@ from tests.programs.hub_calls.common import LIB, Store, calls, get_ident, home, 
 
 def body():
     variable.set("mine")
-    store = calls.reach(Store)
+    store = calls.proxy(Store)
     assert store.place == "here"
     try:
         store.fail()
@@ -22,7 +22,7 @@ async def start():
 
 made, own = runner.run(start())
 assert own != home and made == (home if LIB.green else own, 1, "mine"), (made, own, home)
-assert type(calls.reach(Store)) is Store  # in the hub it is the object itself
+assert type(calls.proxy(Store)) is Store  # in the hub it is the object itself
 runner.stop()
 calls.close()
 calls.close()

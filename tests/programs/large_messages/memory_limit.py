@@ -1,7 +1,7 @@
 import resource
 
-from greenworker.base.memory import bytes_left
+from greenworker.base.memory import available_bytes
 
-before = bytes_left()
+before = available_bytes()
 resource.setrlimit(resource.RLIMIT_AS, (1_000_000_000, 1_000_000_000))
-print(before > 1_000_000_000 > bytes_left() > 500_000_000)
+print(before > 1_000_000_000 > available_bytes() > 500_000_000)

@@ -4,7 +4,7 @@ import time
 
 from greenworker.base.clock import SystemClock
 from greenworker.execution.interruption import TimedCalls
-from greenworker.execution.links import Links
+from greenworker.execution.links import LinkBuilder
 from greenworker.execution.outcome import Failed
 from greenworker.worker.timer import HeapTimer
 from tests.support.execution import RecordingResults, make_app, make_request
@@ -30,7 +30,7 @@ def after(request, exc, traceback):
 timer = HeapTimer(SystemClock())
 timer.start()
 errbacks = TimedCalls(timer, 0.2, limits=True)
-links = Links(app, RecordingResults(), clock=SystemClock(), errbacks=errbacks)
+links = LinkBuilder(app, RecordingResults(), clock=SystemClock(), errbacks=errbacks)
 errbacks = [hangs.app.tasks[name].s() for name in ("hangs", "next")]
 
 

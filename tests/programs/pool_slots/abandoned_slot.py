@@ -6,13 +6,13 @@ pool, gate, done = started_pool(POOL, 2), Gate(), []
 stuck = [pool.submit(lambda run: gate()) for _ in range(2)]
 wait_until(lambda: gate.inside == 2)
 waiting = [pool.submit(lambda run: done.append(run)) for _ in range(3)]
-assert pool.give_up(stuck[0]) is True and pool.give_up(stuck[0]) is False
+assert pool.abandon(stuck[0]) is True and pool.abandon(stuck[0]) is False
 wait_until(lambda: len(done) == 3)
-assert pool.give_up(stuck[1]) is True
+assert pool.abandon(stuck[1]) is True
 assert pool.busy == 0 and pool.join(5) is True
 others = [pool.submit(lambda run: gate()) for _ in range(2)]
 wait_until(lambda: gate.inside == 4)
-assert pool.give_up(others[0]) is False, "never more of them than slots"
+assert pool.abandon(others[0]) is False, "never more of them than slots"
 gate.open()
 wait_until(lambda: all(run.ended for run in stuck + others))
 pool.submit(lambda run: done.append(run))

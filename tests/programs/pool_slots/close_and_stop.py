@@ -1,13 +1,13 @@
 import threading
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.pool.base import PoolClosedError, RunState
 from greenworker.worker.pool import make_pool
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 from tests.support.pool_scenes import Gate
 
-pool = make_pool(POOL, library(POOL), 1, wake=lambda: None)
+pool = make_pool(POOL, get_backend(POOL), 1, wake=lambda: None)
 pool.stop()  # before start
 
 

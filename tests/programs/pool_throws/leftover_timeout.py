@@ -7,10 +7,10 @@ from tests.support.patched import POOL
 from tests.support.pool_scenes import started_pool
 
 Timeout = importlib.import_module(POOL).Timeout
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 
 for _ in range(2):
-    library(POOL).note_timeouts()  # twice is as good as once
+    get_backend(POOL).track_timeouts()  # twice is as good as once
 pool, served, hit = started_pool(POOL, 1), [], []
 
 

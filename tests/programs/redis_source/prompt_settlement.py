@@ -6,7 +6,7 @@ import time
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_source
 from greenworker.broker.source import SourceOptions
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 from tests.support.redis_scenes import QUEUE, publish
 
@@ -30,7 +30,7 @@ def settle():
 
 
 threading.Thread(target=settle, daemon=True).start()
-source = make_source(url, ConnectionOptions(), on_delivery, library(POOL).make_waiter(), SourceOptions())
+source = make_source(url, ConnectionOptions(), on_delivery, get_backend(POOL).make_waiter(), SourceOptions())
 source.start([QUEUE], 1)
 began = time.monotonic()
 while len(done) < 300:

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 import gevent
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
 from tests.support.polling import wait_until
@@ -12,7 +12,7 @@ from tests.support.proxy import Proxy
 
 port = int(sys.argv[1])
 with Proxy(port) as proxy:
-    driver = driver_at([f"redis://127.0.0.1:{proxy.port}/0"], ConnectionOptions())
+    driver = make_driver([f"redis://127.0.0.1:{proxy.port}/0"], ConnectionOptions())
     results = driver.result_store(ResultsOptions(create=True, connections=2))
     results.start()
     for name in ("a", "b"):

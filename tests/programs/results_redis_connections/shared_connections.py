@@ -5,12 +5,12 @@ from datetime import UTC, datetime
 import redis
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
 from tests.support.polling import wait_until
 
-results = driver_at([sys.argv[1]], ConnectionOptions()).result_store(ResultsOptions(create=True))
+results = make_driver([sys.argv[1]], ConnectionOptions()).result_store(ResultsOptions(create=True))
 results.start()
 got, most = set(), [0]
 ended = threading.Event()

@@ -1,7 +1,7 @@
 import queue
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 
-LIBRARY = library(POOL)
+LIBRARY = get_backend(POOL)
 acted = queue.Queue()

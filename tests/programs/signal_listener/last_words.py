@@ -6,7 +6,7 @@ import threading
 from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
 from greenworker.watchdog.guardian import Guardian
-from greenworker.worker.process.signals import END_SIGNALS, SignalListener
+from greenworker.worker.process.signals import SHUTDOWN_SIGNALS, SignalListener
 from tests.programs.signal_listener.common import LIBRARY, acted
 
 os.dup2(1, 2)  # what is said on standard error is what this test looks at
@@ -23,7 +23,7 @@ def hold_the_log():
 held, never = threading.Event(), threading.Event()
 threading.Thread(target=hold_the_log, daemon=True).start()
 assert held.wait(10)
-with SignalListener(END_SIGNALS, acted.put, Guardian(LIBRARY, lambda signum: 0.2)):
+with SignalListener(SHUTDOWN_SIGNALS, acted.put, Guardian(LIBRARY, lambda signum: 0.2)):
     os.kill(os.getpid(), signal.SIGTERM)
     while True:
         sum(range(100))

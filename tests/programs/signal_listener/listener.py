@@ -2,7 +2,7 @@ import os
 import signal
 
 from greenworker.watchdog.guardian import Guardian
-from greenworker.worker.process.signals import END_SIGNALS, SignalListener
+from greenworker.worker.process.signals import SHUTDOWN_SIGNALS, SignalListener
 from tests.programs.signal_listener.common import LIBRARY, acted
 from tests.support.polling import wait_until
 
@@ -15,8 +15,8 @@ old = signal.signal(signal.SIGTERM, signal.SIG_IGN)
 signal.signal(signal.SIGUSR1, lambda *_: None)
 for round in range(5):
     guardian = Guardian(LIBRARY, lambda signum: None)
-    with SignalListener(END_SIGNALS, acted.put, guardian):
-        for signum in (signal.SIGUSR1, *END_SIGNALS, signal.SIGTERM):
+    with SignalListener(SHUTDOWN_SIGNALS, acted.put, guardian):
+        for signum in (signal.SIGUSR1, *SHUTDOWN_SIGNALS, signal.SIGTERM):
             os.kill(os.getpid(), signum)
             if signum != signal.SIGUSR1:  # another part's signal: not ours to act on
                 assert acted.get(timeout=5) == signum, signum

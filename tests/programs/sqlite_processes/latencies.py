@@ -6,7 +6,7 @@ import time
 
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.source import SqliteSource
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.queue_file import QUEUE
 
 pool, path, count = sys.argv[1], pathlib.Path(sys.argv[2]), int(sys.argv[3])
@@ -24,7 +24,7 @@ def deliver(delivery):
     delivery.ack()
 
 
-source = SqliteSource(path, deliver, library(pool).make_waiter(), SourceOptions())
+source = SqliteSource(path, deliver, get_backend(pool).make_waiter(), SourceOptions())
 source.start([QUEUE], 10)
 threading.Thread(target=tick, daemon=True).start()
 print("ready", flush=True)

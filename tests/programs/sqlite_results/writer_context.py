@@ -4,12 +4,12 @@ import sys
 import threading
 
 from greenworker.broker.sqlite.results import SqliteResults
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.store import ResultsOptions
 from tests.support.patched import POOL
 
-library(POOL).install_context_inheritance()
+get_backend(POOL).install_context_inheritance()
 variable, seen, stored = contextvars.ContextVar("variable", default=None), [], threading.Event()
 results = SqliteResults(pathlib.Path(sys.argv[1]), ResultsOptions(create=True))
 results.start()

@@ -32,15 +32,15 @@ from greenworker.app.remote.commands import ArgumentsError
 from greenworker.broker.amqp.beat import stock_message
 from greenworker.broker.amqp.channel import Settlements, _QueueSink
 from greenworker.broker.amqp.codec import PropertyDecoder
-from greenworker.broker.amqp.connection import Connection
-from greenworker.broker.redis.connection import LINK_ERRORS
+from greenworker.broker.amqp.connection import AmqpConnection
+from greenworker.broker.redis.connection import CONNECTION_ERRORS
 from greenworker.broker.redis.message import entry_end, pack, read_entry, unpack
-from greenworker.broker.redis.replies import Replies
+from greenworker.broker.redis.replies import ReplyReader
 from greenworker.control.command_table import COMMANDS, CURRENT
 from greenworker.control.mailbox import is_for
 from greenworker.errors import MalformedMessage, ResultsError, SettingsError, UnsignedMessage
 from greenworker.protocol.claims import read_claim
-from greenworker.protocol.dead_letters import dead_letter, read_buried, revived
+from greenworker.protocol.dead_letters import dead_letter, for_requeue, read_dead_letter
 from greenworker.protocol.events import decode_node_event
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task, encode_task
 from greenworker.protocol.pidbox import REPLY_EXCHANGE, decode_command, encode_reply
@@ -49,10 +49,10 @@ from greenworker.protocol.serialization import decode, encode
 from greenworker.protocol.signing import check_signature, sign
 from greenworker.service.ipc import Report
 from greenworker.settings import load_settings
-from greenworker.settings.kinds import Address
+from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web.access import Access
 from greenworker.supervisor.web.overview import Overview
-from greenworker.supervisor.web.routes import Site
+from greenworker.supervisor.web.routes import HttpRoutes
 from greenworker.supervisor.web.server import HttpServer
 from greenworker.supervisor.web.totals import Totals
 
@@ -90,7 +90,7 @@ def take_message(envelope: Envelope) -> None:
         assert 0 < len(exc.reason) < 2_000
         letter = dead_letter(envelope, queue="q", reason=exc.reason, kind="malformed", at=AT, hostname=NODE)
         assert letter.body == envelope.body
-        assert revived(letter, read_buried(letter, "q"), AT).body == envelope.body
+        assert for_requeue(letter, read_dead_letter(letter, "q"), AT).body == envelope.body
     else:
         encode_task(message, serializer="pickle")
     try:
@@ -112,8 +112,8 @@ def redis_message(data: bytes) -> None:
 def redis_replies(data: bytes) -> None:
     """Parse replies from Redis, or from any other server on its port."""
     pieces = [data[: len(data) // 2], data[len(data) // 2 :]]
-    replies = Replies(SimpleNamespace(recv=lambda most: pieces.pop(0) if pieces else b""))
-    with contextlib.suppress(*LINK_ERRORS):
+    replies = ReplyReader(SimpleNamespace(recv=lambda most: pieces.pop(0) if pieces else b""))
+    with contextlib.suppress(*CONNECTION_ERRORS):
         while True:
             replies.read()
 
@@ -145,7 +145,7 @@ class Socket:
 
 def amqp_frames(data: bytes) -> None:
     """Parse frames on an open connection: deliveries to our consumer, and the methods that py-amqp handles."""
-    connection = Connection("nowhere")
+    connection = AmqpConnection("nowhere")
     connection.transport = Socket(data)
     connection.frame_writer = lambda *frame: None
     connection.on_inbound_frame = frame_handler(connection, connection.on_inbound_method)
@@ -153,7 +153,7 @@ def amqp_frames(data: bytes) -> None:
     channel: Any = SimpleNamespace(settlements=Settlements(CHANNEL))
     source: Any = SimpleNamespace(
         stopped=False,
-        returning=False,
+        requeuing=False,
         decode=PropertyDecoder().decode,
         receive=lambda delivery: take_message(delivery.envelope),
     )
@@ -293,15 +293,17 @@ class _Sent(bytearray):
 
 def http_requests(data: bytes) -> None:
     """Check that each request gets a response or closes the connection, and that none causes a 500."""
-    supervisor: Any = SimpleNamespace(workers=(), told=Report(), turned_at=time.monotonic(), exits=0)
-    site = Site(Overview(supervisor, Totals()), Access(Address("127.0.0.1", 80), lambda: _TOKEN), lambda: None)
+    supervisor: Any = SimpleNamespace(workers=(), last_report=Report(), last_iteration_at=time.monotonic(), exits=0)
+    site = HttpRoutes(
+        Overview(supervisor, Totals()), Access(SocketAddress("127.0.0.1", 80), lambda: _TOKEN), lambda: None
+    )
     sent: Any = _Sent()
 
     async def converse() -> None:
         reader = asyncio.StreamReader()
         reader.feed_data(data)
         reader.feed_eof()
-        await HttpServer(Address(), site.answer).converse(reader, sent, "client")
+        await HttpServer(SocketAddress(), site.answer).serve_requests(reader, sent, "client")
 
     with contextlib.suppress(h11.LocalProtocolError):
         asyncio.run(converse())

@@ -150,7 +150,7 @@ def count_threads(state: Any) -> dict[str, Any]:
     return {"threads": threading.active_count() > 0}
 
 
-class SignOfLife(bootsteps.StartStopStep):  # type: ignore[misc]
+class Liveness(bootsteps.StartStopStep):  # type: ignore[misc]
     """A liveness step. Many projects have one that touches a file."""
 
     requires = ("celery.worker.components:Timer",)
@@ -204,7 +204,7 @@ class NeedsCelery(bootsteps.StartStopStep):  # type: ignore[misc]
         worker.autoscaler.scale_up(1)
 
 
-app.steps["worker"].update({SignOfLife, Receives})
+app.steps["worker"].update({Liveness, Receives})
 app.steps["consumer"].update({OtherMessages, OwnPrefetch})
 if "PROJECT_NEEDS_CELERY" in os.environ:
     app.steps["worker"].add(NeedsCelery)

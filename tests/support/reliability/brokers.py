@@ -43,7 +43,7 @@ def killed_broker(trial: Trial) -> Figures:
         trial.wait_for_ends(ids, 120.0)
         leftovers.append(scene.census(queue=MAIL))
         assert worker.stop() == 0
-    trial.nothing_left()
+    trial.assert_drained()
     greenlets, files = (last - first for first, last in zip(leftovers[0], leftovers[-1], strict=True))
     assert max(greenlets, files) < LAZY, f"greenlets and open files after each kill: {leftovers}"
     waits = [resumed_after(trial.tally, *fault) for fault in faults]
@@ -81,7 +81,7 @@ def refused_logins(trial: Trial) -> Figures:
         ids += trial.send(0.0, 1)  # in case all other tasks have finished
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0, "s until new tasks start": resumed_after(trial.tally, back_at, again_at)}
 
@@ -103,7 +103,7 @@ def deleted_queue(trial: Trial) -> Figures:
         trial.wait_for_ends([*running, *ids, *later])
         assert worker.stop() == 0
         assert "lost" not in worker.output
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0, "s until new tasks of it are done": back_after}
 
@@ -128,7 +128,7 @@ def refused_queue(trial: Trial) -> Figures:
         assert worker.stop() == 0
         assert len(re.findall(refusal, worker.output)) == 1
         assert "Connection to the broker lost" not in worker.output
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     assert back_after < trial.promised(30.0)
     return {"lost": 0, "run twice": 0, "s until it is consumed": back_after}
@@ -140,14 +140,14 @@ def closed_channel(trial: Trial) -> Figures:
     ids: list[str] = []
     with _short_consumer_timeout(trial.server), trial.worker() as worker:
         (slow,) = scene.send("work", trial.pick(4.0, 20.0))
-        while slow not in trial.tally.look().ended:
+        while slow not in trial.tally.refresh().ended:
             ids += trial.send(0.02, 20, MAIL)
             trial.wait_for_ends(ids, trial.promised(5.0))
         assert worker.stop() == 0
         closed = worker.output.count("RabbitMQ closed a channel")
         assert closed >= 1
         assert "Connection to the broker lost" not in worker.output
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0, "channels closed": closed}
 
@@ -167,11 +167,11 @@ def memory_alarm(trial: Trial) -> Figures:
             released.touch()
             trial.wait_for_ends(plain)
             wait_until(lambda: len(scene.ids("retry")) >= 20, what="tasks that are to be retried")
-            assert not trial.tally.look().ended.keys() & set(retried), "a retry was published during the alarm"
+            assert not trial.tally.refresh().ended.keys() & set(retried), "a retry was published during the alarm"
         trial.wait_for_ends([*plain, *retried])
         assert worker.stop() == 0
         assert "Connection to the broker lost" not in worker.output
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0}
 
@@ -208,7 +208,7 @@ def _allow(trial: Trial, names: str) -> None:
 def _set_password(trial: Trial, password: str) -> None:
     """Create USER if necessary, and make this its only password."""
     if isinstance(trial.server, RabbitMQ):
-        trial.server.let_in(USER, password)
+        trial.server.set_password(USER, password)
         _allow(trial, ".*")
     else:
         client(trial.scene.url).acl_setuser(

@@ -30,7 +30,7 @@ def cut_connection(trial: Trial) -> Figures:
             wait_until(lambda at=next_cut: time.monotonic() >= at)  # type: ignore[misc]
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
-    trial.nothing_left()
+    trial.assert_drained()
     slowest = max(resumed_after(trial.tally, *fault) for fault in faults)
     assert trial.extra_runs == {}
     assert slowest < trial.promised(1.0)
@@ -51,9 +51,9 @@ def cut_connection_of_one(trial: Trial) -> Figures:
             one.wait_for_line(LOST, count=number)
             noticed_at = now() + STARTING
             one.wait_for_line(AGAIN, count=number)
-            in_flight |= trial.tally.look().in_flight(cut_at, one.pid, noticed_at)
+            in_flight |= trial.tally.refresh().in_flight(cut_at, one.pid, noticed_at)
         trial.wait_for_ends(ids)
-    trial.nothing_left()
+    trial.assert_drained()
     twice = trial.extra_runs
     assert twice.keys() <= in_flight, f"{len(twice.keys() - in_flight)} ran twice that were not in flight at a cut"
     return {"tasks": count, "cuts": cuts, "lost": 0, "run twice": len(twice), "held at the cuts": len(in_flight)}
@@ -75,7 +75,7 @@ def frozen_connection(trial: Trial) -> Figures:
         worker.wait_for_line(AGAIN, trial.promised(5.0))
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0, "heartbeats until it was noticed": noticed_after / heartbeat}
 

@@ -58,13 +58,13 @@ def ended_without_broker(trial: Trial) -> Figures:
         released.touch()
         assert worker.wait(60.0) == EXIT_OK
         took = now() - asked_at
-    assert trial.tally.look().ended.keys() == set(ids), "running tasks end"
+    assert trial.tally.refresh().ended.keys() == set(ids), "running tasks end"
     assert took < trial.promised(30.0)
     proxy.cut()  # discards the data buffered in the proxy
     with trial.worker("next") as following:
         wait_until(lambda: trial.extra_runs == dict.fromkeys(ids, 2), 30.0, "each has begun again")
         assert following.stop() == EXIT_OK
-    trial.nothing_left()
+    trial.assert_drained()
     return {"s until it was gone": took}
 
 

@@ -49,7 +49,7 @@ def _crash_until_dead_lettered(trial: Trial, between: Callable[[Scene], None] = 
     assert 3 <= tries <= deaths <= trial.pick(3, 4)  # with many neighbors, all are suspects at first
     assert isinstance(error, WorkerLostError)
     assert f"its process died {tries} times while it ran" in str(error)
-    trial.nothing_left()
+    trial.assert_drained()
     return {"deaths": deaths, "neighbours": count, "lost": 0}
 
 
@@ -63,7 +63,7 @@ def endless_task(trial: Trial) -> Figures:
         gone_after = _timed_out_after(trial, endless)
         trial.wait_for_ends(neighbours)
         assert worker.stop() == EXIT_OK
-    trial.nothing_left()
+    trial.assert_drained()
     assert gone_after < trial.promised(1.0)
     assert trial.extra_runs == {}
     return {"s until it was gone": gone_after, "neighbours": count, "neighbours harmed": 0}
@@ -89,7 +89,7 @@ def swallowed_limit(trial: Trial) -> Figures:
                 released.unlink()
             assert isinstance(_outcome(scene, id), TimeLimitExceeded), "its late outcome is its result"
         worker.stop()
-    trial.nothing_left()
+    trial.assert_drained()
     assert slowest < trial.promised(0.5)
     return {"s from the limit until it was settled": slowest}
 
@@ -104,7 +104,7 @@ def blocking_task(trial: Trial) -> Figures:
         block_all(scene, worker, task, block)
     losses = re.findall(r'"WARNING".*(?:[Ll]ost|broke|ran out|expired|died).*', worker.output + other.output)
     assert losses == [], losses
-    trial.nothing_left()
+    trial.assert_drained()
     return {"s that nothing else ran": block, "lost": 0, "run twice": 0, "connections lost": 0}
 
 
@@ -121,7 +121,7 @@ def held_interpreter(trial: Trial) -> Figures:
     assert f"C code held the GIL for {held:.0f} s" in worker.output
     assert sorted(scene.ids("end")) == sorted(scene.ids("begin"))
     assert len(scene.ids("end")) == 21
-    trial.nothing_left()
+    trial.assert_drained()
     return {"s that nothing could run": held, "lost": 0, "run twice": 0}
 
 
@@ -136,7 +136,7 @@ def _survives(worker: Worker, done: Callable[[], object]) -> bool:
 
 
 def _ended(trial: Trial, ids: list[str]) -> bool:
-    return trial.tally.look().ended.keys() >= set(ids)
+    return trial.tally.refresh().ended.keys() >= set(ids)
 
 
 def _outcome(scene: Scene, id: str, timeout: float = 20.0) -> Any:
@@ -149,6 +149,6 @@ def _timed_out_after(trial: Trial, id: str) -> float:
     """Return the seconds from the task's start until its result reported the timeout."""
     result = trial.scene.client.AsyncResult(id)
     assert isinstance(result.get(timeout=40, propagate=False), TimeLimitExceeded)
-    (began_at,) = (line["at"] for line in trial.tally.look().lines if line["id"] == id and line["event"] == "begin")
+    (began_at,) = (line["at"] for line in trial.tally.refresh().lines if line["id"] == id and line["event"] == "begin")
     assert result.date_done is not None
     return float(result.date_done.timestamp() - began_at)

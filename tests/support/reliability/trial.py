@@ -37,7 +37,7 @@ class Tally:
         self.begun: Counter[str] = Counter()
         self.ended: Counter[str] = Counter()
 
-    def look(self) -> Self:
+    def refresh(self) -> Self:
         """Read the lines written since the last call."""
         if not self._journal.exists():
             return self
@@ -156,7 +156,7 @@ class Trial:
         """Wait until all of ``ids`` have finished."""
         wanted = set(ids)
         wait_until(
-            lambda: len(self.tally.look().ended) >= len(wanted) and wanted <= self.tally.ended.keys(),
+            lambda: len(self.tally.refresh().ended) >= len(wanted) and wanted <= self.tally.ended.keys(),
             timeout,
             f"all of {len(wanted)} tasks ended",
             lambda: f"{len(wanted - self.tally.ended.keys())} did not, {self.scene.waiting()} wait on the broker",
@@ -164,9 +164,9 @@ class Trial:
 
     def wait_for_count(self, event: str, count: int, timeout: float = 60.0) -> None:
         """Wait until ``count`` tasks have reached ``event``, which is "begun" or "ended"."""
-        wait_until(lambda: len(getattr(self.tally.look(), event)) >= count, timeout, f"{count} tasks {event}")
+        wait_until(lambda: len(getattr(self.tally.refresh(), event)) >= count, timeout, f"{count} tasks {event}")
 
-    def nothing_left(self) -> None:
+    def assert_drained(self) -> None:
         """Check that every message was acked. Call this after the workers have exited."""
         wait_until(lambda: self.scene.waiting() == 0, what="no message waits on the broker")
         if self.broker == "redis":
@@ -175,12 +175,12 @@ class Trial:
     @property
     def extra_runs(self) -> dict[str, int]:
         """The tasks that started more than once, with their counts."""
-        return {each: count for each, count in self.tally.look().begun.items() if count > 1}
+        return {each: count for each, count in self.tally.refresh().begun.items() if count > 1}
 
 
 def resumed_after(tally: Tally, fault_at: float, again_at: float) -> float:
     """Return the seconds from a fault until the first task that started after the reconnect."""
-    begins = tally.look().begins_after(again_at)
+    begins = tally.refresh().begins_after(again_at)
     assert begins, "no task began after the fault: the load was over"
     return begins[0] - fault_at
 

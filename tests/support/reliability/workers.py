@@ -18,11 +18,11 @@ def killed_worker(trial: Trial) -> Figures:
             trial.wait_for_count("ended", number * count // (kills + 1))
             pid = worker.pid
             worker.kill()
-        in_flight |= trial.tally.look().in_flight(trial.tally.lines[-1]["at"], pid)
+        in_flight |= trial.tally.refresh().in_flight(trial.tally.lines[-1]["at"], pid)
     with trial.worker("last") as worker:
         trial.wait_for_ends(ids)
         assert worker.stop() == 0
-    trial.nothing_left()
+    trial.assert_drained()
     twice = trial.extra_runs
     assert twice.keys() <= in_flight, f"{len(twice.keys() - in_flight)} ran twice that were not in flight at a kill"
     return {"tasks": count, "kills": kills, "slots": slots, "lost": 0, "run twice": len(twice)}
@@ -45,7 +45,7 @@ def inherited_tasks(trial: Trial) -> Figures:
                 _wait_for_runs(trial, held, 2, trial.promised(lease * 3))
                 slowest[state] = now() - killed_at
                 trial.wait_for_ends([*load, *held])
-    trial.nothing_left()
+    trial.assert_drained()
     assert max(slowest.values()) < trial.promised(lease * 1.5)
     return {f"s until they ran, other worker {state}": seconds for state, seconds in slowest.items()}
 
@@ -61,11 +61,11 @@ def outlasted_lease(trial: Trial) -> Figures:
         ids = trial.send(seconds, count) + scene.send("work", 0.0, count=count, countdown=seconds)
         trial.wait_for_ends(ids, trial.promised(seconds * 5))
         assert (one.stop(), two.stop()) == (0, 0)
-    trial.nothing_left()
+    trial.assert_drained()
     assert trial.extra_runs == {}
     return {"lost": 0, "run twice": 0, "leases that a task lasted": seconds / lease}
 
 
 def _wait_for_runs(trial: Trial, ids: list[str], runs: int, timeout: float) -> None:
     """Wait until each of ``ids`` has started ``runs`` times."""
-    wait_until(lambda: all(trial.tally.look().begun[each] >= runs for each in ids), timeout, f"{runs} runs of each")
+    wait_until(lambda: all(trial.tally.refresh().begun[each] >= runs for each in ids), timeout, f"{runs} runs of each")

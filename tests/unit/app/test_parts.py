@@ -16,7 +16,7 @@ import pytest
 from greenworker import App
 from greenworker.app.result import AsyncResult
 from greenworker.app.send.messages import sender_name
-from greenworker.app.services import Shared, open_results, results_options, with_code_values
+from greenworker.app.services import Lazy, open_results, results_options, with_code_values
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 from greenworker.protocol.results import FAILURE, PENDING, RETRY, STARTED, SUCCESS, ResultMeta
 from greenworker.settings.load import load_settings
@@ -87,7 +87,7 @@ def test_shared_object_is_made_once_by_whoever_comes_first() -> None:
         made.append(object())
         return made[-1]
 
-    shared = Shared(make)
+    shared = Lazy(make)
     got: list[object] = []
 
     def use() -> None:
@@ -111,14 +111,14 @@ def test_shared_object_whose_making_failed_is_made_at_the_next_try() -> None:
             raise answer
         return answer
 
-    shared = Shared(make)
+    shared = Lazy(make)
     with pytest.raises(OSError, match="down"):
         shared.get()
     assert shared.get() == "up"
 
 
 def test_only_what_was_made_here_is_given_back_for_closing() -> None:
-    shared = Shared(lambda: "made")
+    shared = Lazy(lambda: "made")
     assert shared.take() is None
     assert shared.get() == "made" == shared.take()
     assert shared.take() is None
@@ -128,7 +128,7 @@ def test_only_what_was_made_here_is_given_back_for_closing() -> None:
 
 
 def test_forked_child_makes_its_own() -> None:
-    shared = Shared(os.getpid)
+    shared = Lazy(os.getpid)
     parent = shared.get()
     child = os.fork()
     if child == 0:
@@ -139,7 +139,7 @@ def test_forked_child_makes_its_own() -> None:
 
 def test_a_child_that_python_did_not_fork_makes_its_own() -> None:
     """uWSGI forks its workers in C, and runs none of what os.register_at_fork was given."""
-    shared = Shared(os.getpid)
+    shared = Lazy(os.getpid)
     parent, name = shared.get(), sender_name()
     child = ctypes.PyDLL(None).fork()
     if child == 0:
@@ -149,7 +149,7 @@ def test_a_child_that_python_did_not_fork_makes_its_own() -> None:
 
 def test_threads_of_a_forked_child_share_what_the_first_makes(monkeypatch: pytest.MonkeyPatch) -> None:
     """gunicorn --preload: all threads of a new worker find out at the same moment that they are in a child."""
-    shared = Shared(object)
+    shared = Lazy(object)
     others: list[object] = []
 
     def getpid() -> int:

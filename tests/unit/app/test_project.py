@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.project import project_name
-from greenworker.protocol.claims import CLAIM_HEADER, MOST_BYTES, NO_CODE, Claim, read_claim
+from greenworker.protocol.claims import CLAIM_HEADER, MAX_CLAIM_BYTES, NO_CODE, ProjectClaim, read_claim
 from tests.support.programs import load_program
 from tests.support.worker import environment
 
@@ -32,7 +32,7 @@ def test_releases_of_a_project_have_one_name(path: str, name: str) -> None:
     assert project_name(path) == name
 
 
-def claims(folder: Path, *command: str, **environ: str) -> list[Claim | None]:
+def claims(folder: Path, *command: str, **environ: str) -> list[ProjectClaim | None]:
     """What a program says of the four tasks; it runs in ``folder``."""
     told = subprocess.run(
         [sys.executable, *command],
@@ -70,6 +70,18 @@ def test_nothing_is_said_where_the_broker_is_given_or_the_project_installed(tmp_
 
 
 def test_no_header_does_harm() -> None:
-    for text in (None, 1, ["x"], "", " ", "code", "code ", " project", "1 \0", "1 \udcff", "1 " + "x" * MOST_BYTES):
+    for text in (
+        None,
+        1,
+        ["x"],
+        "",
+        " ",
+        "code",
+        "code ",
+        " project",
+        "1 \0",
+        "1 \udcff",
+        "1 " + "x" * MAX_CLAIM_BYTES,
+    ):
         assert read_claim({CLAIM_HEADER: text}) is None
-    assert read_claim({CLAIM_HEADER: "1 /a b/c.py"}) == Claim("/a b/c.py", "1")
+    assert read_claim({CLAIM_HEADER: "1 /a b/c.py"}) == ProjectClaim("/a b/c.py", "1")

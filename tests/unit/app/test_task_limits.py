@@ -14,7 +14,7 @@ from greenworker import App
 from greenworker.app.limits import limits_of
 from greenworker.app.services import open_limits
 from greenworker.errors import AppError, EncodeError, SettingsError
-from greenworker.limits.notation import Key, parse_max_running, parse_unique
+from greenworker.limits.notation import LimitKey, parse_max_running, parse_unique
 from greenworker.settings import load_settings
 
 
@@ -24,7 +24,7 @@ def ship(order: int, customer: str = "none", *, fast: bool = False) -> None:
 
 def key(kind: str, name: str = "") -> Callable[..., str]:
     """What a call comes to, given its args, kwargs and headers."""
-    made = Key(kind, name, inspect.signature(ship))
+    made = LimitKey(kind, name, inspect.signature(ship))
 
     def of(*args: Any, headers: Mapping[str, Any] | None = None, **kwargs: Any) -> str:
         return made.of("shop.ship", args, kwargs, headers or {})

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.base.cgroups import memory_limits, processors
+from greenworker.base.cgroups import cpu_count, memory_limits
 
 VERSION_2 = "0::/kubepods/pod/container\n"
 VERSION_1 = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n"
@@ -38,7 +38,7 @@ def test_processors(
     groups: str, files: Mapping[str, str], count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
-    assert processors(*written(tmp_path, groups, files)) == count
+    assert cpu_count(*written(tmp_path, groups, files)) == count
 
 
 @pytest.mark.parametrize(

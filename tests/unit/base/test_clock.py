@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from greenworker.base.clock import Reminder, Ticker, backoff
+from greenworker.base.clock import LogThrottle, Ticker, backoff
 from tests.support.clocks import FakeClock, FakeTimer
 
 
@@ -39,7 +39,7 @@ def test_pauses_grow_up_to_the_longest() -> None:
 
 def test_a_fault_that_goes_on_is_told_of_seldomer_and_seldomer_but_every_minute() -> None:
     clock = FakeClock()
-    reminder, told = Reminder(clock), []
+    reminder, told = LogThrottle(clock), []
     for second in range(600):
         if reminder.is_due():
             told.append(second)

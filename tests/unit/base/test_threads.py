@@ -43,7 +43,7 @@ def work() -> Work:
 
 @pytest.fixture
 def queue(work: Work) -> Iterator[QueueThread[int]]:
-    made = QueueThread("queue", work, most=16, retry_delays=(0.001, 0.002))
+    made = QueueThread("queue", work, max_batch=16, retry_delays=(0.001, 0.002))
     yield made
     work.goes_on.set()
     assert made.stop(TIMEOUT)
@@ -84,7 +84,7 @@ def test_what_fails_is_tried_again_before_others_until_it_is_alone(queue: QueueT
 
 
 def test_others_need_not_wait_for_what_fails(work: Work) -> None:
-    queue = QueueThread("queue", work, most=2, retry_delays=(0.001, 0.002), failed_first=False)
+    queue = QueueThread("queue", work, max_batch=2, retry_delays=(0.001, 0.002), keep_order=False)
     work.failing = {0: 1_000_000}
     put(queue, range(20))
     queue.start()
@@ -93,7 +93,7 @@ def test_others_need_not_wait_for_what_fails(work: Work) -> None:
 
 
 def test_heavy_jobs_go_alone(work: Work) -> None:
-    queue = QueueThread("queue", work, most=10, weigh=lambda job: job, most_weight=100)
+    queue = QueueThread("queue", work, max_batch=10, weigh=lambda job: job, max_weight=100)
     put(queue, [1, 1, 100, 1, 99, 1, 1])
     queue.start()
     assert queue.stop(TIMEOUT)
@@ -106,7 +106,7 @@ def test_an_error_drops_the_jobs_and_not_the_thread(work: Work, caplog: pytest.L
             raise SystemExit(3)
         return work(jobs)
 
-    queue = QueueThread("queue", fail_once, most=1)
+    queue = QueueThread("queue", fail_once, max_batch=1)
     queue.start()
     put(queue, [0, 1])
     wait_until(lambda: work.done == [1], TIMEOUT)
@@ -130,7 +130,7 @@ def test_a_loop_that_fails_begins_anew(monkeypatch: pytest.MonkeyPatch, caplog: 
 
 
 def test_a_thread_that_ends_when_idle_loses_no_job(work: Work) -> None:
-    queue = QueueThread("queue", work, most=16, stays=False)
+    queue = QueueThread("queue", work, max_batch=16, persistent=False)
     for job in range(2_000):
         queue.put(job)
         queue.start()

@@ -14,7 +14,7 @@ import pytest
 from greenworker import crontab
 from greenworker.app.app import App
 from greenworker.app.send.publishers import decode_call
-from greenworker.app.send.unique import free_lock
+from greenworker.app.send.unique import release_lock
 from greenworker.app.services import limit_store
 from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
@@ -183,7 +183,7 @@ def test_a_unique_task_is_not_sent_while_the_one_before_waits(
     app = make_app("[beat]\nlease_timeout = 1s\n")
     store = limit_store(app.settings, create=True)  # as a worker does
     assert store is not None
-    store.take([])
+    store.acquire([])
     sync = app.task(name="shop.sync", unique="by args for 1h", queue="slow")(print)
     app.schedule("sync", sync.s(1), 10)
     reader = beat_store(app)
@@ -191,7 +191,9 @@ def test_a_unique_task_is_not_sent_while_the_one_before_waits(
     with Beat(app, clock, tmp_path):
         for seconds in (10, 20, 30, 40):
             if seconds == 40:  # it has run
-                free_lock(app, app.prepare("shop.sync", (1,), None, {"task_id": "sync:2026-01-01T00:00:10Z"}).envelope)
+                release_lock(
+                    app, app.prepare("shop.sync", (1,), None, {"task_id": "sync:2026-01-01T00:00:10Z"}).envelope
+                )
             clock.advance(10)
             wait_until(lambda seconds=seconds: reader.progress()["sync"].done == begun + seconds)
         assert reader.progress()["sync"].sent == begun + 40
@@ -209,7 +211,7 @@ def test_code_schedules_in_celerys_form_too(make_app: MakeApp) -> None:
     assert app.add_periodic_task(30.0, add.s(1, 2), expires=10) == "shop.add(1, 2)"
     task = app.periodic_tasks[-1]
     assert (task.call.args, task.call.options["expires"], str(task.schedule)) == ((1, 2), 10, "every 30s")
-    assert task.place.startswith(f"{__file__}:")
+    assert task.location.startswith(f"{__file__}:")
 
 
 @pytest.mark.parametrize(

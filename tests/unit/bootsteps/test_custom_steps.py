@@ -10,7 +10,7 @@ import pytest
 
 from greenworker.bootsteps import Blueprint, ConsumerStep, StartStopStep, Step
 from greenworker.bootsteps.blueprint import StepError
-from greenworker.bootsteps.order import in_order, user_steps
+from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_UNAVAILABLE, BrokerError, SettingsError
 from tests.support.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
 
@@ -22,7 +22,7 @@ def step(name: str, **attributes: Any) -> type[Step[Any]]:
 
 
 def names(*users: type[Step[Any]]) -> list[str]:
-    return [each.name for each in in_order("test", OWN, users)]
+    return [each.name for each in order_steps("test", OWN, users)]
 
 
 # -- order
@@ -64,7 +64,7 @@ def test_what_is_required_comes_first_wherever_it_stands_in_the_list() -> None:
 
 def test_steps_that_are_last_stay_last() -> None:
     loop = step("loop", last=True)
-    assert [each.name for each in in_order("test", (One, loop), [Extra])] == ["one", "extra", "loop"]
+    assert [each.name for each in order_steps("test", (One, loop), [Extra])] == ["one", "extra", "loop"]
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_steps_that_are_last_stay_last() -> None:
 def test_celerys_names_of_its_steps_mean_ours(reference: str) -> None:
     own = (step("state_db"), step("autoscale"), step("delayed_delivery"))
     user = step("user", requires={reference}, near="state_db")
-    order = in_order("test", own, [user])
+    order = order_steps("test", own, [user])
     wanted = {"StateDB": 1, "WorkerComponent": 2, "DelayedDelivery": 3}[reference.replace(":", ".").rpartition(".")[2]]
     assert order.index(user) == wanted
 
@@ -88,7 +88,7 @@ def test_classes_of_celerys_steps_mean_ours() -> None:
     from celery.worker.components import Pool
 
     pool, user = step("pool"), step("user", requires=(Pool,), near="pool")
-    assert in_order("test", (pool,), [user]) == (pool, user)
+    assert order_steps("test", (pool,), [user]) == (pool, user)
 
 
 class Required(Step[Any]):
@@ -100,8 +100,11 @@ class Requiring(Step[Any]):
 
 
 def test_a_class_that_is_required_need_not_be_listed() -> None:
-    users = user_steps("worker", [Requiring])
-    assert [each.name for each in in_order("test", OWN, users)][3:] == [f"{__name__}.Required", f"{__name__}.Requiring"]
+    users = load_user_steps("worker", [Requiring])
+    assert [each.name for each in order_steps("test", OWN, users)][3:] == [
+        f"{__name__}.Required",
+        f"{__name__}.Requiring",
+    ]
 
 
 # -- names
@@ -147,7 +150,7 @@ def test_all_mistakes_are_told_at_once_with_their_files() -> None:
         requires = ("nowhere",)
 
     with pytest.raises(SettingsError) as raised:
-        in_order("test", OWN, [Lost, step("extra", after="never")])
+        order_steps("test", OWN, [Lost, step("extra", after="never")])
     assert len(raised.value.problems) == 2
     assert f"{__file__}:" in raised.value.problems[0]
 
@@ -158,8 +161,8 @@ def test_a_step_that_takes_messages_belongs_to_the_consumer() -> None:
             return []
 
     with pytest.raises(SettingsError, match=r"Taking.*list it in \[consumer\] steps"):
-        user_steps("worker", [Taking])
-    assert user_steps("consumer", [Taking]) == [Taking]
+        load_user_steps("worker", [Taking])
+    assert load_user_steps("consumer", [Taking]) == [Taking]
 
 
 # -- Celery's way to write them

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 
-from greenworker.bridge.due_times import Asked, Fractions, InZone, schedule_of
+from greenworker.bridge.due_times import FractionalInterval, PolledSchedule, ZonedCrontab, schedule_of
 from greenworker.schedules import Schedule, every
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -58,8 +58,8 @@ def due(schedule: Schedule, count: int = 3, moment: datetime = NOW) -> list[date
 def test_a_crontab_is_due_as_in_celery(celery: Celery, fields: dict[str, Any]) -> None:
     given = crontab(**fields, app=celery)
     ours = schedule_of(given, BERLIN)
-    assert isinstance(ours, InZone)
-    assert due(ours) == due(Asked(given))
+    assert isinstance(ours, ZonedCrontab)
+    assert due(ours) == due(PolledSchedule(given))
 
 
 def test_intervals_are_those_of_greenworker(celery: Celery) -> None:
@@ -70,7 +70,7 @@ def test_intervals_are_those_of_greenworker(celery: Celery) -> None:
 def test_fractions_of_a_second_are_all_dealt_with_once() -> None:
     for interval in (0.25, 0.4, 0.7, 1.5, 2.5):
         ours = schedule_of(schedule(interval), UTC)
-        assert isinstance(ours, Fractions)
+        assert isinstance(ours, FractionalInterval)
         times = [time for second in due(ours, 20) for time in ours.within(second)]
         assert {later - earlier for earlier, later in pairwise(times)} == {timedelta(seconds=interval)}
         assert times[0] - NOW <= timedelta(seconds=interval + 1)

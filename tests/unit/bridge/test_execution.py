@@ -17,13 +17,13 @@ from celery.worker.request import Request as CelerysRequest
 from greenworker.bridge.app import CeleryApp
 from greenworker.bridge.execution import CeleryExecutor, CelerySettler
 from greenworker.bridge.import_hook import replace_build_tracer
-from greenworker.bridge.plain import why_celerys
+from greenworker.bridge.plain import reason_for_celery_tracer
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.broker.delivery import Settlement
 from greenworker.errors import AppError
 from greenworker.execution.interruption import interrupt
-from greenworker.execution.middleware import Companions
-from greenworker.execution.outcome import Failed, Outcome, PutBack, Rejected, Succeeded, TimedOut
+from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Succeeded, TimedOut
 from greenworker.execution.request import Stage
 from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.protocol.message import TaskMessage, encode_task
@@ -73,7 +73,7 @@ class CeleryBench(Bench):
         self.define(body, **options)
         self.request = self.receive()
         self.request.run = cast(Any, self.run)
-        return Context().run(self.executor.execute, self.request, cast(Any, self.run), Companions().new)
+        return Context().run(self.executor.execute, self.request, cast(Any, self.run), MiddlewareStack().new)
 
     def define(self, body: Callable[[], Any] = lambda: None, **options: Any) -> None:
         """Give the project its only task."""
@@ -156,10 +156,10 @@ def test_a_shutdown_before_the_body_puts_the_task_back(bench: CeleryBench) -> No
         abstract = True
 
         def then(self, name: str) -> None:
-            interrupt(bench.request, cast(Any, bench.run), PutBack())
+            interrupt(bench.request, cast(Any, bench.run), Requeued())
             bench.run.wait()
 
-    assert bench.execute(lambda: ran.append(1), base=Stopped) == PutBack()
+    assert bench.execute(lambda: ran.append(1), base=Stopped) == Requeued()
     assert (ran, bench.state) == ([], states.PENDING)
 
 
@@ -231,7 +231,7 @@ def test_celerys_tracer_runs_a_task_only_if_it_has_to(options: dict[str, Any], r
     bench = CeleryBench()
     bench.define(**options)
     bench.receive()
-    assert why_celerys(bench.celery.tasks["shop.buy"]) == reason
+    assert reason_for_celery_tracer(bench.celery.tasks["shop.buy"]) == reason
 
 
 # --- what is refused at the start

@@ -12,7 +12,7 @@ from kombu import Exchange, Queue, compression
 from kombu.exceptions import OperationalError
 
 from greenworker.bridge.app import CeleryApp
-from greenworker.bridge.sending import send_through
+from greenworker.bridge.sending import install_producers
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import PublishError
 from greenworker.settings import load_settings
@@ -39,7 +39,7 @@ def sender(rabbitmq_url: str) -> Iterator[Celery]:
     celery = project(rabbitmq_url)
     app = CeleryApp(celery, "shop")
     app.use_settings(load_settings(environ={}))
-    send_through(app)
+    install_producers(app)
     yield celery
     app.close()
     celery.close()
@@ -105,6 +105,6 @@ def test_a_task_that_the_broker_does_not_confirm_raises_what_celerys_client_rais
     app = CeleryApp(project(rabbitmq_url), "shop")
     app.use_settings(load_settings(environ={}))
     app.use_publisher(Refuses())  # type: ignore[arg-type]
-    send_through(app)
+    install_producers(app)
     with pytest.raises(OperationalError, match="not confirmed"):
         app.celery.send_task("shop.buy")

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from greenworker.broker.connection import ConnectionOptions, reason_of
+from greenworker.broker.connection import ConnectionOptions, describe_connect_error
 from greenworker.broker.drivers import open_any, open_connection
 from greenworker.errors import BrokerError
 
@@ -74,6 +74,6 @@ def test_silent_brokers_share_the_time(silent_port: int) -> None:
 def test_a_refused_certificate_has_the_cure_of_its_fault(code, cure) -> None:
     error = ssl.SSLCertVerificationError(1, "certificate verify failed")
     error.verify_code, error.verify_message = code, "what OpenSSL says"
-    reason = reason_of(error, "results")
+    reason = describe_connect_error(error, "results")
     assert reason.startswith("its certificate is not trusted (what OpenSSL says): ")
     assert cure in reason

@@ -14,7 +14,7 @@ import greenworker
 from greenworker.broker.beat import BeatOptions
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.driver import Driver
-from greenworker.broker.drivers import driver_at, driver_behind, driver_of
+from greenworker.broker.drivers import driver_class_for, make_driver, native_driver_class
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.urls import BROKERS
@@ -24,13 +24,17 @@ from tests.support.programs import load_program
 
 @pytest.mark.parametrize("scheme", [scheme for broker in BROKERS for scheme in broker.schemes])
 def test_each_scheme_has_a_driver(scheme: str) -> None:
-    driver = driver_of(f"{scheme.upper()}://")
+    driver = driver_class_for(f"{scheme.upper()}://")
     assert issubclass(driver, Driver)
-    assert driver_behind(f"kombu+{scheme}://") is driver
+    assert native_driver_class(f"kombu+{scheme}://") is driver
 
 
 def test_what_no_driver_is_for_is_served_by_kombu() -> None:
-    assert driver_of("shop.transport:Mine://x") is driver_of("kombu+redis://") is driver_of("memory://")
+    assert (
+        driver_class_for("shop.transport:Mine://x")
+        is driver_class_for("kombu+redis://")
+        is driver_class_for("memory://")
+    )
 
 
 @pytest.mark.parametrize(
@@ -38,7 +42,7 @@ def test_what_no_driver_is_for_is_served_by_kombu() -> None:
 )
 def test_each_driver_offers_what_a_worker_needs(url: str, tmp_path: Path) -> None:
     """Without a broker: what connects later is made, and what connects at once says that it cannot."""
-    driver = driver_at([url.format(tmp_path)], ConnectionOptions(connect_timeout=1.0))
+    driver = make_driver([url.format(tmp_path)], ConnectionOptions(connect_timeout=1.0))
     publisher = driver.publisher(PublisherOptions(timeout=1.0))
     assert publisher.blocked is None
     publisher.close()

@@ -103,7 +103,7 @@ def test_it_starts_and_stops(dispatcher: EventDispatcher) -> None:
 def test_task_events_share_messages_and_the_goodbye_is_last(dispatcher: EventDispatcher, broker: Broker) -> None:
     dispatcher.send("worker-online", {"freq": 2})
     for number in range(BATCH + 1):
-        dispatcher.tell(texts_of.task_started(str(number)))
+        dispatcher.send_encoded(texts_of.task_started(str(number)))
     dispatcher.send("worker-offline", {"freq": 2})
     dispatcher.start()
     dispatcher.stop()
@@ -124,7 +124,7 @@ def test_task_events_share_messages_and_the_goodbye_is_last(dispatcher: EventDis
 def test_what_others_wait_for_is_sent_at_once_and_takes_along_what_waits(
     dispatcher: EventDispatcher, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("greenworker.broker.events.GATHER_TIME", 3_600.0)
+    monkeypatch.setattr("greenworker.broker.events.BATCH_DELAY", 3_600.0)
     dispatcher.start()
     dispatcher.send("worker-heartbeat", {"freq": 2})
     dispatcher.send("worker-elect", {"id": "one"}, at_once=True)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from greenworker.broker.heartbeat_writer import Lifeline
+from greenworker.broker.heartbeat_writer import HeartbeatWriter
 
 SIGN = b"[sign]"
 
@@ -33,7 +33,7 @@ def test_a_sign_waits_for_nobody_and_is_left_out_while_the_owner_writes(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, theirs = ends
-    lifeline = Lifeline()
+    lifeline = HeartbeatWriter()
     lifeline.send(SIGN)  # not connected yet
     lifeline.attach(ours)
     with lifeline:
@@ -55,7 +55,7 @@ def test_a_sign_that_did_not_fit_comes_once_and_before_anything_else(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, theirs = ends
-    lifeline = Lifeline()
+    lifeline = HeartbeatWriter()
     lifeline.attach(ours)
     filled = 0
     with pytest.raises(BlockingIOError):
@@ -71,7 +71,7 @@ def test_a_sign_that_did_not_fit_comes_once_and_before_anything_else(
 
 def test_a_broken_connection_is_the_owners_to_notice(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
-    lifeline = Lifeline()
+    lifeline = HeartbeatWriter()
     lifeline.attach(ours)
     theirs.close()
     lifeline.send(SIGN)

@@ -1,4 +1,4 @@
-"""RoundTrips: who goes with whom, what each caller is told, and that no place and no message is lost."""
+"""PublishBatcher: who goes with whom, what each caller is told, and that no place and no message is lost."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from greenworker.broker.connection_pool import not_published
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.round_trips import CROWD, RoundTrips
+from greenworker.broker.round_trips import SPLIT_THRESHOLD, PublishBatcher
 from greenworker.errors import EncodeError, PublishError
 from tests.support.polling import wait_until
 
@@ -47,8 +47,8 @@ class Callers:
 
     def __init__(self, places: int) -> None:
         self.broker = Broker()
-        self.trips = RoundTrips(places, self.broker)
-        self._threads = ThreadPoolExecutor(CROWD + 2)
+        self.trips = PublishBatcher(places, self.broker)
+        self._threads = ThreadPoolExecutor(SPLIT_THRESHOLD + 2)
 
     def publish(self, name: str, timeout: float = PATIENCE) -> Future[None]:
         return self._threads.submit(self.trips.publish, [message(name)], timeout)
@@ -57,9 +57,9 @@ class Callers:
         """Publish in this order, while the connections are in use."""
         published = []
         for name in names:
-            waiting = len(self.trips._line)
+            waiting = len(self.trips._waiting)
             published.append(self.publish(name))
-            wait_until(lambda expected=waiting + 1: len(self.trips._line) == expected, PATIENCE)  # type: ignore[misc]
+            wait_until(lambda expected=waiting + 1: len(self.trips._waiting) == expected, PATIENCE)  # type: ignore[misc]
         return published
 
 
@@ -76,7 +76,7 @@ def begin(callers: Callers, name: str = "first") -> Future[None]:
 
 
 def all_free(callers: Callers, places: int = 1) -> Callable[[], bool]:
-    return lambda: callers.trips._free == places and not callers.trips._line
+    return lambda: callers.trips._free_connections == places and not callers.trips._waiting
 
 
 def test_who_comes_during_a_trip_shares_the_next(callers: Callers) -> None:
@@ -149,10 +149,10 @@ def test_a_crowd_travels_in_halves_that_take_turns() -> None:
     callers = Callers(places=2)
     first = [begin(callers), callers.publish("second")]
     wait_until(lambda: len(callers.broker.trips) == 2, PATIENCE)
-    others = callers.line_up(*map(str, range(CROWD)))
+    others = callers.line_up(*map(str, range(SPLIT_THRESHOLD)))
     callers.broker.open.set()
     for each in first + others:
         each.result(PATIENCE)
     sizes = [len(trip) for trip in callers.broker.trips[2:]]
-    assert sum(sizes) == CROWD
-    assert max(sizes) <= (CROWD + 2) // 2 + 1
+    assert sum(sizes) == SPLIT_THRESHOLD
+    assert max(sizes) <= (SPLIT_THRESHOLD + 2) // 2 + 1

@@ -10,7 +10,7 @@ import celery.bin.celery
 import celery.bin.worker
 import pytest
 
-from greenworker.cli.celery_flags import without_effect
+from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.commands import worker as worker_command
 from greenworker.cli.main import parse
 from greenworker.errors import SettingsError
@@ -68,10 +68,10 @@ def test_flags_without_effect_are_noted_with_the_names_that_were_typed() -> None
     given = parsed(
         "-O", "fair", "--max-tasks-per-child=5", "--without-mingle", "-s", "/tmp/x", "-c", "5", "-P", "prefork"
     )
-    ignored = without_effect(given)
+    ignored = ignored_flags(given)
     assert list(ignored) == ["-O", "--max-tasks-per-child", "--without-mingle", "-s", "-P prefork"]
     assert ignored["-O"] == "tasks do not run in child processes"
-    assert without_effect(parsed("-P", "solo")) == {}
+    assert ignored_flags(parsed("-P", "solo")) == {}
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from greenworker.app.remote.commands import Group
-from greenworker.cli.remote import arguments_of, find_command, own_arguments
+from greenworker.cli.remote import find_command, parse_command_arguments, parse_custom_arguments
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import UsageError
 
@@ -45,14 +45,14 @@ WRONG = {
 @pytest.mark.parametrize("line", SENT)
 def test_what_is_sent(line: str) -> None:
     name, *words = line.split()
-    assert arguments_of(CURRENT[name], words) == SENT[line]
+    assert parse_command_arguments(CURRENT[name], words) == SENT[line]
 
 
 @pytest.mark.parametrize("line", WRONG)
 def test_wrong_arguments_are_told_with_what_was_expected(line: str) -> None:
     name, *words = line.split()
     with pytest.raises(UsageError, match=WRONG[line]):
-        arguments_of(CURRENT[name], words)
+        parse_command_arguments(CURRENT[name], words)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_unknown_commands(group: Group, name: str, told: str) -> None:
 def test_arguments_of_a_command_of_ones_own() -> None:
     words = ["n=3", "name=ann", 'tags=["a"]', "text=a=b", 'number="3"']
     expected = {"n": 3, "name": "ann", "tags": ["a"], "text": "a=b", "number": "3"}
-    assert own_arguments(words) == expected
+    assert parse_custom_arguments(words) == expected
     for wrong in ("3", "=3", "a-b=3"):
         with pytest.raises(UsageError, match=f"expected NAME=VALUE .*, got '{wrong}'"):
-            own_arguments([wrong])
+            parse_custom_arguments([wrong])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from greenworker.cli.remote import exit_code
-from greenworker.cli.replies import Output, show_answers, span
+from greenworker.cli.replies import Output, format_elapsed, show_replies
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE
 
 UNKNOWN = {"error": "KeyError('slow')"}  # as Celery's nodes say it
@@ -19,7 +19,7 @@ ID = "8f7c4e2a-6f1d-4a57-9c3e-2f8f0d1f6f1e"
 
 def shown(command: str, answers: dict[str, Any], width: int = 80) -> str:
     output = io.StringIO()
-    show_answers(Output(file=output, width=width, markup=False, highlight=False), command, answers)
+    show_replies(Output(file=output, width=width, markup=False, highlight=False), command, answers)
     lines = [line.rstrip() for line in output.getvalue().splitlines()]
     assert all(len(line) <= width for line in lines)
     return "\n".join(lines)
@@ -128,4 +128,4 @@ def test_records_are_a_table_and_stacks_stand_below_theirs() -> None:
 
 def test_spans() -> None:
     spans = {-1: "0.0s", 3.24: "3.2s", 61: "1m 01s", 3_600: "1h 00m", 100_000: "1d 3h"}
-    assert {seconds: span(seconds) for seconds in spans} == spans
+    assert {seconds: format_elapsed(seconds) for seconds in spans} == spans

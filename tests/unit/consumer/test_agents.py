@@ -12,7 +12,7 @@ import pytest
 from greenworker.app.app import App
 from greenworker.base.memory import resident_bytes
 from greenworker.consumer import actor as actor_module
-from greenworker.consumer.actor import SHIPPED, Actor, ActorThread, Agent, find_agent
+from greenworker.consumer.actor import BUILTIN_AGENTS, Actor, ActorThread, Agent, find_agent
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.throttle import Load, ThrottleRule
 from greenworker.errors import BrokerError, SettingsError
@@ -114,7 +114,7 @@ def test_one_that_hangs_is_left_behind_and_never_doubled(
 
 
 def test_shipped_agents_are_there() -> None:
-    assert all(issubclass(find_agent(name), Actor) for name in SHIPPED)
+    assert all(issubclass(find_agent(name), Actor) for name in BUILTIN_AGENTS)
 
 
 @pytest.mark.parametrize("name", ["no.such:Thing", "json:Nothing", "json:JSONDecoder", "json:loads", ".json:loads"])
@@ -152,12 +152,12 @@ ONE_BLOCKS = [0.0005] * 85 + [1.0] * 15
 )
 def test_what_can_be_borne(late: list[float], memory: int, slots: int, used: int, expected: int) -> None:
     rule = ThrottleRule(lag_limit=0.05, memory_limit=100)
-    assert rule.bearable(Load(late, late, memory, wanted=1_000, slots=slots, used=used)) == expected
+    assert rule.target_slots(Load(late, late, memory, wanted=1_000, slots=slots, used=used)) == expected
 
 
 def test_slots_are_given_back_after_a_calm() -> None:
     load = Load(IDLE, IDLE + BUSY_AND_LATE + IDLE, 0, wanted=1_000, slots=100, used=100)
-    assert ThrottleRule(lag_limit=0.05).bearable(load) == 100
+    assert ThrottleRule(lag_limit=0.05).target_slots(load) == 100
 
 
 def test_resident_bytes_are_those_of_this_process() -> None:

@@ -16,10 +16,10 @@ from greenworker.broker.drivers import open_any
 from greenworker.broker.listener import Subscription
 from greenworker.consumer import mingle
 from greenworker.consumer.consumer import Consumer
-from greenworker.consumer.control import Control
+from greenworker.consumer.control import ControlStep
 from greenworker.consumer.heart import Heart
 from greenworker.consumer.mingle import Mingle, _merge_reply
-from greenworker.consumer.steps import Events, Gossip
+from greenworker.consumer.steps import EventsStep, Gossip
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
@@ -55,11 +55,11 @@ def make_consumer(tmp_path: Path) -> Iterator[MakeConsumer]:
 
 
 def test_control(make_consumer: MakeConsumer) -> None:
-    stress_step(Control, make_consumer, lambda consumer: consumer.listener.listening)
+    stress_step(ControlStep, make_consumer, lambda consumer: consumer.listener.listening)
 
 
 def test_events(make_consumer: MakeConsumer) -> None:
-    stress_step(Events, make_consumer, lambda consumer: consumer.parts.events.running)
+    stress_step(EventsStep, make_consumer, lambda consumer: consumer.parts.events.running)
 
 
 def test_heart(make_consumer: MakeConsumer) -> None:
@@ -72,7 +72,7 @@ def test_gossip(make_consumer: MakeConsumer) -> None:
 
 def test_mingle(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a node that never answers: a stop in the middle ends the asking at once."""
-    monkeypatch.setattr(mingle, "PATIENCE", 0.01)
+    monkeypatch.setattr(mingle, "SYNC_TIMEOUT", 0.01)
     with closing(open_any(make_consumer().parts.settings.broker.url, ConnectionOptions())) as connection:
         make_mailbox().get_queue("silent@lab")(connection.default_channel).declare()
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from greenworker.consumer.heart import ASKED_INTERVAL, Heart
+from greenworker.consumer.heart import ON_DEMAND_INTERVAL, Heart
 from greenworker.settings.model import ClusterSettings, Settings
 from greenworker.signals import heartbeat_sent
 from tests.support.clocks import FakeClock, FakeTimer
@@ -83,7 +83,7 @@ def test_who_asks_gets_a_heartbeat_at_once_and_no_more_than_that() -> None:
     heart.beat(node)  # type: ignore[arg-type]
     node.live(MINUTE)
     assert node.kinds == ["worker-heartbeat"]
-    assert node.events.told[0][1]["freq"] == ASKED_INTERVAL
+    assert node.events.told[0][1]["freq"] == ON_DEMAND_INTERVAL
 
 
 def test_the_signal(request: pytest.FixtureRequest) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greenworker.broker.source import AMPLE_BYTES
-from greenworker.consumer.queues import SMALLEST_ROOM, Prefetch, room_for
+from greenworker.consumer.queues import MIN_HEADROOM, Prefetch, headroom_for
 
 
 @dataclass
@@ -94,12 +94,12 @@ def test_returns_to_its_baseline() -> None:
 def test_room_is_bounded_and_enough(counts: list[int], limit: int) -> None:
     room = 0
     for deferred in counts:
-        room = room_for(deferred, room, limit)
-        assert 0 <= room <= limit + SMALLEST_ROOM
+        room = headroom_for(deferred, room, limit)
+        assert 0 <= room <= limit + MIN_HEADROOM
         assert room > min(deferred, limit) or deferred == 0
 
 
 @pytest.mark.parametrize("deferred", [5, 15, 16, 100])
 def test_small_changes_keep_the_room(deferred: int) -> None:
-    room = room_for(deferred, 0, 1000)
-    assert room_for(deferred - 1, room, 1000) == room
+    room = headroom_for(deferred, 0, 1000)
+    assert headroom_for(deferred - 1, room, 1000) == room

@@ -9,7 +9,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ConsumerNode
 from greenworker.consumer.steps import STEPS
-from greenworker.execution.ledger import COME_AGAIN_TIMEOUT, Ledger
+from greenworker.execution.ledger import REDELIVERY_TIMEOUT, Ledger
 from greenworker.execution.state_table import StateTable
 from greenworker.settings.model import BrokerSettings, Settings
 from tests.support.clocks import FakeClock, FakeTimer
@@ -42,11 +42,11 @@ def test_while_a_queue_is_paused_finished_tasks_are_remembered(tmp_path: Path) -
     for _ in range(3):  # reconnects
         consumer.forget_deliveries()
     for _ in range(5):
-        live(COME_AGAIN_TIMEOUT)
+        live(REDELIVERY_TIMEOUT)
         assert ledger.was_finished(request.identity)
         assert parts.timer.pending == 1
     consumer.resume_queue("celery")
     consumer.queues.apply(consumer.source)
-    live(COME_AGAIN_TIMEOUT)
+    live(REDELIVERY_TIMEOUT)
     assert not ledger.was_finished(request.identity)
     assert parts.timer.pending == 0

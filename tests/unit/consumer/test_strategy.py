@@ -10,7 +10,7 @@ import pytest
 from greenworker.base.clock import SystemClock
 from greenworker.consumer.strategy import DefaultStrategy, TaskServices
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Companions
+from greenworker.execution.middleware import MiddlewareStack
 from tests.support.execution import make_request
 
 
@@ -25,7 +25,7 @@ def test_a_message_that_could_not_be_taken_in_is_not_waited_for() -> None:
         dispatcher=SimpleNamespace(admit=fail),  # type: ignore[arg-type]
         dead_letters=SimpleNamespace(),  # type: ignore[arg-type]
         settler=SimpleNamespace(),  # type: ignore[arg-type]
-        companions=Companions(),
+        middleware=MiddlewareStack(),
         clock=SystemClock(),
     )
     request = make_request()

@@ -14,8 +14,8 @@ import pytest
 from kombu.clocks import LamportClock
 
 from greenworker.broker.publisher import Outgoing
-from greenworker.control.cluster import DEFAULT_INTERVAL, LIMIT, SILENT_INTERVALS, Change, Cluster, Members
-from greenworker.control.elections import DONE, Act
+from greenworker.control.cluster import DEFAULT_INTERVAL, MAX_MISSED_HEARTBEATS, MAX_NODES, Change, Cluster, Members
+from greenworker.control.elections import DONE, PerformAction
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.events import NodeEvent, decode_node_event
 from greenworker.protocol.message import Envelope
@@ -61,7 +61,7 @@ class ClusterBench:
         )
 
 
-def elected(act: Act) -> Mapping[str, Any]:
+def elected(act: PerformAction) -> Mapping[str, Any]:
     """The headers of the task that a node sends for ``act``."""
     bench, publisher = ClusterBench(), Publisher()
     bench.app.use_publisher(publisher)
@@ -76,7 +76,7 @@ def elected(act: Act) -> Mapping[str, Any]:
 def test_a_task_that_may_be_there_already_says_so(options: dict[str, str]) -> None:
     """But not with an id that the caller chose: a result of it may be one of other work."""
     signature = {"task": "tests.add", "args": [1, 2], "options": options}
-    first, second = (elected(Act("monday", "task", signature, {}, again)) for again in (False, True))
+    first, second = (elected(PerformAction("monday", "task", signature, {}, again)) for again in (False, True))
     assert first["id"] == second["id"] == options.get("task_id", first["id"])
     assert SENT_AGAIN not in first
     assert (SENT_AGAIN in second) is not bool(options)
@@ -115,7 +115,7 @@ def event(kind: str = "worker-heartbeat", hostname: str = "b@host", **fields: ob
 
 
 def changes(members: Members, *events: NodeEvent, now: float = 0.0) -> list[Change | None]:
-    found = [members.heard(each, now) for each in events]
+    found = [members.on_event(each, now) for each in events]
     return [None if each is None else each[1] for each in found]
 
 
@@ -140,8 +140,8 @@ def test_a_node_that_is_started_again_joins_again_and_its_old_process_cannot_tak
 
 def test_a_silent_node_is_lost_after_two_of_its_own_intervals() -> None:
     members = Members("a@host")
-    members.heard(event(), 100.0)
-    members.heard(event("worker-elect", freq=None), 101.0)  # any event is a sign of life, and changes no interval
+    members.on_event(event(), 100.0)
+    members.on_event(event("worker-elect", freq=None), 101.0)  # any event is a sign of life, and changes no interval
     assert members.expire(104.9) == []
     assert [(member.hostname, change) for member, change in members.expire(105.0)] == [("b@host", Change.LOST)]
     assert members.expire(105.0) == []
@@ -149,16 +149,16 @@ def test_a_silent_node_is_lost_after_two_of_its_own_intervals() -> None:
 
 def test_nobody_is_lost_for_what_we_did_not_hear() -> None:
     members = Members("a@host")
-    members.heard(event(), 0.0)
-    members.listen_again(50.0)
+    members.on_event(event(), 0.0)
+    members.reset_deadlines(50.0)
     assert members.expire(53.9) == []
     assert len(members.expire(54.0)) == 1
 
 
 def test_a_node_that_answered_counts_before_its_first_event() -> None:
     members = Members("a@host")
-    members.met("b@host", 0.0)
-    members.met("a@host", 0.0)
+    members.mark_alive("b@host", 0.0)
+    members.mark_alive("a@host", 0.0)
     assert members.count == 2
     assert changes(members, event()) == [Change.JOINED]
 
@@ -166,17 +166,17 @@ def test_a_node_that_answered_counts_before_its_first_event() -> None:
 def test_a_node_that_only_answered_is_forgotten_but_not_lost() -> None:
     """It may send no heartbeats."""
     members = Members("a@host")
-    members.met("b@host", 0.0)
-    assert members.expire(SILENT_INTERVALS * DEFAULT_INTERVAL) == []
+    members.mark_alive("b@host", 0.0)
+    assert members.expire(MAX_MISSED_HEARTBEATS * DEFAULT_INTERVAL) == []
     assert members.count == 1
 
 
 def test_the_table_is_bounded() -> None:
     members = Members("a@host")
-    for number in range(LIMIT + 10):
-        members.heard(event(hostname=f"n{number}"), 0.0)
-        members.met(f"m{number}", 0.0)
-    assert members.count == LIMIT + 1
+    for number in range(MAX_NODES + 10):
+        members.on_event(event(hostname=f"n{number}"), 0.0)
+        members.mark_alive(f"m{number}", 0.0)
+    assert members.count == MAX_NODES + 1
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from greenworker import App
 from greenworker.app.remote.commands import ArgumentsError, NodeCommand
 from greenworker.app.remote.generated import NAMES
 from greenworker.control import command_table, inspect_commands
-from greenworker.control.inspect_commands import MOST_TOLD
+from greenworker.control.inspect_commands import MAX_LISTED_TASKS
 from greenworker.errors import AppError
 from greenworker.execution.request import Move
 from tests.support.execution import RecordingSource, make_app, make_request
@@ -75,9 +75,9 @@ def test_an_app_has_commands_of_its_own_beside_every_nodes() -> None:
 
 def test_an_answer_lists_so_many_tasks_that_the_loop_goes_on() -> None:
     app, source = make_app(), RecordingSource()
-    requests = [make_request(app=app, source=source, task_id=str(number)) for number in range(MOST_TOLD + 1)]
+    requests = [make_request(app=app, source=source, task_id=str(number)) for number in range(MAX_LISTED_TASKS + 1)]
     for request in requests:
         request.move(Move.SUBMIT)
     node: Any = SimpleNamespace(ledger=SimpleNamespace(at=lambda *stages: requests), hostname="here")
     told = [task["id"] for task in inspect_commands.reserved(node)]
-    assert told == [request.id for request in requests[:MOST_TOLD]], "the oldest"
+    assert told == [request.id for request in requests[:MAX_LISTED_TASKS]], "the oldest"

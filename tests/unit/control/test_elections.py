@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.control.elections import ACK, CELERY_TIMEOUT, CLAIM, ELECT, Elections, Tell
+from greenworker.control.elections import ACK, CELERY_TIMEOUT, CLAIM, ELECT, BroadcastEvent, Elections
 from greenworker.protocol.events import NodeEvent, decode_node_event
 
 OURS, CELERYS = "ours@host", "celery@host"
@@ -18,16 +18,16 @@ def event(kind: str, hostname: str, clock: int, **fields: object) -> NodeEvent:
 def test_it_is_left_to_celerys_node_unless_that_is_gone(survives: bool) -> None:
     live = {OURS, CELERYS}
     elections = Elections(f"{OURS}.1", lambda: live)
-    [elect] = elections.stand("e", "task", {}, now=0.0)
-    assert isinstance(elect, Tell)
-    elections.heard(event(ELECT, CELERYS, 1, topic="task", action={}, cver=1), now=0.0)
-    elections.heard(event(ELECT, OURS, 2, reports=elect.fields["reports"]), now=0.0)
-    elections.heard(event(ACK, CELERYS, 3), now=0.0)
-    assert elections.heard(event(ACK, OURS, 4, candidate=f"{OURS}.1"), now=0.0) == []
+    [elect] = elections.enter("e", "task", {}, now=0.0)
+    assert isinstance(elect, BroadcastEvent)
+    elections.on_event(event(ELECT, CELERYS, 1, topic="task", action={}, cver=1), now=0.0)
+    elections.on_event(event(ELECT, OURS, 2, reports=elect.fields["reports"]), now=0.0)
+    elections.on_event(event(ACK, CELERYS, 3), now=0.0)
+    assert elections.on_event(event(ACK, OURS, 4, candidate=f"{OURS}.1"), now=0.0) == []
 
     assert elections.advance(CELERY_TIMEOUT - 0.1) == []
     if not survives:
         live.remove(CELERYS)
     duties = elections.advance(CELERY_TIMEOUT)
-    assert [duty.kind for duty in duties if isinstance(duty, Tell)] == ([] if survives else [CLAIM])
+    assert [duty.kind for duty in duties if isinstance(duty, BroadcastEvent)] == ([] if survives else [CLAIM])
     assert elections.open is not survives

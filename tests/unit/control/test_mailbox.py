@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greenworker.control.mailbox import LIMIT, MAX_PATTERN_CHARS, PATIENCE, Turns, is_for
+from greenworker.control.mailbox import MAX_COMMANDS, MAX_PATTERN_CHARS, ORDERING_TIMEOUT, CommandRunner, is_for
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.pidbox import Command
 from tests.support.polling import wait_until
@@ -17,14 +17,14 @@ from tests.support.polling import wait_until
 
 @pytest.mark.timing
 def test_they_run_in_their_order_past_one_that_hangs() -> None:
-    turns, done, gate = Turns(), list[int](), threading.Event()
-    assert turns.take("hang", lambda: gate.wait(10) and None)
+    turns, done, gate = CommandRunner(), list[int](), threading.Event()
+    assert turns.submit("hang", lambda: gate.wait(10) and None)
     began = time.monotonic()
     for number in range(30):
-        assert turns.take("count", lambda number=number: done.append(number))  # type: ignore[misc]
+        assert turns.submit("count", lambda number=number: done.append(number))  # type: ignore[misc]
     wait_until(lambda: len(done) == 30, state=lambda: done)
     assert done == list(range(30))
-    assert time.monotonic() - began < 2 + PATIENCE  # one patience, not thirty
+    assert time.monotonic() - began < 2 + ORDERING_TIMEOUT  # one patience, not thirty
     assert turns.names == ["hang"]
     gate.set()
     assert turns.wait(10) == []
@@ -32,17 +32,17 @@ def test_they_run_in_their_order_past_one_that_hangs() -> None:
 
 @pytest.mark.timing
 def test_there_is_a_bound_and_room_again(caplog: pytest.LogCaptureFixture) -> None:
-    turns, gate = Turns(), threading.Event()
-    for _ in range(LIMIT):
-        assert turns.take("hang", lambda: gate.wait(30) and None)
+    turns, gate = CommandRunner(), threading.Event()
+    for _ in range(MAX_COMMANDS):
+        assert turns.submit("hang", lambda: gate.wait(30) and None)
     began = time.monotonic()
     for _ in range(100):
-        assert not turns.take("late", lambda: pytest.fail("it was refused"))
-    assert time.monotonic() - began < 20 * PATIENCE  # it waits for room once, not a hundred times
+        assert not turns.submit("late", lambda: pytest.fail("it was refused"))
+    assert time.monotonic() - began < 20 * ORDERING_TIMEOUT  # it waits for room once, not a hundred times
     assert turns.wait(0.01) == ["hang"]
     gate.set()
     assert turns.wait(10) == []
-    assert turns.take("late", lambda: {}["a fault"])  # type: ignore[func-returns-value, index]
+    assert turns.submit("late", lambda: {}["a fault"])  # type: ignore[func-returns-value, index]
     assert turns.wait(10) == []
     assert "Unexpected error in remote command late" in caplog.text
 

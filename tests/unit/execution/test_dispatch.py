@@ -6,7 +6,7 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import EncodeError
-from greenworker.execution.dispatch import LONGEST_DEFERRAL
+from greenworker.execution.dispatch import MAX_DEFERRAL
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
 from greenworker.execution.request import Request, Stage
 from tests.support.dispatch_bench import DispatcherBench
@@ -34,7 +34,7 @@ def test_a_request_that_fails_by_its_limits_is_settled_without_its_body(bench: D
         return True
 
     bench.limits.may_start = enter  # type: ignore[method-assign]
-    bench.companions.refresh()
+    bench.middleware.refresh()
     bench.pool.run_one()
     assert (bench.settled, bench.executor.started[request.name]) == ([failed], 0)
 
@@ -69,8 +69,8 @@ def test_large_messages_wait_on_the_broker_too() -> None:
 
 
 def test_far_etas_are_parked_for_brokers_give_up_on_who_keeps_a_message(bench: DispatcherBench) -> None:
-    assert bench.receive(eta=bench.later(LONGEST_DEFERRAL + 1)).stage is Stage.SETTLED
-    assert [outgoing.delay for outgoing in bench.parked] == [pytest.approx(LONGEST_DEFERRAL + 1)]
+    assert bench.receive(eta=bench.later(MAX_DEFERRAL + 1)).stage is Stage.SETTLED
+    assert [outgoing.delay for outgoing in bench.parked] == [pytest.approx(MAX_DEFERRAL + 1)]
 
 
 @pytest.mark.parametrize(("arguments", "told"), [({}, False), ({"x-expires": 60_000}, True)])
@@ -78,7 +78,7 @@ def test_the_publisher_is_told_of_a_queue_that_does_not_last(
     bench: DispatcherBench, arguments: dict, told: bool
 ) -> None:
     bench.queues["celery"] = queue = QueueSpec("celery", arguments=arguments)
-    bench.receive(eta=bench.later(LONGEST_DEFERRAL + 1))
+    bench.receive(eta=bench.later(MAX_DEFERRAL + 1))
     assert [outgoing.queue for outgoing in bench.parked] == [queue if told else None]
 
 
@@ -92,7 +92,7 @@ def test_a_message_is_renewed_by_way_of_the_broker_or_runs_now(can_park: bool) -
     bench = DispatcherBench(can_park=can_park)
     request = make_request(app=bench.app, source=bench.source)
     bench.ledger.add(request)
-    bench.dispatcher.renew(request)
+    bench.dispatcher.republish(request)
     assert [outgoing.delay for outgoing in bench.parked] == [1.0] * can_park
     assert len(bench.pool.runs) == (not can_park)
 
@@ -122,7 +122,7 @@ def test_starts_of_what_is_given_back_are_free_again() -> None:
     bench.rates.limit("tests.add", "1/s")
     for _ in range(6):
         bench.receive()
-    bench.dispatcher.give_back()
+    bench.dispatcher.requeue_pending()
     assert bench.dispatcher.deferred == 0
     bench.pool.runs.clear()
     for _ in range(5):
@@ -157,7 +157,7 @@ def test_what_is_given_back_revoked_or_asks_again_leaves_the_line_of_a_shared_ra
     bench.dispatcher.revoke(["id-0", "id-1"])
     bench.advance(0)
     assert bench.rate.delay == 4
-    bench.dispatcher.give_back()
+    bench.dispatcher.requeue_pending()
     assert bench.rate.delay == 0
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from greenworker.broker.delivery import Settlement
 from greenworker.broker.sqlite.task_stores import SqliteStarts
-from greenworker.broker.task_stores import Start, this_process
+from greenworker.broker.task_stores import StartRecord, this_process
 from greenworker.execution.executor import FAULT_DELAY
-from greenworker.execution.outcome import Outcome, PutBack, Revoked, Succeeded, TimedOut
+from greenworker.execution.outcome import Outcome, Requeued, Revoked, Succeeded, TimedOut
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.running import CannotTerminateError
 from greenworker.pool.base import CAPABILITIES
@@ -95,7 +95,7 @@ def test_give_back_requeues_all_that_has_not_started(bench: DispatcherBench) -> 
     waiting, deferred = bench.receive(tag=1), bench.receive(tag=2, eta=bench.later(5))
     running = bench.receive(tag=3)
     running.move(Move.START)
-    bench.dispatcher.give_back()
+    bench.dispatcher.requeue_pending()
     assert sorted(bench.source.settled) == [(1, Settlement.REQUEUE), (2, Settlement.REQUEUE)]
     assert (waiting.stage, deferred.stage, running.stage) == (Stage.SETTLED, Stage.SETTLED, Stage.RUNNING)
     assert bench.dispatcher.deferred == 0
@@ -116,7 +116,7 @@ def test_due_after_it_was_given_back_does_nothing(bench: DispatcherBench) -> Non
     bench.receive(eta=bench.later(5))
     bench.clock.advance(5)
     bench.timer.run_due()  # the loop has been asked, and its turn comes after the connection is lost
-    bench.dispatcher.give_back()
+    bench.dispatcher.requeue_pending()
     bench.calls.popleft()()
     assert (bench.dispatcher.deferred, len(bench.pool.runs)) == (0, 0)
 
@@ -136,7 +136,7 @@ def test_late_outcome_is_dropped_and_said(bench: DispatcherBench, caplog: pytest
 
     bench.outcome = abandoned
     bench.pool.run_one()
-    assert bench.settled == [PutBack()]
+    assert bench.settled == [Requeued()]
     assert "finished after it was settled" in caplog.text
 
 
@@ -145,13 +145,13 @@ def test_put_back_running_interrupts_each_body(bench: DispatcherBench) -> None:
     run = bench.pool.runs[0]
 
     def interrupted(running: Request) -> Outcome:
-        assert bench.running.put_back() == 1
+        assert bench.running.requeue() == 1
         return running.stopping or Succeeded(None)
 
     bench.outcome = interrupted
     bench.pool.run_one()
     assert len(run.thrown) == 1
-    assert (bench.settled, request.stage) == ([PutBack()], Stage.SETTLED)
+    assert (bench.settled, request.stage) == ([Requeued()], Stage.SETTLED)
 
 
 def test_fault_of_our_own_gives_the_message_back(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
@@ -173,7 +173,7 @@ def test_suspects_wait_without_a_slot_and_go_back_with_all_others(tmp_path: Path
     """Both were running at two deaths: one gets its turn, and the other keeps its record when it goes back."""
     starts = SqliteStarts(tmp_path / "starts.db", None)
     for task_id in ("one", "two"):
-        starts.write(f"{task_id}:0", Start(1, False, "elsewhere boot 1 1"))
+        starts.write(f"{task_id}:0", StartRecord(1, False, "elsewhere boot 1 1"))
     bench = DispatcherBench(starts=starts)
     requests = [
         make_request(app=bench.app, source=bench.source, task_id=each, redelivered=True) for each in ("one", "two")
@@ -187,17 +187,17 @@ def test_suspects_wait_without_a_slot_and_go_back_with_all_others(tmp_path: Path
     assert len(bench.pool.runs) == 1, "one has its turn"
     bench.pool.run_one()
     assert bench.settled == [Succeeded(None)] and starts.find("one:0") is None
-    bench.dispatcher.give_back()
+    bench.dispatcher.requeue_pending()
     assert requests[1].delivery.settled is Settlement.REQUEUE and len(bench.ledger) == 0
     bench.advance(1.0)
     assert not bench.pool.runs, "it does not come back by itself"
-    assert starts.find("two:0") == Start(1, False, "elsewhere boot 1 1")
+    assert starts.find("two:0") == StartRecord(1, False, "elsewhere boot 1 1")
     starts.close()
 
 
 def test_a_task_that_is_put_aside_keeps_its_record_and_says_that_it_had_come_back(tmp_path: Path) -> None:
     starts = SqliteStarts(tmp_path / "starts.db", None)
-    record = Start(1, False, "elsewhere boot 1 1")
+    record = StartRecord(1, False, "elsewhere boot 1 1")
     starts.write("id-1:0", record)
     bench = DispatcherBench(starts=starts)
     bench.limits.full = True
@@ -214,7 +214,7 @@ def test_a_task_that_is_put_aside_keeps_its_record_and_says_that_it_had_come_bac
     bench.pool.run_one()
     bench.advance(0.0)
     bench.pool.run_one()
-    assert bench.settled == [Succeeded(Start(2, True, this_process()))]
+    assert bench.settled == [Succeeded(StartRecord(2, True, this_process()))]
     assert starts.find("id-1:0") is None
     starts.close()
 
@@ -233,7 +233,7 @@ def test_an_overdue_request_is_settled_without_its_body_whose_outcome_is_dropped
     request = bench.receive()
     run = bench.pool.runs[0]
     bench.pool.run_one()
-    assert bench.limits.ended == bench.settled == [late]
+    assert bench.limits.after_run == bench.settled == [late]
     assert bench.pool.given_up == [run]
     assert len(bench.ledger) == 0
     assert f"{request} finished after it was settled; discarding Succeeded" in caplog.text

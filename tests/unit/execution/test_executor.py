@@ -17,13 +17,13 @@ from greenworker.broker.events import EventBuffer
 from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import CLEANUP_TIMEOUT, LOCKING_TIMEOUT, SETTLE_DELAY, interrupt
-from greenworker.execution.middleware import Companions
+from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -62,7 +62,7 @@ class ExecutorBench(Bench):
         app = App("tests", settings=Settings())
         app.task(name="tests.body", **options)(body)
         self.request: Request = make_request(app=app, task="tests.body", **(message or {}))
-        return Context().run(self.executor.execute, self.request, self.run, Companions().new)  # as a slot does it
+        return Context().run(self.executor.execute, self.request, self.run, MiddlewareStack().new)  # as a slot does it
 
 
 @pytest.fixture
@@ -283,7 +283,7 @@ def test_a_body_that_goes_on_after_its_hard_limit_is_overdue_once(bench: Executo
 def test_limit_due_after_the_body_ended_changes_nothing(bench: ExecutorBench) -> None:
     assert bench.execute(lambda: "done", time_limit=5, soft_time_limit=4) == Succeeded("done")
     assert bench.timer.pending == 0
-    assert not interrupt(bench.request, bench.run, PutBack())  # type: ignore[arg-type]
+    assert not interrupt(bench.request, bench.run, Requeued())  # type: ignore[arg-type]
 
 
 def test_limits_of_the_message_come_first(bench: ExecutorBench) -> None:
@@ -299,10 +299,10 @@ def test_pool_without_limits_sets_no_timer(coroutines: CoroutineRunner) -> None:
 
 def test_put_back_ends_the_body(bench: ExecutorBench) -> None:
     def body() -> None:
-        assert interrupt(bench.request, bench.run, PutBack())  # type: ignore[arg-type]
+        assert interrupt(bench.request, bench.run, Requeued())  # type: ignore[arg-type]
         bench.run.wait()
 
-    assert bench.execute(body) == PutBack()
+    assert bench.execute(body) == Requeued()
     assert isinstance(bench.run.interrupted, StopTask)
 
 

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from greenworker.bridge.execution import CeleryExecutor
-from greenworker.bridge.tasks import let_interrupt
+from greenworker.bridge.tasks import make_interruptible
 from greenworker.broker.publisher import Publisher
 from greenworker.execution import executor
 from greenworker.execution.asyncio_loop import EventLoop
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import TaskExecutor
 from greenworker.green.aio.loops import StateSwitcher
-from greenworker.green.aio.runners import Host
+from greenworker.green.aio.runners import StepRunner
 from greenworker.limits.store import LimitStore
 from greenworker.results.writer import ResultsWriter
 from greenworker.watchdog import preemption
@@ -39,8 +39,8 @@ def test_the_executor_and_the_shared_event_loop_are_never_suspended(defined: Any
 
 
 def test_stacks_and_tracebacks_leave_out_the_files_that_call_a_body() -> None:
-    assert {inspect.getfile(TaskExecutor), inspect.getfile(let_interrupt)} == executor.AROUND_BODIES
-    assert {inspect.getfile(EventLoop), inspect.getfile(Host)} == executor._AROUND_COROUTINES
+    assert {inspect.getfile(TaskExecutor), inspect.getfile(make_interruptible)} == executor.BODY_CALLER_FILES
+    assert {inspect.getfile(EventLoop), inspect.getfile(StepRunner)} == executor._AROUND_COROUTINES
 
 
 @pytest.mark.parametrize(

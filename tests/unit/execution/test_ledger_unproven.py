@@ -11,7 +11,7 @@ import pytest
 from greenworker.broker.delivery import Envelope, Settlement
 from greenworker.consumer.strategy import DefaultStrategy, Intake, TaskServices
 from greenworker.execution.ledger import UNPROVEN_AGE, Ledger
-from greenworker.execution.middleware import Companions
+from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.execution import RecordingSource, make_app, make_delivery, make_request
@@ -115,7 +115,7 @@ def test_what_has_not_come_again_in_time_is_forgotten() -> None:
     lost = finished(ledger, "lost", closed=True)
     ledger.add(ended)
     assert ledger.await_redelivery(ended, ended.delivery, lambda: None)
-    forget = ledger.connection_back()
+    forget = ledger.connection_restored()
     later = finished(ledger, "later", closed=True)
     assert ledger.was_finished(lost.identity)
     forget()
@@ -148,7 +148,7 @@ class Recorder:
 def make_intake(ledger: Ledger, recorder: Recorder) -> Intake:
     """The way in for messages of tests.add."""
     nobody: Any = None
-    services = TaskServices(ledger, recorder, nobody, nobody, Companions(), recorder)  # type: ignore[arg-type]
+    services = TaskServices(ledger, recorder, nobody, nobody, MiddlewareStack(), recorder)  # type: ignore[arg-type]
     app = make_app()
     intake = Intake(app, services)
     intake.strategies["tests.add"] = DefaultStrategy(app.tasks["tests.add"], services)

@@ -25,7 +25,7 @@ class Node:
 
     def delays(self) -> list[float]:
         """Of three tasks that come at once."""
-        limit = self.rates.of_tasks.get("tests.add")
+        limit = self.rates.by_task.get("tests.add")
         return [limit.reserve() if isinstance(limit, TokenBucket) else 0.0 for _ in range(3)]
 
 

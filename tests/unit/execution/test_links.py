@@ -15,8 +15,8 @@ from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -107,7 +107,7 @@ def test_a_rejected_task_has_failed_for_its_errbacks_and_its_letter_goes_out_las
     assert bench.settlements == [Settlement.ACK]
 
 
-@pytest.mark.parametrize("outcome", [Ignored(), Revoked("expired"), PutBack(), Rejected("later", requeue=True)])
+@pytest.mark.parametrize("outcome", [Ignored(), Revoked("expired"), Requeued(), Rejected("later", requeue=True)])
 def test_other_outcomes_send_none(bench: SettlerBench, outcome: Outcome) -> None:
     bench.settle(outcome, callbacks=[signature()], errbacks=[signature()], chain=[signature()])
     assert bench.replacer.replacements == []
@@ -172,7 +172,7 @@ def test_no_errback_is_called_while_the_worker_stops(bench: SettlerBench, caplog
     def new(request: Any, exc: Any, traceback: Any) -> None:
         raise AssertionError("called")
 
-    bench.settle(PutBack(), errbacks=[signature("new"), signature("sent")], acks_late=False)
+    bench.settle(Requeued(), errbacks=[signature("new"), signature("sent")], acks_late=False)
     assert "tests.add[id-1]: its link_error new is not called" in caplog.text
     assert [message.task for message in sent(bench)] == ["sent"]
 

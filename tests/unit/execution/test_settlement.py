@@ -18,8 +18,8 @@ from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -48,7 +48,7 @@ LATE = {
     "ignored": (Ignored(), [], Settlement.ACK),
     "rejected": (Rejected("no", requeue=False), ["FAILURE"], Settlement.ACK),
     "rejected, requeue": (Rejected("no", requeue=True), [], Settlement.REQUEUE),
-    "put back": (PutBack(), [], Settlement.REQUEUE),
+    "put back": (Requeued(), [], Settlement.REQUEUE),
 }
 
 
@@ -71,12 +71,12 @@ def test_early_ack_settles_once_and_first(bench: SettlerBench, name: str) -> Non
     outcome, states, _ = LATE[name]
     bench.settle(outcome, acks_late=False)
     assert bench.settlements == [Settlement.ACK]
-    assert bench.states == (["FAILURE"] if isinstance(outcome, PutBack) else states)
+    assert bench.states == (["FAILURE"] if isinstance(outcome, Requeued) else states)
     assert len(bench.ledger) == 0
 
 
 def test_put_back_of_an_early_ack_fails_as_lost(bench: SettlerBench) -> None:
-    bench.settle(PutBack(), acks_late=False)
+    bench.settle(Requeued(), acks_late=False)
     assert bench.results.documents[0]["result"]["exc_type"] == "TaskLostError"
 
 

@@ -40,10 +40,10 @@ def store() -> SlowStore:
 
 def test_a_thousand_revokes_go_out_in_two_calls(store: SlowStore) -> None:
     shared = SharedRevokes(store)
-    shared.tell(["first"], ["tenant=x"])
+    shared.publish(["first"], ["tenant=x"])
     assert store.asked.wait(TIMEOUT)
     for number in range(1_000):
-        shared.tell([str(number)], [])
+        shared.publish([str(number)], [])
     store.goes_on.set()
     wait_until(lambda: len(store.told) == 2, TIMEOUT)
     assert store.told == [
@@ -51,7 +51,7 @@ def test_a_thousand_revokes_go_out_in_two_calls(store: SlowStore) -> None:
         RevokedTasks([str(number) for number in range(1_000)], []),
     ]
     wait_until(lambda: not any(thread.name == "revokes" for thread in threading.enumerate()), TIMEOUT)
-    shared.tell(["later"], [])
+    shared.publish(["later"], [])
     shared.finish()
     assert len(store.told) == 3, "it begins again, and a worker that ends waits for it"
 
@@ -60,10 +60,10 @@ def test_a_broker_that_refuses_is_said(store: SlowStore, caplog: pytest.LogCaptu
     shared = SharedRevokes(store)
     store.error = BrokerError("no room")
     store.goes_on.set()
-    shared.tell(["a", "b"], [])
+    shared.publish(["a", "b"], [])
     wait_until(lambda: "Workers that start later may still run 2 revoked task(s): no room" in caplog.text, TIMEOUT)
     revocations = Revocations()
-    shared.learn(revocations)
+    shared.load_into(revocations)
     assert "Tasks revoked while this worker was offline may still run: not now" in caplog.text
 
 
@@ -71,9 +71,9 @@ def test_a_fault_of_the_store_does_not_end_the_telling(store: SlowStore) -> None
     shared = SharedRevokes(store)
     store.error = LookupError("a fault")
     store.goes_on.set()
-    shared.tell(["a"], [])
+    shared.publish(["a"], [])
     assert store.asked.wait(TIMEOUT)
     wait_until(lambda: not any(thread.name == "revokes" for thread in threading.enumerate()), TIMEOUT)
     store.error = None
-    shared.tell(["b"], [])
+    shared.publish(["b"], [])
     wait_until(lambda: store.told == [RevokedTasks(["b"], [])], TIMEOUT)

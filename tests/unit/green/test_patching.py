@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.errors import PatchError
-from greenworker.green.patching import Finding, blocking_drivers, check, patch
+from greenworker.green.patching import PatchFinding, blocking_drivers, check, patch
 from tests.support.greenproc import GREEN_POOLS, run_patched, run_python
 from tests.support.programs import load_program
 
@@ -88,7 +88,7 @@ def test_an_unknown_pool_is_refused_with_the_known_ones() -> None:
 
 
 def test_strict_makes_findings_an_error_that_names_each() -> None:
-    findings = (Finding("a", "blocks", "mend it"), Finding("b", "keeps a lock", "import it later"))
+    findings = (PatchFinding("a", "blocks", "mend it"), PatchFinding("b", "keeps a lock", "import it later"))
     check(findings, strict=False)
     check((), strict=True)
     with pytest.raises(PatchError, match=r"(?s)strict is on.*:\na: blocks; mend it\nb: keeps a lock; import it later"):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.green.run_queue import LONGEST_TURN, Turns
+from greenworker.green.run_queue import TIME_SLICE, RunQueue
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
 
@@ -18,7 +18,7 @@ class Hub:
     def __init__(self) -> None:
         self.done: list[str] = []
         self.soon: list[Callable[[], None]] = []
-        self.turns = Turns(self.soon.append, self._after_poll)
+        self.turns = RunQueue(self.soon.append, self._after_poll)
 
     def _after_poll(self, function: Callable[[], None]) -> None:
         self.soon += [lambda: self.done.append("poll"), function]
@@ -62,7 +62,7 @@ def test_one_that_is_added_meanwhile_waits_for_the_next_turn() -> None:
 def test_the_loop_polls_after_a_long_one() -> None:
     hub = Hub()
     for name in "abc":
-        hub.wake(name, 2 * LONGEST_TURN)
+        hub.wake(name, 2 * TIME_SLICE)
     hub.run()
     assert hub.done == ["a", "poll", "b", "poll", "c"]
 

@@ -16,7 +16,7 @@ def clock() -> FakeClock:
 
 def delays(rates: RateLimits, starts: int = 3) -> list[float]:
     """Of tasks that come at once."""
-    limit = rates.of_tasks.get("tests.add")
+    limit = rates.by_task.get("tests.add")
     return [limit.reserve() if isinstance(limit, TokenBucket) else 0.0 for _ in range(starts)]
 
 
@@ -55,7 +55,7 @@ def test_what_was_purged_on_the_broker_keeps_no_start(clock: FakeClock) -> None:
     """Else the next one to be parked would wait for hours, behind tasks that are no more."""
     limits = RateLimits(clock)
     limits.limit("shop.add", "1/m")
-    bucket = limits.of_tasks["shop.add"]
+    bucket = limits.by_task["shop.add"]
     assert isinstance(bucket, TokenBucket)
     for _ in range(100):
         bucket.reserve()

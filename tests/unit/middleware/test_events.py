@@ -11,8 +11,8 @@ from greenworker.execution.outcome import (
     Failed,
     Ignored,
     Outcome,
-    PutBack,
     Rejected,
+    Requeued,
     Retried,
     Revoked,
     Succeeded,
@@ -41,7 +41,7 @@ TOLD: dict[str, tuple[Outcome, list[tuple[str, dict[str, Any]]]]] = {
         ],
     ),
     "rejected, requeue": (Rejected("no", requeue=True), [("task-rejected", {"requeue": True})]),
-    "put back": (PutBack(), [("task-rejected", {"requeue": True})]),
+    "put back": (Requeued(), [("task-rejected", {"requeue": True})]),
     "a result that cannot be stored": (Succeeded(object), [("task-failed", {"traceback": ""})]),
 }
 
@@ -79,7 +79,7 @@ def test_unknown_tasks_fail() -> None:
     bench = SettlerBench()
     request = make_request(source=bench.source)
     message = decode_task(request.delivery.envelope, ["json"])
-    for refused in bench.companions.new.refused:
+    for refused in bench.middleware.new.on_refused:
         refused(request.delivery, message, NotRegistered("no such task"))
         refused(request.delivery, None, MalformedMessage("no task: nobody knows its id"))
     assert bench.events.told == [("task-failed", {"uuid": "id-1", "exception": "NotRegistered('no such task')"})]

@@ -14,7 +14,7 @@ from greenworker import App, Ignore, Reject, Task
 from greenworker.errors import StopTask, TimeLimitExceeded
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import interrupt
-from greenworker.execution.outcome import Failed, Ignored, Outcome, PutBack, Rejected, Retried, Succeeded, TimedOut
+from greenworker.execution.outcome import Failed, Ignored, Outcome, Rejected, Requeued, Retried, Succeeded, TimedOut
 from greenworker.middleware.hooks import HOOK_TIMEOUT, Hooks
 from greenworker.settings import Settings
 from tests.support.bench import Bench
@@ -60,7 +60,7 @@ class HooksBench(Bench):
     def __init__(self, coroutines: CoroutineRunner) -> None:
         super().__init__()
         self.app = App("tests", settings=Settings())
-        self.companions = in_force(Hooks(self.app.tasks, self.timer, coroutines, limits=True))
+        self.middleware = in_force(Hooks(self.app.tasks, self.timer, coroutines, limits=True))
         self.executor = make_executor(timer=self.timer, clock=self.clock, coroutines=coroutines)
 
     def task(self, body: Callable[..., Any], **options: Any) -> Hooked:
@@ -71,8 +71,8 @@ class HooksBench(Bench):
     def execute(self, **message: Any) -> Outcome:
         self.request = make_request(app=self.app, task="tests.hooked", **message)
         self.request.run = self.run
-        self.companions.refresh()
-        return Context().run(self.executor.execute, self.request, self.run, self.companions.new)
+        self.middleware.refresh()
+        return Context().run(self.executor.execute, self.request, self.run, self.middleware.new)
 
 
 @pytest.fixture
@@ -176,11 +176,11 @@ def test_a_shutdown_before_the_body_puts_the_task_back(bench: HooksBench) -> Non
     task = bench.task(lambda: ran.append(1))
 
     def stop(name: str) -> None:
-        interrupt(bench.request, bench.run, PutBack())  # type: ignore[arg-type]
+        interrupt(bench.request, bench.run, Requeued())  # type: ignore[arg-type]
         bench.run.wait()
 
     task.then = stop
-    assert bench.execute() == PutBack()
+    assert bench.execute() == Requeued()
     assert (ran, task.names) == ([], ["before_start"])
 
 
@@ -189,7 +189,7 @@ def test_a_shutdown_after_the_body_leaves_its_outcome(bench: HooksBench, caplog:
 
     def stop(name: str) -> None:
         if name == "on_success":
-            interrupt(bench.request, bench.run, PutBack())  # type: ignore[arg-type]
+            interrupt(bench.request, bench.run, Requeued())  # type: ignore[arg-type]
             bench.run.wait()
 
     task.then = stop

@@ -15,10 +15,10 @@ from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import LimitStoreError
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Request, Stage
-from greenworker.limits.client import LimitCalls
+from greenworker.limits.client import LimitClient
 from greenworker.limits.notation import parse_max_running
-from greenworker.limits.store import EVER, LISTED, LimitStoreOptions, SideQueue
-from greenworker.middleware.max_running import CHORES_TIME, STORE_RETRY_DELAY, FullKey, FullKeys, Places
+from greenworker.limits.store import ANY_AGE, SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
+from greenworker.middleware.max_running import CHORES_TIME, STORE_RETRY_DELAY, FullKey, FullKeys, MaxRunningLimiter
 from greenworker.protocol.message import Envelope
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock, FakeTimer
@@ -28,8 +28,8 @@ SIDE = SideQueue("celery", "shop.add", "key")
 
 
 @pytest.fixture
-def calls(tmp_path: Path) -> Iterator[LimitCalls]:
-    calls = LimitCalls(SqliteLimits(tmp_path / "limits.db", LimitStoreOptions(create=True)), 60.0)
+def calls(tmp_path: Path) -> Iterator[LimitClient]:
+    calls = LimitClient(SqliteLimits(tmp_path / "limits.db", LimitStoreOptions(create=True)), 60.0)
     calls.start()
     yield calls
     calls.stop()
@@ -57,18 +57,18 @@ class Consumer:
 
 
 def make_places(
-    calls: LimitCalls,
+    calls: LimitClient,
     consumer: Consumer,
     *,
     timer: Any = None,
     resume: Any = None,
     clock: FakeClock | None = None,
     call_soon: Callable[[Callable[[], None]], None] = lambda call: call(),
-) -> Places:
+) -> MaxRunningLimiter:
     """For a consumer of all queues; no message is moved."""
     clock = clock or FakeClock()
     nobody: Any = None
-    return Places(
+    return MaxRunningLimiter(
         calls=calls,
         settler=nobody,
         consumer=lambda: consumer,
@@ -81,7 +81,7 @@ def make_places(
     )
 
 
-def sweep(calls: LimitCalls, consumer: Consumer, times: int = 1) -> None:
+def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
     """Look through the side queues of SIDE's task."""
     places = make_places(calls, consumer)
     places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
@@ -95,51 +95,51 @@ def sweep(calls: LimitCalls, consumer: Consumer, times: int = 1) -> None:
 
 @pytest.mark.parametrize(("found", "listed", "discarded"), [(0, [], [SIDE.name]), (None, [SIDE], [])])
 def test_a_side_queue_is_forgotten_only_if_it_is_known_to_be_empty(
-    calls: LimitCalls, found: int | None, listed: list[SideQueue], discarded: list[str]
+    calls: LimitClient, found: int | None, listed: list[SideQueue], discarded: list[str]
 ) -> None:
     """None: the broker could not be asked."""
     consumer = Consumer(found)
-    calls.store.put_aside(SIDE)
+    calls.store.mark_side_queue(SIDE)
     sweep(calls, consumer)
-    assert calls.store.side_queues(EVER) == listed
+    assert calls.store.side_queues(ANY_AGE) == listed
     assert consumer.discarded == discarded
 
 
 @pytest.mark.parametrize("acked", [False, True])
-def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: LimitCalls, acked: bool) -> None:
+def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: LimitClient, acked: bool) -> None:
     """RabbitMQ calls the queue empty then, and if it were deleted, the message could not go back to it."""
     places = make_places(calls, Consumer(0))
     places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
-    calls.store.put_aside(SIDE)
+    calls.store.mark_side_queue(SIDE)
     request = make_request()
     request.delivery.routing_key = SIDE.name
     claim = places._claim(SIDE)
-    [answer] = calls.store.take([claim])
+    [answer] = calls.store.acquire([claim])
     place = places._granted(SIDE, claim, answer)
     assert place is not None
     places._permits[request] = place
-    places.left(request)
+    places.on_release(request)
     if acked:
         request.delivery.ack()
     places.sweep()
     assert calls.store.forget(SIDE, answer.mark) is acked
 
 
-def test_side_queues_are_found_behind_any_number_that_nobody_here_looks_into(calls: LimitCalls) -> None:
+def test_side_queues_are_found_behind_any_number_that_nobody_here_looks_into(calls: LimitClient) -> None:
     """Those of another app, or of a task that is no more."""
-    for number in range(LISTED):
-        calls.store.put_aside(SideQueue("celery", "shop.old", str(number)))
-    calls.store.put_aside(SIDE)
+    for number in range(SIDE_QUEUE_PAGE_SIZE):
+        calls.store.mark_side_queue(SideQueue("celery", "shop.old", str(number)))
+    calls.store.mark_side_queue(SIDE)
     consumer = Consumer(0)
     sweep(calls, consumer, times=2)
     assert consumer.fetched == [SIDE.name]
 
 
-def test_a_sweep_leaves_the_loop_to_others(calls: LimitCalls) -> None:
+def test_a_sweep_leaves_the_loop_to_others(calls: LimitClient) -> None:
     """There may be thousands of side queues, and RabbitMQ takes some time for each."""
     clock, turns, consumer = FakeClock(), deque[Callable[[], None]](), Consumer(0)
     for number in range(50):
-        calls.store.put_aside(SideQueue("celery", SIDE.task, str(number)))
+        calls.store.mark_side_queue(SideQueue("celery", SIDE.task, str(number)))
     places = make_places(calls, consumer, clock=clock, call_soon=turns.append)
     places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
     consumer.on_fetch = lambda: clock.advance(CHORES_TIME / 5)
@@ -152,7 +152,7 @@ def test_a_sweep_leaves_the_loop_to_others(calls: LimitCalls) -> None:
     assert (sum(counts), max(counts)) == (50, 5)
 
 
-def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: LimitCalls) -> None:
+def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: LimitClient) -> None:
     """Such as a set, which YAML and pickle can carry. Its message would come back for ever."""
     places = make_places(calls, Consumer(0))
     places.limit("tests.add", parse_max_running("tests.add", "1 per argument tags", lambda tags: None), shared=True)
@@ -164,7 +164,7 @@ def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: L
 
 
 def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(
-    calls: LimitCalls, monkeypatch: pytest.MonkeyPatch
+    calls: LimitClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its message does not go back to the queue, where it would be dropped if it came back too often."""
     resumed: list[Request] = []
@@ -173,14 +173,14 @@ def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(
     places = make_places(calls, Consumer(0), timer=timer, resume=resumed.append)
     places.limit("tests.add", parse_max_running("tests.add", 1, lambda: None), shared=True)
     request = make_request()
-    take = calls.store.take
-    monkeypatch.setattr(calls.store, "take", lambda claims: raising(LimitStoreError("away"))())
+    take = calls.store.acquire
+    monkeypatch.setattr(calls.store, "acquire", lambda claims: raising(LimitStoreError("away"))())
     assert not places.may_start(request)
     assert (request.stage, resumed) == (Stage.RECEIVED, [])
     clock.advance(STORE_RETRY_DELAY)
     timer.run_due()
     assert resumed == [request]
-    monkeypatch.setattr(calls.store, "take", take)
+    monkeypatch.setattr(calls.store, "acquire", take)
     assert places.may_start(request)
 
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from greenworker.broker.task_stores import Start, is_alive, this_process
+from greenworker.broker.task_stores import StartRecord, is_alive, this_process
 from greenworker.errors import BrokerError
 from greenworker.execution.outcome import Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
-from greenworker.middleware.poison import FEW, VERDICT_INTERVAL, VERDICT_LOOKS, WATCH_TIME, Crashes
+from greenworker.middleware.poison import FEW, VERDICT_INTERVAL, VERDICT_LOOKS, WATCH_TIME, PoisonDetector
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import make_app, make_request
 
@@ -23,21 +23,21 @@ class Log:
     """A StartLog in memory, that outlives the processes of a test."""
 
     def __init__(self) -> None:
-        self.starts: dict[str, Start] = {}
+        self.starts: dict[str, StartRecord] = {}
         self.fault: Exception | None = None
         self._deaths = 0
 
-    def find(self, key: str) -> Start | None:
+    def find(self, key: str) -> StartRecord | None:
         if self.fault is not None:
             raise self.fault
         return self.starts.get(key)
 
-    def write(self, key: str, start: Start) -> None:
+    def write(self, key: str, start: StartRecord) -> None:
         if self.fault is not None:
             raise self.fault
         self.starts[key] = start
 
-    def strike(self, key: str) -> None:
+    def delete(self, key: str) -> None:
         self.starts.pop(key, None)
 
     def close(self) -> None:
@@ -59,7 +59,7 @@ class Process:
         self.timer = FakeTimer(self.clock)
         self.running: list[Request] = []
         self.resumed: deque[Request] = deque()
-        self.crashes = Crashes(log, self.timer, 3, self.resumed.append)
+        self.crashes = PoisonDetector(log, self.timer, 3, self.resumed.append)
 
     def take(self, task_id: str) -> Request:
         request = make_request(app=APP, task_id=task_id)
@@ -69,7 +69,7 @@ class Process:
     def submit(self, request: Request) -> None:
         if self.crashes.may_start(request):
             if request.stopping is None:
-                self.crashes.began(request)
+                self.crashes.before_run(request)
             self.running.append(request)
 
     def submit_resumed(self) -> None:
@@ -78,8 +78,8 @@ class Process:
 
     def end(self, request: Request) -> None:
         self.running.remove(request)
-        self.crashes.settling(request, request.stopping or Succeeded(None))
-        self.crashes.left(request)
+        self.crashes.on_outcome(request, request.stopping or Succeeded(None))
+        self.crashes.on_release(request)
 
     def runs(self, *task_ids: str) -> bool:
         return any(each.message.id in task_ids and each.stopping is None for each in self.running)
@@ -130,11 +130,11 @@ def test_each_of_several_causes_is_buried() -> None:
 
 def test_nobody_is_buried_for_a_second_cause_that_comes_later() -> None:
     log = Log()
-    log.starts = {"harmless:0": Start(1, False, GONE)}
+    log.starts = {"harmless:0": StartRecord(1, False, GONE)}
     first = Process(log)
     first.take("harmless")
     first.submit_resumed()
-    assert log.starts["harmless:0"] == Start(2, True, this_process())
+    assert log.starts["harmless:0"] == StartRecord(2, True, this_process())
     log.die()  # by "deadly", which was delivered there for the first time, and so is not recorded
 
     second = Process(log)
@@ -164,13 +164,13 @@ def test_nobody_is_buried_for_a_second_cause_that_comes_later() -> None:
 
 def test_a_suspect_that_takes_long_does_not_keep_the_others_waiting_nor_is_it_blamed_for_them() -> None:
     log = Log()
-    log.starts = {f"id-{number}:0": Start(1, False, GONE) for number in range(3)}
+    log.starts = {f"id-{number}:0": StartRecord(1, False, GONE) for number in range(3)}
     process = Process(log)
     for number in range(3):
         process.take(f"id-{number}")
     process.submit_resumed()
     assert process.runs("id-0") and not process.runs("id-1")
-    assert log.starts["id-0:0"] == Start(2, True, this_process())
+    assert log.starts["id-0:0"] == StartRecord(2, True, this_process())
     process.wait(WATCH_TIME)
     assert process.runs("id-0") and process.runs("id-1") and not process.runs("id-2")
     assert not log.starts["id-0:0"].alone and not log.starts["id-1:0"].alone
@@ -188,7 +188,7 @@ def test_a_suspect_that_takes_long_does_not_keep_the_others_waiting_nor_is_it_bl
 
 def test_what_lives_on_was_no_death() -> None:
     log = Log()
-    log.starts = {"id-1:0": Start(2, True, this_process())}  # its connection was cut, and it runs on
+    log.starts = {"id-1:0": StartRecord(2, True, this_process())}  # its connection was cut, and it runs on
     process = Process(log)
     request = process.take("id-1")
     process.submit_resumed()
@@ -201,7 +201,7 @@ def test_the_deaths_of_those_that_are_here_are_told_for_the_prefetch() -> None:
     first.take("1")
     log.die()
     again = Process(log)
-    again.crashes = Crashes(log, again.timer, 3, again.resumed.append, lambda: told.append(again.crashes.deaths))
+    again.crashes = PoisonDetector(log, again.timer, 3, again.resumed.append, lambda: told.append(again.crashes.deaths))
     new, old = again.take("2"), again.take("1")
     assert told == [1, 2]
     again.submit_resumed()
@@ -212,11 +212,11 @@ def test_the_deaths_of_those_that_are_here_are_told_for_the_prefetch() -> None:
 
 def test_one_that_goes_back_before_its_turn_keeps_its_record() -> None:
     log = Log()
-    log.starts = {f"id-{number}:0": Start(1, False, GONE) for number in range(2)}
+    log.starts = {f"id-{number}:0": StartRecord(1, False, GONE) for number in range(2)}
     process = Process(log)
     first, waits = process.take("id-0"), process.take("id-1")
     assert not process.running
-    process.crashes.left(waits)
+    process.crashes.on_release(waits)
     assert log.starts["id-1:0"].deaths == 1
     process.submit_resumed()
     assert process.running == [first]
@@ -228,7 +228,7 @@ def test_what_is_not_to_run_is_not_asked_about() -> None:
     log = Log()
     request = make_request()
     request.stopping = Revoked("expired")
-    assert Crashes(log, FakeTimer(FakeClock()), 3, lambda request: None).may_start(request)
+    assert PoisonDetector(log, FakeTimer(FakeClock()), 3, lambda request: None).may_start(request)
     assert log.starts == {}
 
 

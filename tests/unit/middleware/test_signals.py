@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from greenworker import signals
-from greenworker.execution.middleware import Companions
+from greenworker.execution.middleware import MiddlewareStack
 from greenworker.middleware.signals import Signals
 from tests.support.clocks import FakeClock
 
@@ -18,18 +18,28 @@ def receive(**told: Any) -> None:
 
 
 @pytest.fixture
-def companions() -> Iterator[Companions]:
-    found = Companions()
+def middleware() -> Iterator[MiddlewareStack]:
+    found = MiddlewareStack()
     found.use([Signals(FakeClock(), lambda: None)])
     yield found
     for signal in (signals.task_unknown, signals.task_prerun):
         signal.disconnect(receive)
 
 
-def test_a_run_is_told_of_only_where_a_signal_of_that_moment_has_receivers(companions: Companions) -> None:
+def test_a_run_is_told_of_only_where_a_signal_of_that_moment_has_receivers(middleware: MiddlewareStack) -> None:
     signals.task_unknown.connect(receive)
-    moments = companions.new
-    assert [len(each) for each in (moments.refused, moments.received, moments.began, moments.ended)] == [1, 0, 0, 0]
+    moments = middleware.new
+    assert [len(each) for each in (moments.on_refused, moments.on_received, moments.before_run, moments.after_run)] == [
+        1,
+        0,
+        0,
+        0,
+    ]
     signals.task_prerun.connect(receive)
-    moments = companions.new
-    assert [len(each) for each in (moments.refused, moments.received, moments.began, moments.ended)] == [1, 0, 1, 0]
+    moments = middleware.new
+    assert [len(each) for each in (moments.on_refused, moments.on_received, moments.before_run, moments.after_run)] == [
+        1,
+        0,
+        1,
+        0,
+    ]

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.app.context import worker_context
-from greenworker.execution.outcome import Failed, Outcome, PutBack, Succeeded
-from greenworker.green.backends import library
+from greenworker.execution.outcome import Failed, Outcome, Requeued, Succeeded
+from greenworker.green.backends import get_backend
 from greenworker.middleware.task_log import TaskLog
 from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
@@ -30,15 +30,15 @@ def logged(log_format: str, outcome: Outcome) -> list[str]:
     """The lines of one task, as a worker writes them."""
     assert worker_context() is None
     stream = io.StringIO()
-    set_up(LogSettings(format=log_format), library("threads"), stream)
+    set_up(LogSettings(format=log_format), get_backend("threads"), stream)
     log, request = TaskLog(logging.INFO), make_request()
     request.runtime = 0.5
-    log.received(request)
-    log.settling(request, outcome)
+    log.on_received(request)
+    log.on_outcome(request, outcome)
     return stream.getvalue().splitlines()
 
 
-@pytest.mark.parametrize("outcome", [Succeeded(4), Failed(ValueError("wrong"), "Traceback ..."), PutBack()])
+@pytest.mark.parametrize("outcome", [Succeeded(4), Failed(ValueError("wrong"), "Traceback ..."), Requeued()])
 def test_json_lines_carry_the_task(outcome: Outcome) -> None:
     lines = [json.loads(line) for line in logged("json", outcome)]
     assert [(line["task_id"], line["task_name"]) for line in lines] == [("id-1", "tests.add")] * 2

@@ -13,8 +13,8 @@ from greenworker.app.send.unique import add_lock
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import Retry
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
-from greenworker.limits.client import LimitCalls
-from greenworker.limits.store import Claim, LimitStoreOptions
+from greenworker.limits.client import LimitClient
+from greenworker.limits.store import LimitStoreOptions, PermitClaim
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.settings import Settings
@@ -26,8 +26,8 @@ PERIOD = 0.001  # seconds
 
 
 @pytest.fixture
-def calls(tmp_path: Path) -> Iterator[LimitCalls]:
-    calls = LimitCalls(SqliteLimits(tmp_path / "limits.db", LimitStoreOptions(create=True)), 60.0)
+def calls(tmp_path: Path) -> Iterator[LimitClient]:
+    calls = LimitClient(SqliteLimits(tmp_path / "limits.db", LimitStoreOptions(create=True)), 60.0)
     calls.start()
     yield calls
     calls.stop()
@@ -36,18 +36,18 @@ def calls(tmp_path: Path) -> Iterator[LimitCalls]:
 @pytest.mark.parametrize(
     ("outcome", "keeps"), [(Retried(Retry(when=3600), ""), True), (Retried(Retry(), ""), False), (Succeeded(1), False)]
 )
-def test_a_task_keeps_others_out_until_its_retry_is_due(calls: LimitCalls, outcome: Outcome, keeps: bool) -> None:
+def test_a_task_keeps_others_out_until_its_retry_is_due(calls: LimitClient, outcome: Outcome, keeps: bool) -> None:
     """However short its period is: that counts from then on."""
     request = make_request(args=[], kwargs={}, headers={LOCK_HEADER: ["unique:key", PERIOD]})
     locks = UniqueLocks(calls, FakeClock())
-    locks.began(request)
-    locks.settling(request, outcome)
-    calls.store.take([Claim("waits", "one", PERIOD)])
+    locks.before_run(request)
+    locks.on_outcome(request, outcome)
+    calls.store.acquire([PermitClaim("waits", "one", PERIOD)])
     wait_until(lambda: holder(calls, "waits") == "other", 5.0, "the period is over")
     assert holder(calls, "unique:key") == (request.id if keeps else "other")
 
 
-def test_a_retry_with_other_arguments_keeps_others_out_that_equal_it(calls: LimitCalls) -> None:
+def test_a_retry_with_other_arguments_keeps_others_out_that_equal_it(calls: LimitClient) -> None:
     app = App("shop", settings=Settings(), set_as_current=False)
     sync = app.task(name="shop.sync", unique="by args for 1h")(lambda number: None)
     names: list[str] = []
@@ -57,8 +57,8 @@ def test_a_retry_with_other_arguments_keeps_others_out_that_equal_it(calls: Limi
         names.append(message.headers[LOCK_HEADER][0])
     request = make_request(app=app, task="shop.sync", args=[1], kwargs={}, headers={LOCK_HEADER: [names[0], 3600.0]})
     locks = UniqueLocks(calls, FakeClock())
-    locks.began(request)
-    locks.settling(request, Retried(Retry(when=60, signature={"args": [2], "kwargs": {}}), ""))
+    locks.before_run(request)
+    locks.on_outcome(request, Retried(Retry(when=60, signature={"args": [2], "kwargs": {}}), ""))
     assert [holder(calls, name) for name in names] == ["other", request.id]
 
 
@@ -68,7 +68,7 @@ def test_a_task_can_pass_its_headers_on() -> None:
     assert TaskContext.of(request.message).headers == {"tenant": "acme"}
 
 
-def holder(calls: LimitCalls, name: str) -> str:
+def holder(calls: LimitClient, name: str) -> str:
     """Who has the place, now that another one claims it."""
-    [answer] = calls.store.take([Claim(name, "other", 60.0)])
+    [answer] = calls.store.acquire([PermitClaim(name, "other", 60.0)])
     return answer.holder

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.pool.base import CAPABILITIES
 from greenworker.pool.size import PoolSize, ResizeError
 from greenworker.settings.kinds import SlotRange
@@ -16,7 +16,7 @@ Bench = tuple[PoolSize, list[int]]
 def make(slots: int = 10, span: SlotRange | None = None, pool: str = "threads") -> Bench:
     """A pool's size, and the sizes that were told of."""
     told: list[int] = []
-    made = make_pool(pool, library(pool), slots, wake=lambda: None)
+    made = make_pool(pool, get_backend(pool), slots, wake=lambda: None)
     return PoolSize(made, span, lambda: told.append(made.size)), told
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.errors import StopTask
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.pool.base import Pool, PoolClosedError, Run, RunState
 from greenworker.worker.pool import make_pool
 
@@ -26,7 +26,9 @@ def signs_of_life() -> threading.Semaphore:
 
 @pytest.fixture
 def pool(rings: list[str], signs_of_life: threading.Semaphore) -> Iterator[Pool]:
-    made = make_pool("solo", library("solo"), 1, wake=lambda: rings.append("ring"), keep_alive=signs_of_life.release)
+    made = make_pool(
+        "solo", get_backend("solo"), 1, wake=lambda: rings.append("ring"), keep_alive=signs_of_life.release
+    )
     made.start()
     yield made
     made.stop()

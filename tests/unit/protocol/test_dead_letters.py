@@ -9,9 +9,9 @@ import amqp
 import pytest
 
 from greenworker.protocol import dead_letters
-from greenworker.protocol.dead_letters import HISTORY_HEADER, MAX_HISTORY, dead_letter, read_buried, revived
+from greenworker.protocol.dead_letters import HISTORY_HEADER, MAX_HISTORY, dead_letter, for_requeue, read_dead_letter
 from greenworker.protocol.message import Envelope, TaskMessage, decode_task, encode_task
-from greenworker.protocol.redelivery import sent_again
+from greenworker.protocol.redelivery import mark_sent_again
 
 AT = datetime(2031, 1, 2, 3, 4, 5, tzinfo=UTC)
 
@@ -75,15 +75,15 @@ def bury(envelope: Envelope, reason: str = "why", tries: int = 2) -> Envelope:
 
 
 def test_it_says_what_it_was_and_why_it_is_here() -> None:
-    buried = read_buried(bury(encode_task(TaskMessage("id-1", "shop.add"))), "celery")
-    burial = buried.burial
+    buried = read_dead_letter(bury(encode_task(TaskMessage("id-1", "shop.add"))), "celery")
+    burial = buried.last_death
     assert (buried.id, buried.task) == ("id-1", "shop.add")
     assert (burial.kind, burial.reason, burial.queue, burial.tries) == ("rejected", "why", "mail", 2)
     assert (burial.at, burial.hostname) == (AT.isoformat(), "gw@here")
 
 
 def test_protocol_1_has_its_names_in_the_body() -> None:
-    buried = read_buried(bury(encode_task(TaskMessage("id-1", "shop.add"), protocol=1)), "celery")
+    buried = read_dead_letter(bury(encode_task(TaskMessage("id-1", "shop.add"), protocol=1)), "celery")
     assert (buried.id, buried.task) == ("id-1", "shop.add")
 
 
@@ -96,22 +96,22 @@ def test_anything_can_be_read() -> None:
         {HISTORY_HEADER: 5, "x-greenworker-reason": None},
     ]
     for headers in strange:
-        buried = read_buried(Envelope(b"\xff", None, None, headers, {}), "celery")
+        buried = read_dead_letter(Envelope(b"\xff", None, None, headers, {}), "celery")
         assert len(buried.id) == 32 and buried.task is None, headers
-        assert (buried.burial.kind, buried.burial.queue) == ("foreign", "celery")
-        assert len(buried.burials) == 1
+        assert (buried.last_death.kind, buried.last_death.queue) == ("foreign", "celery")
+        assert len(buried.deaths) == 1
 
 
 def test_it_becomes_what_it_was_and_remembers_its_burials() -> None:
     sent = encode_task(TaskMessage("id-1", "shop.add", args=[1], headers={"trace": "x"}))
-    may_be_twice = sent_again(sent).headers
+    may_be_twice = mark_sent_again(sent).headers
     envelope = Envelope(sent.body, sent.content_type, sent.content_encoding, may_be_twice, {"expiration": "1000"})
     for number in range(MAX_HISTORY + 3):
         letter = bury(envelope, reason=f"why {number}")
-        buried = read_buried(letter, "celery")
-        assert [burial.reason for burial in buried.burials][:2] == [f"why {number}", f"why {number - 1}"][: number + 1]
-        assert len(buried.burials) == min(number, MAX_HISTORY) + 1
-        envelope = revived(letter, buried, AT)
+        buried = read_dead_letter(letter, "celery")
+        assert [burial.reason for burial in buried.deaths][:2] == [f"why {number}", f"why {number - 1}"][: number + 1]
+        assert len(buried.deaths) == min(number, MAX_HISTORY) + 1
+        envelope = for_requeue(letter, buried, AT)
     assert set(envelope.headers) == {*sent.headers, HISTORY_HEADER}
     assert envelope.properties == {"delivery_mode": 2, "timestamp": int(AT.timestamp())}
     message = decode_task(envelope, ["json"])

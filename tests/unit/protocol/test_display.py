@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from greenworker.protocol.display import bounded_repr, bounded_text, shown
+from greenworker.protocol.display import bounded_repr, bounded_text, preview
 
 
 class Rude:
@@ -80,8 +80,8 @@ def test_objects_of_any_kind() -> None:
 
 
 def test_shown_names_the_type() -> None:
-    assert shown("a") == "'a' (str)"
-    assert shown(None) == "nothing"
+    assert preview("a") == "'a' (str)"
+    assert preview(None) == "nothing"
 
 
 def test_bounded_text() -> None:

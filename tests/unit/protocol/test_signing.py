@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from greenworker.errors import UnsignedMessage
-from greenworker.protocol.dead_letters import dead_letter, read_buried, revived
+from greenworker.protocol.dead_letters import dead_letter, for_requeue, read_dead_letter
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task
 from greenworker.protocol.signing import SIGNATURE_HEADER, check_signature, sign
 
@@ -75,4 +75,4 @@ def test_what_brokers_and_tracers_change_does_no_harm() -> None:
 
 def test_a_dead_letter_that_is_sent_again_is_as_valid_as_before() -> None:
     letter = dead_letter(signed(), queue="celery", reason="why", kind="rejected", at=datetime.now(UTC))
-    check_signature(revived(letter, read_buried(letter, "celery"), datetime.now(UTC)), (NEW,))
+    check_signature(for_requeue(letter, read_dead_letter(letter, "celery"), datetime.now(UTC)), (NEW,))

@@ -9,7 +9,7 @@ import pytest
 
 from greenworker import App
 from greenworker.app import result as result_module
-from greenworker.app.result import AWAY_DELAY, AWAY_LIMIT, AsyncResult
+from greenworker.app.result import OUTAGE_RETRY_DELAY, OUTAGE_TIMEOUT, AsyncResult
 from greenworker.errors import ResultsAwayError, ResultTimeoutError, TaskRevokedError
 from greenworker.protocol.results import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS, ResultMeta
 from greenworker.settings import Settings
@@ -143,7 +143,7 @@ def test_but_not_for_ever_nor_beyond_the_timeout(store: Store, result: AsyncResu
     store.away = 1_000_000
     with pytest.raises(ResultsAwayError):
         result.get(timeout=2)
-    assert clock.now == pytest.approx(2, abs=AWAY_DELAY)
+    assert clock.now == pytest.approx(2, abs=OUTAGE_RETRY_DELAY)
     with pytest.raises(ResultsAwayError):
         result.get()
-    assert clock.now == pytest.approx(2 + AWAY_LIMIT, abs=2 * AWAY_DELAY)
+    assert clock.now == pytest.approx(2 + OUTAGE_TIMEOUT, abs=2 * OUTAGE_RETRY_DELAY)

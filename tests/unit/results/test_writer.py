@@ -17,7 +17,7 @@ from greenworker.protocol.results import FAILURE, RETRY, STARTED, SUCCESS, Resul
 from greenworker.protocol.serialization import decode
 from greenworker.results import writer as writer_module
 from greenworker.results.record import Record, RefusedRecordError, make_record
-from greenworker.results.writer import SMALLEST_COUNT_BYTES, ResultsWriter, Spill
+from greenworker.results.writer import MIN_SPILL_BYTES, ResultsWriter, Spill
 from tests.support.polling import wait_until
 
 NOW = datetime(2031, 5, 6, tzinfo=UTC)
@@ -54,7 +54,7 @@ class Store:
                 self.written.append((record.task_id, document.result))
         return failed
 
-    def upkeep(self) -> float:
+    def maintain(self) -> float:
         return 60.0
 
     @property
@@ -241,7 +241,7 @@ def test_documents_that_memory_has_no_room_for_wait_in_the_file(
 def test_it_is_full_at_the_bound_and_not_before_and_there_is_room_when_most_is_stored(
     store: Store, make_writer: Writers
 ) -> None:
-    writer = make_writer(buffer_limit=10, spill_bytes=20 * SMALLEST_COUNT_BYTES)
+    writer = make_writer(buffer_limit=10, spill_bytes=20 * MIN_SPILL_BYTES)
     store.away.set()
     put_many(writer, numbers(1))
     wait_until(lambda: store.batches)
@@ -389,7 +389,7 @@ def test_whatever_fails_in_between_the_last_state_of_each_task_is_there(
 ) -> None:
     """``puts``: task, how often this task fails just now, and (a) store away, (p) passing, (r) result refused once."""
     store = Store()
-    spill = Spill(tmp_path_factory.getbasetemp() / "spill", spilled * SMALLEST_COUNT_BYTES)
+    spill = Spill(tmp_path_factory.getbasetemp() / "spill", spilled * MIN_SPILL_BYTES)
     writer = ResultsWriter(store, "the store", "json", buffer_limit, spill)
     told: list[int] = []
     last: dict[str, int] = {}

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from greenworker.service.logs import Handler, Journal, TextFormatter, leads_to_journal
+from greenworker.service.logs import Journal, LogHandler, TextFormatter, leads_to_journal
 
 
 @pytest.fixture
@@ -33,8 +33,8 @@ def record(text: str, **more) -> logging.LogRecord:
     return made
 
 
-def handler_for(journal, stream=None) -> Handler:
-    handler = Handler(stream or io.StringIO(), threading.RLock, Journal(socket.socket, journal.getsockname()))
+def handler_for(journal, stream=None) -> LogHandler:
+    handler = LogHandler(stream or io.StringIO(), threading.RLock, Journal(socket.socket, journal.getsockname()))
     handler.setFormatter(TextFormatter(color=False))
     return handler
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.app.context import CURRENT, TaskContext
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
 
@@ -25,7 +25,7 @@ def root_as_it_was() -> Iterator[None]:
 
 def logged(settings: LogSettings, *, in_task: bool = False, fail: bool = False) -> str:
     stream = io.StringIO()
-    set_up(settings, library("threads"), stream)
+    set_up(settings, get_backend("threads"), stream)
     token = CURRENT.set(TaskContext(id="id-1", task="shop.add")) if in_task else None
     try:
         if fail:
@@ -58,7 +58,7 @@ def test_text_shows_the_traceback() -> None:
 def test_text_names_a_task_once() -> None:
     """A message that names its task, as the worker's own lines do, gets no label."""
     stream = io.StringIO()
-    set_up(LogSettings(format="text"), library("threads"), stream)
+    set_up(LogSettings(format="text"), get_backend("threads"), stream)
     extra = {"task_id": "id-1", "task_name": "shop.add"}
     logging.getLogger("greenworker.task").info("Task shop.add[id-1] received", extra=extra)
     logging.getLogger("greenworker.task").info("about it", extra=extra)
@@ -70,7 +70,7 @@ def test_text_names_a_task_once() -> None:
 @pytest.mark.parametrize("in_task", [False, True])
 def test_a_record_that_names_a_task_keeps_it(in_task: bool) -> None:
     stream = io.StringIO()
-    set_up(LogSettings(format="json"), library("threads"), stream)
+    set_up(LogSettings(format="json"), get_backend("threads"), stream)
     token = CURRENT.set(TaskContext(id="id-2", task="shop.other") if in_task else None)
     try:
         logging.getLogger("shop").info("hello", extra={"task_id": "id-1", "task_name": "shop.add"})
@@ -105,5 +105,5 @@ def test_level_is_that_of_the_settings() -> None:
 
 @pytest.mark.parametrize("name", ["amqp", "kombu"])
 def test_chatty_libraries_are_kept_quiet_even_at_debug(name: str) -> None:
-    set_up(LogSettings(format="text", level="DEBUG"), library("threads"), io.StringIO())
+    set_up(LogSettings(format="text", level="DEBUG"), get_backend("threads"), io.StringIO())
     assert not logging.getLogger(name).isEnabledFor(logging.DEBUG)

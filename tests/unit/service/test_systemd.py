@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.service.ipc import Report
-from greenworker.service.systemd import Service
+from greenworker.service.systemd import SystemdNotifier
 
 
 def test_systemd_is_told_of_each_change(tmp_path):
@@ -15,10 +15,10 @@ def test_systemd_is_told_of_each_change(tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(address)
         systemd.settimeout(5.0)
-        service = Service.of_this_process({"NOTIFY_SOCKET": address})
+        service = SystemdNotifier.from_environ({"NOTIFY_SOCKET": address})
 
         def told(alive=True, **report):
-            service.tell(Report(**report), alive=alive)
+            service.notify(Report(**report), alive=alive)
             said = dict(line.split("=", 1) for line in systemd.recv(4096).decode().splitlines())
             assert said.pop("WATCHDOG", None) == ("1" if alive else None)
             return said
@@ -38,7 +38,7 @@ def test_systemd_is_told_of_each_change(tmp_path):
 
 
 def test_without_systemd_nothing_is_said():
-    Service.of_this_process({}).tell(Report(ready=True))
+    SystemdNotifier.from_environ({}).notify(Report(ready=True))
 
 
 @pytest.mark.parametrize("before", [Report(), Report(ready=True, reloading=True)], ids=["start", "reload"])
@@ -47,12 +47,12 @@ def test_ready_is_sent_again_if_the_socket_was_full(tmp_path, before):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(address)
         systemd.setblocking(False)
-        service = Service(address)
+        service = SystemdNotifier(address)
         for _ in range(int(Path("/proc/sys/net/unix/max_dgram_qlen").read_text()) + 2):
-            service.tell(before)
-        service.tell(Report(ready=True))
+            service.notify(before)
+        service.notify(Report(ready=True))
         with contextlib.suppress(BlockingIOError):
             while True:
                 assert b"READY=1" not in systemd.recv(4096), "the socket was not full"
-        service.tell(Report(ready=True))
+        service.notify(Report(ready=True))
         assert b"READY=1" in systemd.recv(4096)

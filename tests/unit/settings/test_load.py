@@ -13,12 +13,12 @@ from greenworker.settings.command_line import add_arguments, parse_arguments, se
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
 from greenworker.settings.printing import shown_values
-from tests.support.settings_examples import companions, text_for
+from tests.support.settings_examples import prerequisites, text_for
 
 HOME = {"HOME": "/home/someone"}
 
 
-def value(settings: Settings, row: table.Row) -> object:
+def value(settings: Settings, row: table.SettingRow) -> object:
     return getattr(getattr(settings, row.section), row.attribute)
 
 
@@ -29,8 +29,8 @@ def from_flags(arguments: list[str], environ: dict[str, str] | None = None) -> S
 
 
 @pytest.mark.parametrize("row", table.ROWS, ids=lambda row: row.name)
-def test_every_row_means_the_same_on_every_way_in(row: table.Row, tmp_path: Path) -> None:
-    text, others = text_for(row, tmp_path), companions(row, tmp_path)
+def test_every_row_means_the_same_on_every_way_in(row: table.SettingRow, tmp_path: Path) -> None:
+    text, others = text_for(row, tmp_path), prerequisites(row, tmp_path)
     beside = [f"--{section}-{key}={other}".replace("_", "-", 2) for (section, key), other in others.items()]
     environ = {table.ROW_BY_NAME[name].variable: other for name, other in others.items()}
     ini = tmp_path / "shop.ini"
@@ -46,7 +46,7 @@ def test_every_row_means_the_same_on_every_way_in(row: table.Row, tmp_path: Path
 
 
 @pytest.mark.parametrize("row", table.ROWS, ids=lambda row: row.name)
-def test_every_row_without_a_value_has_its_default(row: table.Row) -> None:
+def test_every_row_without_a_value_has_its_default(row: table.SettingRow) -> None:
     settings = load_settings(environ=HOME)
     if row.key != "url":
         assert value(settings, row) == row.default
@@ -63,13 +63,13 @@ def test_remote_control_shows_every_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("row", [row for row in table.ROWS if row.default is None], ids=lambda row: row.name)
-def test_an_empty_value_switches_an_optional_setting_off_again(row: table.Row, tmp_path: Path) -> None:
+def test_an_empty_value_switches_an_optional_setting_off_again(row: table.SettingRow, tmp_path: Path) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text(f"[{row.section}]\n{row.key} = {text_for(row, tmp_path)}\n")
     settings = load_settings(
         config_files=[ini],
         environ={**HOME, row.variable: ""},
-        overrides={("broker", "url"): "amqps://h", **companions(row, tmp_path)},
+        overrides={("broker", "url"): "amqps://h", **prerequisites(row, tmp_path)},
     )
     assert value(settings, row) is None
 

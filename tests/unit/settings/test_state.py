@@ -12,7 +12,7 @@ from greenworker.app.app import App
 from greenworker.errors import SettingsError
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings, WorkerSettings
-from greenworker.settings.state import NO_FOLDER, state_directory
+from greenworker.settings.state import NO_DIRECTORY, state_directory
 from greenworker.settings.urls import database_path
 
 
@@ -70,6 +70,6 @@ def test_a_user_without_a_home_needs_none_for_a_server(monkeypatch: pytest.Monke
     url = "amqp://host//"
     assert load_settings(overrides={("broker", "url"): url}, environ={}).broker.url == (url,)
     assert App("shop", broker=url, set_as_current=False).settings.broker.url == (url,)
-    assert state_directory(load_settings(overrides={("broker", "url"): url}, environ={}), {}) == NO_FOLDER
+    assert state_directory(load_settings(overrides={("broker", "url"): url}, environ={}), {}) == NO_DIRECTORY
     with pytest.raises(SettingsError, match=r"no home; set \[worker\] state_directory"):
         load_settings(environ={})

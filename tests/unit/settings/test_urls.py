@@ -6,7 +6,7 @@ import pytest
 from kombu.transport import TRANSPORT_ALIASES
 
 from greenworker.settings import load_settings
-from greenworker.settings.command_line import warnings_of
+from greenworker.settings.command_line import settings_warnings
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.urls import BROKER_URLS, BROKERS, RESULTS_URL
 
@@ -153,7 +153,7 @@ def test_a_backend_that_only_celery_has_is_refused_with_advice() -> None:
 def test_parameters_without_effect_are_told() -> None:
     url = "amqp://u:a%3Fb@host/v?heartbeat=5&connection_attempts=3 redis://host?ssl_cert_reqs=none&foo=1"
     settings = load_settings(overrides={("broker", "url"): url}, environ={})
-    [text] = [text for text in warnings_of(settings) if "effect" in text]
+    [text] = [text for text in settings_warnings(settings) if "effect" in text]
     assert text.startswith("[broker] url: no effect: connection_attempts, foo; the supported URL parameters are")
 
 

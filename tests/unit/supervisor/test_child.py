@@ -63,7 +63,7 @@ def test_questions_are_answered_whatever_comes_in_between(start: Callable[[str],
 def test_a_worker_that_does_not_read_costs_little(
     start: Callable[[str], Child], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(children, "MOST_UNREAD", 10_000)
+    monkeypatch.setattr(children, "MAX_UNSENT_BYTES", 10_000)
     child = start("signal.pause()")
     with pytest.raises(OSError, match="is not reading requests"):
         for _ in range(10_000):

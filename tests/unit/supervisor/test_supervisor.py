@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
-from greenworker.service.systemd import Service
+from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings.model import GuardianSettings, Settings
 from greenworker.supervisor.supervisor import Supervisor
 from tests.support.polling import wait_until
@@ -59,11 +59,11 @@ def settings(**worker) -> Settings:
 
 def supervisor_of(workers: Workers, ready: list[str], **worker) -> Supervisor:
     given = settings(**worker)
-    return Supervisor(given, workers, lambda: given, lambda: ready.append("ready"), {}, Service(""))
+    return Supervisor(given, workers, lambda: given, lambda: ready.append("ready"), {}, SystemdNotifier(""))
 
 
 def turn_until(supervisor: Supervisor, heard: int, reached) -> None:
-    wait_until(reached, 20.0, state=lambda: supervisor, step=lambda: supervisor.turn(heard))
+    wait_until(reached, 20.0, state=lambda: supervisor, step=lambda: supervisor.run_once(heard))
 
 
 def test_a_worker_that_is_used_up_ends_when_another_one_is_ready(workers, heard) -> None:
@@ -76,7 +76,7 @@ def test_a_worker_that_is_used_up_ends_when_another_one_is_ready(workers, heard)
     turn_until(supervisor, heard, lambda: sum(each.poll() == EXIT_OK for each in workers.started) == 2)
     assert len(workers.started) == 4
     assert supervisor.report().started == 22 and supervisor.report().ready
-    supervisor.act(signal.SIGTERM)
+    supervisor.handle_signal(signal.SIGTERM)
     turn_until(supervisor, heard, lambda: all(each.poll() is not None for each in workers.started))
     assert len(workers.started) == 4
 
@@ -86,7 +86,7 @@ def test_new_workers_that_do_not_start_leave_the_old_ones_alone(workers, heard, 
     supervisor = supervisor_of(workers, ready, processes=2)
     turn_until(supervisor, heard, lambda: ready)
     workers.code = "sys.exit(70)"
-    supervisor.act(signal.SIGHUP)
+    supervisor.handle_signal(signal.SIGHUP)
     turn_until(supervisor, heard, lambda: "keeping the old workers" in caplog.text)
     assert [each.poll() for each in workers.started] == [None, None, 70]
     assert supervisor.report().reloading, "until systemd has heard of it"
@@ -108,7 +108,7 @@ def test_a_worker_that_comes_later_is_quiet_as_the_others_are(workers, heard) ->
     workers.code = "signal.signal(signal.SIGTSTP, lambda *_: os._exit(5))"
     supervisor = supervisor_of(workers, ready, processes=1)
     turn_until(supervisor, heard, lambda: ready)
-    supervisor.act(signal.SIGTSTP)
+    supervisor.handle_signal(signal.SIGTSTP)
     turn_until(supervisor, heard, lambda: [each.poll() for each in workers.started[:2]] == [5, 5])
 
 
@@ -123,7 +123,7 @@ def test_successors_that_do_not_start_are_not_tried_all_the_time(workers, heard,
     turn_until(supervisor, heard, lambda: "keeping the old workers" in caplog.text)
     count, until = len(workers.started), time.monotonic() + 1.0
     while time.monotonic() < until:
-        supervisor.turn(heard)
+        supervisor.run_once(heard)
     assert len(workers.started) == count
 
 
@@ -145,7 +145,7 @@ def test_a_reload_with_fewer_workers_ends_the_others(workers, heard) -> None:
     supervisor = supervisor_of(workers, ready, processes=4)
     turn_until(supervisor, heard, lambda: ready)
     supervisor.read_settings = lambda: settings(processes=2)
-    supervisor.act(signal.SIGHUP)
+    supervisor.handle_signal(signal.SIGHUP)
     turn_until(supervisor, heard, lambda: all(each.poll() == EXIT_OK for each in workers.started[:4]))
     assert [each.poll() for each in workers.started[4:]] == [None, None]
 
@@ -158,10 +158,10 @@ def test_a_single_worker_that_is_only_watched_gets_the_hangup_itself_and_gives_i
     workers.exit_code = EXIT_SOFTWARE
     supervisor = supervisor_of(workers, ready, processes=None, max_tasks=1)
     turn_until(supervisor, heard, lambda: ready)
-    supervisor.act(signal.SIGHUP)
+    supervisor.handle_signal(signal.SIGHUP)
     turn_until(supervisor, heard, lambda: not supervisor.report().ready)
     assert supervisor.report().reloading and len(workers.started) == 1
-    supervisor.act(signal.SIGTERM)
+    supervisor.handle_signal(signal.SIGTERM)
     turn_until(supervisor, heard, lambda: not supervisor.workers)
     assert supervisor.run() == EXIT_SOFTWARE
 
@@ -185,11 +185,11 @@ def test_a_recycle_is_postponed_while_an_older_worker_drains(workers, heard, cap
     supervisor = supervisor_of(workers, ready, processes=1, max_tasks=1 if cause == "max_tasks" else None)
     turn_until(supervisor, heard, lambda: ready)
     if cause == "reload":
-        supervisor.act(signal.SIGHUP)
+        supervisor.handle_signal(signal.SIGHUP)
         turn_until(supervisor, heard, lambda: "has replaced" in caplog.text)
-        supervisor.act(signal.SIGHUP)
+        supervisor.handle_signal(signal.SIGHUP)
     turn_until(supervisor, heard, lambda: "is postponed" in caplog.text or len(workers.started) > 2)
-    supervisor.turn(heard)
+    supervisor.run_once(heard)
     assert [each.poll() for each in workers.started] == [None, None]
     assert caplog.text.count("is postponed") == 1
     workers.started[0].terminate()
@@ -203,9 +203,9 @@ def test_a_reload_with_fewer_workers_lets_all_of_them_drain(workers, heard) -> N
     turn_until(supervisor, heard, lambda: ready)
     old = supervisor.workers
     supervisor.read_settings = lambda: settings(processes=1)
-    supervisor.act(signal.SIGHUP)
-    turn_until(supervisor, heard, lambda: all(each.told for each in old))
-    supervisor.turn(heard)
+    supervisor.handle_signal(signal.SIGHUP)
+    turn_until(supervisor, heard, lambda: all(each.stopping for each in old))
+    supervisor.run_once(heard)
     assert all(each.draining for each in old)
 
 

@@ -36,7 +36,7 @@ def test_a_punctual_loop_is_not_late(bench: LagBench) -> None:
     for _ in range(5):
         bench.turn(BEAT_INTERVAL)
     assert bench.beats == 5
-    assert bench.lag.late() == pytest.approx([0.0] * 5, abs=1e-6)
+    assert bench.lag.delays() == pytest.approx([0.0] * 5, abs=1e-6)
 
 
 def test_beats_that_were_missed_count_too(bench: LagBench) -> None:
@@ -44,8 +44,8 @@ def test_beats_that_were_missed_count_too(bench: LagBench) -> None:
     bench.turn(4.5 * BEAT_INTERVAL)
     assert bench.beats == 2
     expected = [0.5, 1.5, 2.5, 3.5, 0.0]
-    assert bench.lag.late() == pytest.approx([beats * BEAT_INTERVAL for beats in expected], abs=1e-6)
-    assert bench.lag.late(2 * BEAT_INTERVAL) == pytest.approx([0.5 * BEAT_INTERVAL, 1.5 * BEAT_INTERVAL], abs=1e-6)
+    assert bench.lag.delays() == pytest.approx([beats * BEAT_INTERVAL for beats in expected], abs=1e-6)
+    assert bench.lag.delays(2 * BEAT_INTERVAL) == pytest.approx([0.5 * BEAT_INTERVAL, 1.5 * BEAT_INTERVAL], abs=1e-6)
 
 
 def test_the_next_beat_stays_on_the_grid(bench: LagBench) -> None:
@@ -55,7 +55,7 @@ def test_the_next_beat_stays_on_the_grid(bench: LagBench) -> None:
 
 def test_a_stop_of_an_hour_is_one_minute_of_beats(bench: LagBench) -> None:
     bench.turn(3_600.0)
-    assert len(bench.lag.late()) == round(WINDOW / BEAT_INTERVAL)
+    assert len(bench.lag.delays()) == round(WINDOW / BEAT_INTERVAL)
 
 
 def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(bench: LagBench) -> None:
@@ -64,24 +64,24 @@ def test_without_work_there_are_few_beats_and_each_counts_for_those_left_out(ben
     for _ in range(3):
         bench.turn(IDLE_INTERVAL)
     assert bench.beats == 4
-    assert bench.lag.late() == pytest.approx([0.0] * (1 + 3 * round(IDLE_INTERVAL / BEAT_INTERVAL)), abs=1e-6)
+    assert bench.lag.delays() == pytest.approx([0.0] * (1 + 3 * round(IDLE_INTERVAL / BEAT_INTERVAL)), abs=1e-6)
 
 
 def test_when_work_comes_the_next_beat_is_near(bench: LagBench) -> None:
     bench.busy = False
     bench.turn(BEAT_INTERVAL)
     for _ in range(2):  # the second time it is no news
-        bench.lag.hurry()
+        bench.lag.wake()
         assert bench.lag.due == pytest.approx(bench.clock.monotonic() + BEAT_INTERVAL)
     assert bench.timer.pending == 1
     bench.busy = True
     bench.turn(3.5 * BEAT_INTERVAL)
-    assert len(bench.lag.late()) == 4
+    assert len(bench.lag.delays()) == 4
 
 
 def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(bench: LagBench) -> None:
     bench.busy = False
-    bench.lag.hurry()
+    bench.lag.wake()
     bench.turn(BEAT_INTERVAL)
     assert bench.lag.due == pytest.approx(bench.clock.monotonic() + BEAT_INTERVAL)
     for _ in range(round(IDLE_AFTER / BEAT_INTERVAL) - 1):
@@ -91,7 +91,7 @@ def test_short_tasks_that_come_one_by_one_do_not_make_a_worker_idle_in_between(b
 
 def test_work_that_comes_before_the_start_or_after_the_stop_is_no_reason_to_beat(bench: LagBench) -> None:
     bench.lag.stop()
-    bench.lag.hurry()
+    bench.lag.wake()
     assert bench.timer.pending == 0
 
 

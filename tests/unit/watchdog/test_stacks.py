@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from greenworker.green.stacks import describe, remedy, stack_of
-from greenworker.watchdog.preemption import body_on
+from greenworker.green.stacks import blocking_hint, format_frame, thread_stack
+from greenworker.watchdog.preemption import find_request
 
 
 def test_the_innermost_frame_is_first() -> None:
@@ -28,11 +28,11 @@ def test_the_innermost_frame_is_first() -> None:
     thread = threading.Thread(target=outer)
     thread.start()
     assert there.wait(10.0)
-    names = [frame.f_code.co_name for frame in stack_of(thread.ident or 0)]
+    names = [frame.f_code.co_name for frame in thread_stack(thread.ident or 0)]
     done.set()
     thread.join()
     assert names.index("inner") + 1 == names.index("outer")
-    assert stack_of(0) == []
+    assert thread_stack(0) == []
 
 
 @pytest.mark.parametrize("enabled", [True, False])
@@ -42,7 +42,7 @@ def test_threads_that_read_stacks_leave_the_collector_as_it_was(enabled: bool) -
     (gc.enable if enabled else gc.disable)()
     try:
         with ThreadPoolExecutor(4) as threads:
-            assert all(threads.map(lambda _: all(stack_of(main) for _ in range(2_000)), range(4)))
+            assert all(threads.map(lambda _: all(thread_stack(main) for _ in range(2_000)), range(4)))
         assert gc.isenabled() is enabled
     finally:
         gc.enable()
@@ -53,7 +53,7 @@ def test_the_locals_of_a_task_are_not_kept_alive() -> None:
     def execute() -> None:  # as a database cursor has one
         rows = set()
         reference = weakref.ref(rows)
-        assert body_on(stack_of(threading.get_ident())) is None
+        assert find_request(thread_stack(threading.get_ident())) is None
         del rows
         assert reference() is None
 
@@ -64,9 +64,9 @@ def test_a_context_for_each_request_is_named_as_such(monkeypatch: pytest.MonkeyP
     places: list[str] = []
 
     def look(*_: object) -> None:
-        places.extend(describe(frame) for frame in stack_of(threading.get_ident()))
+        places.extend(format_frame(frame) for frame in thread_stack(threading.get_ident()))
 
     monkeypatch.setattr(ssl.SSLContext, "load_default_certs", look)
     ssl.create_default_context()
-    [text] = [remedy(place) for place in places if remedy(place)]
+    [text] = [blocking_hint(place) for place in places if blocking_hint(place)]
     assert "share one HTTP client between tasks" in text

@@ -13,19 +13,19 @@ import pytest
 from greenworker.app.app import App
 from greenworker.settings import load_settings
 from greenworker.settings.kinds import SlotRange
-from greenworker.worker.autoscale import CALM, LAG_LIMIT, LOOK_INTERVAL, Autoscale, ScalingRule
+from greenworker.worker.autoscale import CHECK_INTERVAL, LAG_LIMIT, SHRINK_DELAY, Autoscale, ScalingRule
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
 from tests.support.polling import wait_until
 from tests.support.stress import stress_step
 
 SPAN = SlotRange(500, 10)
-CALM_LOOKS = round(CALM / LOOK_INTERVAL)
+CALM_LOOKS = round(SHRINK_DELAY / CHECK_INTERVAL)
 
 
 def test_a_burst_gets_all_slots_within_a_second() -> None:
     rule, slots = ScalingRule(), SPAN.minimum
-    for _ in range(round(1.0 / LOOK_INTERVAL)):
+    for _ in range(round(1.0 / CHECK_INTERVAL)):
         slots = rule.slots_for(slots, 2 * slots, 0.0, SPAN)  # the prefetch is full, however large it is
     assert slots == SPAN.maximum
 
@@ -63,8 +63,8 @@ def test_at_most_one_change_of_direction_in_30_seconds_of_a_steady_load(arrivals
     ends: deque[float] = deque()
     arrival = 0.0
     moves: list[tuple[float, int]] = []
-    for look in range(round(600 / LOOK_INTERVAL)):
-        now = look * LOOK_INTERVAL
+    for look in range(round(600 / CHECK_INTERVAL)):
+        now = look * CHECK_INTERVAL
         while arrival <= now:
             ends.append(arrival + 1.0)
             arrival += chance.expovariate(arrivals)
@@ -75,7 +75,7 @@ def test_at_most_one_change_of_direction_in_30_seconds_of_a_steady_load(arrivals
             moves.append((now, 1 if wanted > slots else -1))
             slots = wanted
     changes = [now for (_, before), (now, after) in pairwise(moves) if before != after]
-    assert all(later - earlier >= CALM for earlier, later in pairwise(changes)), moves
+    assert all(later - earlier >= SHRINK_DELAY for earlier, later in pairwise(changes)), moves
     assert slots >= arrivals
 
 
@@ -107,7 +107,7 @@ def test_step(make_controller: Callable[[], WorkController]) -> None:
         """Whether a pool that is too small is mended."""
         controller.pool_size.set_wanted(1)
         try:
-            wait_until(lambda: controller.pool.size >= 2, 3 * LOOK_INTERVAL)
+            wait_until(lambda: controller.pool.size >= 2, 3 * CHECK_INTERVAL)
         except AssertionError:
             return False
         return True

@@ -16,7 +16,7 @@ import pytest
 
 from greenworker.app.app import App
 from greenworker.bootsteps import Step
-from greenworker.consumer.connection import Connection
+from greenworker.consumer.connection import ConnectionStep
 from greenworker.consumer.consumer import Consumer as BrokerConsumer
 from greenworker.consumer.evloop import Evloop
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
@@ -26,12 +26,12 @@ from greenworker.pool.base import PoolClosedError
 from greenworker.settings import load_settings
 from greenworker.signals import worker_shutting_down
 from greenworker.worker.autoreload import Autoreload
-from greenworker.worker.consumer import Consumer
+from greenworker.worker.consumer import ConsumerBootStep
 from greenworker.worker.controller import WorkController
-from greenworker.worker.hub import Hub
-from greenworker.worker.pool import Pool
-from greenworker.worker.steps import STEPS, Beat, Queues
-from greenworker.worker.timer import Timer
+from greenworker.worker.hub import HubStep
+from greenworker.worker.pool import PoolStep
+from greenworker.worker.steps import STEPS, Beat, QueuesStep
+from greenworker.worker.timer import TimerStep
 from tests.support.execution import make_request
 from tests.support.polling import wait_until
 from tests.support.stress import stress_step
@@ -95,14 +95,14 @@ def test_timer(make_controller: MakeController) -> None:
         entry.cancel()
         return alive
 
-    stress_step(Timer, make_controller, running)
+    stress_step(TimerStep, make_controller, running)
 
 
 def test_hub(make_controller: MakeController) -> None:
     def running(controller: WorkController) -> bool:
         return controller.hub._poller is not None  # asking for .poller would make one
 
-    stress_step(Hub, lambda: make_controller(broker_url="amqp://guest:guest@127.0.0.1:1//"), running)
+    stress_step(HubStep, lambda: make_controller(broker_url="amqp://guest:guest@127.0.0.1:1//"), running)
 
 
 @pytest.mark.parametrize("url", ["amqp://guest:guest@127.0.0.1:1//", None])
@@ -114,7 +114,7 @@ def test_hub_only_where_the_transport_is_asynchronous(url: str | None, make_cont
 
 def test_queues_has_nothing_to_start(make_controller: MakeController) -> None:
     """It only makes: the contract of start and stop is the base class's, which does nothing."""
-    assert not {"start", "close", "stop", "terminate"} & set(vars(Queues))
+    assert not {"start", "close", "stop", "terminate"} & set(vars(QueuesStep))
     controller = make_controller(worker_queues="mail,slow,celery", worker_exclude_queues="slow")
     assert list(controller.queues) == ["mail", "celery"]
 
@@ -138,12 +138,12 @@ def test_pool(make_controller: MakeController) -> None:
         assert ran.wait(TIMEOUT), "the pool takes jobs, but runs none"
         return True
 
-    stress_step(Pool, make_controller, running)
+    stress_step(PoolStep, make_controller, running)
 
 
 def test_pool_terminate_does_not_wait_for_its_jobs(make_controller: MakeController) -> None:
     controller = make_controller()
-    step = Pool()
+    step = PoolStep()
     step.create(controller)
     step.start(controller)
     goes_on, begun = threading.Event(), threading.Event()
@@ -179,7 +179,7 @@ def test_consumer(make_controller: MakeController, tmp_path: Path) -> None:
                 path.with_name(f"away-{path.name}").rename(path)
 
     stress_step(
-        Consumer,
+        ConsumerBootStep,
         make_controller,
         lambda _: has_thread("replacer"),
         break_start=results_that_cannot_be_opened,
@@ -197,12 +197,12 @@ def test_receivers_hear_of_every_shutdown(
     worker_shutting_down.connect(note)
     request.addfinalizer(lambda: worker_shutting_down.disconnect(note))
     controller = make_controller()
-    monkeypatch.setattr(controller.shutdown, "ask", lambda end: None)
+    monkeypatch.setattr(controller.shutdown, "request", lambda end: None)
     controller.restart()
     assert told.get(timeout=TIMEOUT) == ("SIGTERM", "Warm", EXIT_OK)
-    controller._act(signal.SIGQUIT)
+    controller._handle_signal(signal.SIGQUIT)
     assert told.get(timeout=TIMEOUT) == ("SIGQUIT", "Cold", EXIT_PUT_BACK)
-    controller._give_way(30.0)
+    controller._recycle_after_stall(30.0)
     assert told.get(timeout=TIMEOUT) == ("SIGTERM", "Warm", EXIT_PUT_BACK)
 
 
@@ -239,7 +239,7 @@ def told_to_stop(consumer: BrokerConsumer) -> Iterator[None]:
 
 
 def test_connection(make_consumer: Callable[[], BrokerConsumer]) -> None:
-    stress_step(Connection, make_consumer, is_open, break_start=told_to_stop)
+    stress_step(ConnectionStep, make_consumer, is_open, break_start=told_to_stop)
 
 
 class ConnectionAndTasks(Step[Any]):
@@ -248,7 +248,7 @@ class ConnectionAndTasks(Step[Any]):
     name = "connection and tasks"
 
     def create(self, parent: BrokerConsumer) -> None:
-        self._both = (Connection(), Tasks())
+        self._both = (ConnectionStep(), Tasks())
         for step in self._both:
             step.create(parent)
 

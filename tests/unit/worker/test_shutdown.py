@@ -8,10 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.outcome import PutBack
+from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
 from greenworker.worker import shutdown as module
-from greenworker.worker.process.signals import End
+from greenworker.worker.process.signals import ShutdownMode
 from greenworker.worker.shutdown import HANG_TIMEOUT, Shutdown
 from tests.support.execution import make_request
 
@@ -37,7 +37,7 @@ class ShutdownBench:
             self.ledger,
             timeout=timeout,
             acked_timeout=timeout if acked_timeout is None else acked_timeout,
-            end_within=self.allowed.append,
+            exit_within=self.allowed.append,
             close_steps=self.close_steps,
         )
 
@@ -90,27 +90,27 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_nothing_runs() -> None:
     bench = ShutdownBench(WAIT)
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "stop"]
-    assert (bench.shutdown.begun, bench.shutdown.put_back, bench.steps_closed) == (True, 0, 1)
+    assert (bench.shutdown.begun, bench.shutdown.requeued, bench.steps_closed) == (True, 0, 1)
 
 
 def test_warm_waits_for_what_runs() -> None:
     bench = ShutdownBench(WAIT)
     request = bench.receive("one")
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.closed.wait(WAIT)
     assert not bench.stopped.wait(0.05), "it stopped under a running task"
     bench.ledger.remove(request)
     assert bench.wait() == ["close", "stop"]
-    assert bench.shutdown.put_back == 0
+    assert bench.shutdown.requeued == 0
 
 
 def test_it_says_for_how_many_tasks_it_waits_and_how_not_to(caplog: pytest.LogCaptureFixture) -> None:
     bench = ShutdownBench(30.0)
     requests = [bench.receive("one"), bench.receive("two"), bench.receive("three")]
     requests[0].stage = requests[1].stage = Stage.RUNNING
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert "waiting up to 30 s for running tasks (2). Press Ctrl-C again or send SIGQUIT" in caplog.text
     for request in requests:
         bench.ledger.remove(request)
@@ -121,7 +121,7 @@ def test_warm_waits_for_what_the_loop_takes_before_it_closes() -> None:
     bench = ShutdownBench(WAIT)
     closing = threading.Event()
     bench.on_close = closing.set
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert closing.wait(WAIT)
     assert not bench.stopped.wait(0.05), "it stopped before the loop had closed"
     request = bench.receive("it came in the loop's last turn")
@@ -139,7 +139,7 @@ def test_tasks_that_would_be_lost_get_more_time(caplog: pytest.LogCaptureFixture
     abandoned = threading.Event()
     bench.on_put_back = lambda: bench.ledger.remove(other)
     bench.on_abandon = abandoned.set
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.allowed == [3_600.0 + HANG_TIMEOUT]
     assert "1 of them would be lost" in caplog.text
     assert abandoned.wait(WAIT)
@@ -155,13 +155,13 @@ def test_a_task_that_blocks_the_loop_expires_by_its_own_timeout() -> None:
     acked.stage = other.stage = Stage.RUNNING
     acked.delivery.ack()
     assert [shutdown.expire(each) for each in (other, acked, None)] == [False, False, False]
-    shutdown.patience(End.WARM)
+    shutdown.start_deadline(ShutdownMode.WARM)
     assert shutdown.begun
     assert [shutdown.expire(each) for each in (other, acked, None)] == [True, False, False]
-    assert (other.stopping, acked.stopping, shutdown.put_back) == (PutBack(), None, 1)
-    shutdown.patience(End.COLD)
+    assert (other.stopping, acked.stopping, shutdown.requeued) == (Requeued(), None, 1)
+    shutdown.start_deadline(ShutdownMode.COLD)
     assert [shutdown.expire(each) for each in (other, acked, None)] == [True, True, True]
-    assert shutdown.put_back == 2
+    assert shutdown.requeued == 2
 
 
 def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
@@ -171,10 +171,10 @@ def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
     request.delivery.ack()
     went_back = threading.Event()
     bench.on_abandon = went_back.set
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert went_back.wait(WAIT)
     bench.on_put_back = lambda: bench.ledger.remove(request)
-    bench.shutdown.ask(End.COLD)
+    bench.shutdown.request(ShutdownMode.COLD)
     assert bench.wait()[-2:] == ["put back", "stop"]
 
 
@@ -187,7 +187,7 @@ def test_cold_waits_for_what_the_loop_takes_before_it_closes(running: bool, monk
     if running:
         request = bench.receive("one")
         bench.on_put_back = lambda: bench.ledger.remove(request)
-    bench.shutdown.ask(End.COLD)
+    bench.shutdown.request(ShutdownMode.COLD)
     assert not bench.stopped.wait(0.3), "it stopped before the loop had closed"
     parked = bench.receive("it came in the loop's last turn")
     bench.closed.set()
@@ -200,7 +200,7 @@ def test_loop_that_does_not_close_is_not_waited_for() -> None:
     """A task that keeps it from running, or a step that hangs."""
     bench = ShutdownBench(0.05)
     bench.on_close = lambda: None
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "stop"]
 
 
@@ -208,16 +208,16 @@ def test_what_outlives_the_timeout_is_put_back() -> None:
     bench = ShutdownBench(0.05)
     requests = [bench.receive("one"), bench.receive("two")]
     bench.on_put_back = lambda: [bench.ledger.remove(request) for request in requests] and None
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "put back", "stop"]
-    assert bench.shutdown.put_back == 2
+    assert bench.shutdown.requeued == 2
 
 
 def test_what_swallows_its_interruption_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
     bench = ShutdownBench(0.0)
     request = bench.receive("one")
     bench.on_abandon = lambda: bench.ledger.remove(request)
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "put back", "abandon", "stop"]
     assert "1 task(s) did not stop" in caplog.text
 
@@ -226,9 +226,9 @@ def test_what_cannot_be_settled_counts_as_put_back(caplog: pytest.LogCaptureFixt
     bench = ShutdownBench(0.0)
     bench.on_put_back = lambda: bench.receive("its result is not stored yet") and None
     bench.receive("one")
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "put back", "abandon", "stop"]
-    assert bench.shutdown.put_back == 2
+    assert bench.shutdown.requeued == 2
     assert "2 task(s) could not be settled" in caplog.text
 
 
@@ -236,7 +236,7 @@ def test_cold_waits_for_nothing() -> None:
     bench = ShutdownBench(1_000.0)
     request = bench.receive("one")
     bench.on_put_back = lambda: bench.ledger.remove(request)
-    bench.shutdown.ask(End.COLD)
+    bench.shutdown.request(ShutdownMode.COLD)
     assert bench.wait() == ["close", "put back", "stop"]
 
 
@@ -244,10 +244,10 @@ def test_cold_ends_a_warm_one() -> None:
     bench = ShutdownBench(1_000.0)
     request = bench.receive("one")
     bench.on_put_back = lambda: bench.ledger.remove(request)
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.closed.wait(WAIT)
-    bench.shutdown.ask(End.WARM)
-    bench.shutdown.ask(End.COLD)
+    bench.shutdown.request(ShutdownMode.WARM)
+    bench.shutdown.request(ShutdownMode.COLD)
     assert bench.wait() == ["close", "put back", "stop"]
 
 
@@ -261,15 +261,15 @@ def test_loop_is_stopped_even_if_putting_back_fails(monkeypatch: pytest.MonkeyPa
         raise RuntimeError("a bug in put back")
 
     bench.on_put_back = broken
-    bench.shutdown.ask(End.WARM)
+    bench.shutdown.request(ShutdownMode.WARM)
     assert bench.wait() == ["close", "put back", "stop"]
 
 
 def test_guardian_is_told_how_long_it_may_take() -> None:
     bench = ShutdownBench(30.0)
-    bench.shutdown.ask(End.WARM)
-    bench.shutdown.ask(End.COLD)
+    bench.shutdown.request(ShutdownMode.WARM)
+    bench.shutdown.request(ShutdownMode.COLD)
     assert bench.allowed == [30.0 + HANG_TIMEOUT, HANG_TIMEOUT]
-    assert bench.shutdown.patience(End.WARM) == 30.0 + HANG_TIMEOUT
-    assert bench.shutdown.patience(End.COLD) == HANG_TIMEOUT
+    assert bench.shutdown.start_deadline(ShutdownMode.WARM) == 30.0 + HANG_TIMEOUT
+    assert bench.shutdown.start_deadline(ShutdownMode.COLD) == HANG_TIMEOUT
     bench.wait()

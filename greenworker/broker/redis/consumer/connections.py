@@ -20,8 +20,15 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import LINK_ERRORS, Command, Link, checked, meaning_of, open_link
-from greenworker.broker.redis.consumer.wakeup import Bell, BellRefusedError
+from greenworker.broker.redis.connection import (
+    CONNECTION_ERRORS,
+    Command,
+    RedisConnection,
+    check_replies,
+    describe_error,
+    open_redis_connection,
+)
+from greenworker.broker.redis.consumer.wakeup import WakeupConnection, WakeupRefusedError
 from greenworker.broker.redis.scripts import ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
@@ -36,10 +43,10 @@ REFUSED_DELAY = 1.0  # seconds between retries of refused commands
 POLL_INTERVAL, POLL_INTERVAL_MAX = 1.0, 5.0
 POLL_INTERVAL_WITHOUT_WAKEUPS = 0.2
 
-Step = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
+PipelineStep = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
 
 
-class Line:
+class ConsumerConnection:
     """The pair of connections. Used only by the consumer's loop, except for ``send_without_reply``."""
 
     def __init__(self, url: str, options: ConnectionOptions, reply_timeout: float) -> None:
@@ -48,8 +55,8 @@ class Line:
         self._options = options
         self.reply_timeout = reply_timeout
         self._queues: Sequence[str] = ()
-        self._commands: Link | None = None
-        self._wakeups: Bell | None = None
+        self._commands: RedisConnection | None = None
+        self._wakeups: WakeupConnection | None = None
         self._polling_only = False  # True once Redis has refused wakeups, which is logged once
         self._retry_at, self._retry_delay = 0.0, RETRY_DELAY
         self._down_since: float | None = None  # monotonic; None while connected
@@ -77,15 +84,15 @@ class Line:
             raise ConnectionError("the connection to Redis is down")
         try:
             return self._commands.call(commands, self.reply_timeout, meanwhile)
-        except LINK_ERRORS as exc:
-            self.broke(exc)
+        except CONNECTION_ERRORS as exc:
+            self.disconnect(exc)
             raise
 
-    def ask(self, command: Command) -> Any:
+    def execute(self, command: Command) -> Any:
         """Send one command and return its reply. Like ``call``, but raise an error reply as ResponseError."""
-        return checked(self.call(command))[0]
+        return check_replies(self.call(command))[0]
 
-    def carry_out(self, steps: Sequence[Step], meanwhile: Callable[[], object]) -> None:
+    def pipeline(self, steps: Sequence[PipelineStep], meanwhile: Callable[[], object]) -> None:
         """Pipeline the commands of ``steps`` and pass each reply to its callback. Raises like ``call``.
 
         If Redis refuses some commands, the other callbacks still run, and then ResponseError is raised.
@@ -94,33 +101,33 @@ class Line:
         for (_, on_reply), reply in zip(steps, replies, strict=True):
             if on_reply is not None and not isinstance(reply, ResponseError):
                 on_reply(reply)
-        checked(replies)
+        check_replies(replies)
 
-    def do_unanswered(self, command: ScriptCall) -> None:
+    def send_without_reply(self, command: ScriptCall) -> None:
         """Like ``RedisConnection.send_without_reply``, but do nothing while the connection is down."""
         commands = self._commands
         if commands is not None:
-            commands.do_unanswered(command)
+            commands.send_without_reply(command)
 
     def watch(self, queues: Sequence[str]) -> None:
         """Request wakeups for these queues. After one of CONNECTION_ERRORS, the connection is down."""
         self._queues = tuple(queues)
         try:
             self._watch()
-        except LINK_ERRORS as exc:
-            self.broke(exc)
+        except CONNECTION_ERRORS as exc:
+            self.disconnect(exc)
             raise
 
     # --- failure and reconnection
 
-    def broke(self, reason: object) -> None:
+    def disconnect(self, reason: object) -> None:
         """Close both connections and log ``reason``: one of them failed, or the server is unusable."""
         self._drop()
         if self._down_since is None:
             self._down_since = time.monotonic()
             logger.warning("Lost the connection to %s, reconnecting: %s", mask_url(self._url), reason)
 
-    def come_back(self, check: Callable[[], None]) -> bool:
+    def reconnect(self, check: Callable[[], None]) -> bool:
         """Reconnect and restore the wakeups, if an attempt is due. Return whether the connection is up.
 
         ``check`` is called once connected. If it raises one of CONNECTION_ERRORS, BrokerError or ResponseError, the
@@ -132,7 +139,7 @@ class Line:
             self._connect()
             self._watch()
             check()
-        except (*LINK_ERRORS, BrokerError, ResponseError) as exc:
+        except (*CONNECTION_ERRORS, BrokerError, ResponseError) as exc:
             self._drop()
             logger.debug("Reconnecting failed: %s", exc)
             self._retry_at = time.monotonic() + self._retry_delay * random.uniform(0.5, 1.0)
@@ -151,13 +158,13 @@ class Line:
             self._silent_fd = -1
 
     def _connect(self) -> None:
-        self._commands = open_link(self._url, self._options)
+        self._commands = open_redis_connection(self._url, self._options)
         if self._polling_only:
             return
-        conn = open_link(self._url, self._options)
+        conn = open_redis_connection(self._url, self._options)
         try:
-            self._wakeups = Bell(conn, self.reply_timeout)
-        except BellRefusedError as exc:
+            self._wakeups = WakeupConnection(conn, self.reply_timeout)
+        except WakeupRefusedError as exc:
             conn.drop()
             self._fall_back_to_polling(exc)
         except BaseException:
@@ -170,12 +177,12 @@ class Line:
         assert self._commands is not None
         try:
             self._wakeups.watch(self._commands, self._queues, self.reply_timeout)
-        except BellRefusedError as exc:
+        except WakeupRefusedError as exc:
             self._wakeups.drop()
             self._wakeups = None
             self._fall_back_to_polling(exc)
 
-    def _fall_back_to_polling(self, exc: BellRefusedError) -> None:
+    def _fall_back_to_polling(self, exc: WakeupRefusedError) -> None:
         self._polling_only = True
         self.poll_interval = POLL_INTERVAL_WITHOUT_WAKEUPS
         logger.warning(
@@ -196,36 +203,36 @@ class Line:
 
     # --- waiting
 
-    def fileno(self, hear: bool = True) -> int:
+    def fileno(self, listen: bool = True) -> int:
         """Return the descriptor to wait on. Pass False for ``listen`` to ignore wakeups while the prefetch is full."""
-        return self._wakeups.fileno() if hear and self._wakeups is not None else self._silent_fd
+        return self._wakeups.fileno() if listen and self._wakeups is not None else self._silent_fd
 
-    def wait(self, waiter: LoopWaiter, timeout: float, hear: bool) -> bool:
+    def wait(self, waiter: LoopWaiter, timeout: float, listen: bool) -> bool:
         """Wait for a wakeup from Redis (if ``listen``), for a notification of ``waiter``, or for ``timeout`` seconds.
 
         Return whether a consumed queue has changed. After one of CONNECTION_ERRORS, the connection is down.
         """
-        return waiter.wait(self.fileno(hear), timeout) and self.rang()
+        return waiter.wait(self.fileno(listen), timeout) and self.queues_changed()
 
-    def rang(self) -> bool:
+    def queues_changed(self) -> bool:
         """Return whether a consumed queue has changed since the last call. Raises like ``wait``."""
         if self._wakeups is None:
             return False
         try:
-            changed = self._wakeups.rang()
+            changed = self._wakeups.queues_changed()
             self._wakeups.keep_alive()
-        except LINK_ERRORS as exc:
-            self.broke(exc)
+        except CONNECTION_ERRORS as exc:
+            self.disconnect(exc)
             raise
         return changed
 
-    def polled(self, found: bool) -> None:
+    def record_poll(self, found: bool) -> None:
         """Adapt ``poll_interval`` after a poll that no wakeup prompted, depending on whether it ``found`` messages."""
         if not self._polling_only:
             self.poll_interval = POLL_INTERVAL if found else min(self.poll_interval * 1.5, POLL_INTERVAL_MAX)
 
 
-class Refusal:
+class RefusalBackoff:
     """Tracks whether Redis refuses the consumer's commands, and when to retry. Used only by the consumer's loop."""
 
     def __init__(self) -> None:
@@ -239,7 +246,7 @@ class Refusal:
 
     def begin(self, error: ResponseError) -> None:
         """Record that Redis refused a command with ``error``."""
-        reason = meaning_of(error)
+        reason = describe_error(error)
         if reason != self._reason:
             logger.error("Redis refuses the consumer's commands, retrying every %g s: %s", REFUSED_DELAY, reason)
         self._reason = reason
@@ -256,7 +263,7 @@ class Refusal:
             self._reason = None
 
 
-class Problem:
+class KeyErrorLog:
     """Logs the error that a script reports about a queue's key, whenever it changes."""
 
     def __init__(self, text: str) -> None:
@@ -264,7 +271,7 @@ class Problem:
         self._text = text
         self._last = b""
 
-    def now(self, problem: bytes) -> None:
+    def report(self, problem: bytes) -> None:
         """Log ``problem`` unless it is empty or the same as last time."""
         if problem != self._last and problem:
             logger.error(self._text, problem.decode(errors="replace"))

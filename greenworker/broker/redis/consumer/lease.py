@@ -14,10 +14,10 @@ from collections.abc import Iterable
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
-from greenworker.broker.redis.connection import LINK_ERRORS, SILENCE_LIMIT, meaning_of, open_link
-from greenworker.broker.redis.consumer.connections import Line, Problem
+from greenworker.broker.redis.connection import CONNECTION_ERRORS, SILENCE_LIMIT, describe_error, open_redis_connection
+from greenworker.broker.redis.consumer.connections import ConsumerConnection, KeyErrorLog
 from greenworker.broker.redis.consumer.restore import Restorer
-from greenworker.broker.redis.consumer.session import News, Session, promote
+from greenworker.broker.redis.consumer.session import LeaseStatus, RedisSession, promote
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
 
@@ -26,11 +26,11 @@ logger = logging.getLogger(__name__)
 PARKED_INTERVAL = 1.0  # seconds between checks while there are parked messages
 
 
-class SessionOverError(Exception):
+class SessionExpiredError(Exception):
     """The session no longer exists in Redis."""
 
 
-def loss_of_session() -> ConnectionLostError:
+def session_lost_error() -> ConnectionLostError:
     """Return the error that the consumer gets when its session has expired."""
     return ConnectionLostError(
         "this consumer's session in Redis has expired: the process or Redis was stalled for longer than "
@@ -41,29 +41,29 @@ def loss_of_session() -> ConnectionLostError:
 class Lease:
     """Used only by the consumer's loop. Except for ``begin``, methods raise CONNECTION_ERRORS and ResponseError."""
 
-    def __init__(self, connection: Line, session: Session, restorer: Restorer) -> None:
+    def __init__(self, connection: ConsumerConnection, session: RedisSession, restorer: Restorer) -> None:
         self._connection = connection
         self._session = session
         self._restorer = restorer
         self._due_at = 0.0  # monotonic
-        self._key_errors = Problem("A due message stays parked, because its queue's key in Redis is unusable: %s")
+        self._key_errors = KeyErrorLog("A due message stays parked, because its queue's key in Redis is unusable: %s")
 
     def begin(self, url: str) -> None:
         """Start the session. If that fails, close the connections and raise BrokerError."""
         try:
-            self._connection.ask(self._session.begin())
-        except LINK_ERRORS as exc:
+            self._connection.execute(self._session.begin())
+        except CONNECTION_ERRORS as exc:
             self._connection.close()
             raise BrokerError(f"broker {mask_url(url)}: {exc}") from exc
         except ResponseError as exc:
             self._connection.close()
-            raise BrokerError(f"broker {mask_url(url)}: {meaning_of(exc)}") from exc
+            raise BrokerError(f"broker {mask_url(url)}: {describe_error(exc)}") from exc
 
-    def take_up(self, unsettled: Iterable[str]) -> None:
+    def resume(self, unsettled: Iterable[str]) -> None:
         """Resume the session on a new connection, and ``reclaim``. Raise SessionExpiredError if it no longer exists."""
-        status = News.of(self._connection.ask(self._session.renew()))
+        status = LeaseStatus.of(self._connection.execute(self._session.renew()))
         if not status.alive:
-            raise SessionOverError
+            raise SessionExpiredError
         self.reclaim(unsettled)
 
     def reclaim(self, unsettled: Iterable[str]) -> None:
@@ -71,17 +71,17 @@ class Lease:
 
         This process never received them, because the reply to the call that took them was lost.
         """
-        held = self._connection.ask(("ZRANGE", self._session.held, 0, -1))
-        self._restorer.give_back({tag.decode() for tag in held} - set(unsettled))
+        held = self._connection.execute(("ZRANGE", self._session.held, 0, -1))
+        self._restorer.requeue({tag.decode() for tag in held} - set(unsettled))
 
-    def leave(self, unsettled: Iterable[str]) -> None:
+    def end(self, unsettled: Iterable[str]) -> None:
         """Requeue all ``unsettled`` messages and end the session."""
-        self._restorer.give_back(unsettled)
-        self._connection.ask(self._session.end())
+        self._restorer.requeue(unsettled)
+        self._connection.execute(self._session.end())
 
     def release(self, session: str) -> None:
         """End the session of a dead process. The next loop iteration requeues its messages."""
-        self._connection.ask(self._session.end(session))
+        self._connection.execute(self._session.end(session))
         self._due_at = min(self._due_at, time.monotonic())
 
     @property
@@ -94,7 +94,7 @@ class Lease:
         """Whether the lease may have expired because this process was stalled."""
         return time.monotonic() > self._due_at + self._session.lease_timeout / 2
 
-    def follow(self, status: News) -> bool:
+    def after_renewal(self, status: LeaseStatus) -> bool:
         """Do the housekeeping that a renewal's reply calls for. Return whether queues may have new messages."""
         interval = min(self._connection.poll_interval, self._session.lease_timeout / 4)
         moved = False
@@ -108,12 +108,12 @@ class Lease:
         return moved
 
     def _promote(self) -> bool:
-        moved, problem = self._connection.ask(promote())
-        self._key_errors.now(problem)
+        moved, problem = self._connection.execute(promote())
+        self._key_errors.report(problem)
         return bool(moved)
 
 
-def keep_session(url: str, options: ConnectionOptions, session: Session) -> None:
+def renew_session(url: str, options: ConnectionOptions, session: RedisSession) -> None:
     """Renew the lease and the timestamps in ``unacked_index`` on a separate connection. Never raises.
 
     This is for the solo pool, whose tasks block the loop's thread for any length of time. If the loop's connection
@@ -121,11 +121,11 @@ def keep_session(url: str, options: ConnectionOptions, session: Session) -> None
     """
     timeout = options.heartbeat or SILENCE_LIMIT
     try:
-        conn = open_link(url, options)
+        conn = open_redis_connection(url, options)
         try:
-            conn.ask(session.renew(), timeout)
-            conn.call(session.touch(conn.ask(("ZCARD", session.held), timeout)), timeout)
+            conn.execute(session.renew(), timeout)
+            conn.call(session.touch(conn.execute(("ZCARD", session.held), timeout)), timeout)
         finally:
             conn.drop()
-    except (*LINK_ERRORS, BrokerError, ResponseError) as exc:
+    except (*CONNECTION_ERRORS, BrokerError, ResponseError) as exc:
         logger.debug("Could not renew the lease, will retry: %s", exc)

@@ -13,17 +13,17 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from greenworker.broker.delivery import Channel, Delivery, QueueSpec, Settlement
-from greenworker.broker.redis.consumer.connections import Problem
-from greenworker.broker.redis.consumer.session import Session, Take, Taken, TakeResult, Wanted
-from greenworker.broker.redis.message import KeptText, unpack
-from greenworker.broker.source import room_by_queue
+from greenworker.broker.redis.consumer.connections import KeyErrorLog
+from greenworker.broker.redis.consumer.session import QueueQuota, RedisSession, TakeCall, TakenMessage, TakeResult
+from greenworker.broker.redis.message import RedisStoredMessage, unpack
+from greenworker.broker.source import capacity_by_queue
 
 BATCH = 200  # messages per take; tasks get to run between batches
 BATCH_BYTES = 2 * 1024 * 1024  # a batch ends at this size, which takes about 20 ms to decode
 OUTBOX_CHUNK = 1_000  # settlements per script call
 
 
-class Intake:
+class Prefetcher:
     """Decides how many messages to take, and tracks them until they are settled. Used only by the consumer's loop."""
 
     def __init__(self, *, strict_order: bool) -> None:
@@ -34,11 +34,11 @@ class Intake:
         self._strict = strict_order
         self._specs: dict[str, QueueSpec] = {}  # the consumed queues, in order
         self._credits: dict[str, int] = {}  # queue -> credit in the weighted round robin (see scripts.TAKE)
-        self._unsettled: dict[str, Taken] = {}  # by tag
+        self._unsettled: dict[str, TakenMessage] = {}  # by tag
         self._bytes = 0  # total size of the unsettled messages
         self._unsettled_by_queue: Counter[str] = Counter()  # queue -> number of its unsettled messages
-        self._arrived: deque[Taken] = deque()  # taken from Redis, but not dispatched yet
-        self._key_errors = Problem("Cannot consume from a queue's key in Redis: %s")
+        self._arrived: deque[TakenMessage] = deque()  # taken from Redis, but not dispatched yet
+        self._key_errors = KeyErrorLog("Cannot consume from a queue's key in Redis: %s")
 
     # --- queues
 
@@ -72,17 +72,17 @@ class Intake:
     # --- taking
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the prefetch limits allow taking another message."""
         return not self.stopped and self._bytes < self.prefetch_bytes and any(self._capacities(Counter()).values())
 
-    def plan(self, session: Session, settling: Iterable[str], *, look: bool) -> Take | None:
+    def plan(self, session: RedisSession, settling: Iterable[str], *, poll: bool) -> TakeCall | None:
         """Return the next call that takes messages, or None if there is no capacity or no sign of messages.
 
         ``settling`` are the tags settled in the same round trip, which frees capacity. With ``poll``, try to take
         messages even if there is no sign of any.
         """
-        if self.stopped or not (self.more or look):
+        if self.stopped or not (self.more or poll):
             return None
         leaving = [self._unsettled[tag] for tag in settling if tag in self._unsettled]
         room_bytes = self.prefetch_bytes - self._bytes
@@ -92,33 +92,35 @@ class Intake:
                 return None
         capacities = self._capacities(Counter(message.queue for message in leaving))
         wanted = [
-            Wanted(name, capacity, self._specs[name].weight, self._credits.get(name, 0))
+            QueueQuota(name, capacity, self._specs[name].weight, self._credits.get(name, 0))
             for name, capacity in capacities.items()
             if capacity
         ]
         if not wanted:
             return None
-        capacity = sum(each.most for each in wanted) if self._strict else wanted[0].most
-        return session.take(wanted, min(BATCH, capacity), strict=self._strict, room_bytes=min(BATCH_BYTES, room_bytes))
+        capacity = sum(each.limit for each in wanted) if self._strict else wanted[0].limit
+        return session.take(
+            wanted, min(BATCH, capacity), strict=self._strict, capacity_bytes=min(BATCH_BYTES, room_bytes)
+        )
 
-    def took(self, take: Take, result: TakeResult) -> None:
+    def record_take(self, take: TakeCall, result: TakeResult) -> None:
         """Record ``result``, the reply to ``take``."""
         before = self._bytes
         for message in result.taken:
             self._add(message)
         self._arrived += result.taken
         self._credits.update((name, credit) for name, credit in result.credits.items() if name in self._specs)
-        self.more = take.filled(result.taken) or self._bytes - before >= take.room_bytes
-        self._key_errors.now(result.problem)
+        self.more = take.filled(result.taken) or self._bytes - before >= take.capacity_bytes
+        self._key_errors.report(result.problem)
 
-    def fetched(self, taken: Sequence[Taken], origin: str) -> None:
+    def fetched(self, taken: Sequence[TakenMessage], origin: str) -> None:
         """Record messages that ``RedisSource.fetch`` took from a side queue of ``origin``."""
         for message in taken:
             arrived = replace(message, queue=origin, fetched_from=message.queue)
             self._add(arrived)
             self._arrived.append(arrived)
 
-    def hand_out(self, on_delivery: Callable[[Delivery], None], source: Channel) -> bool:
+    def dispatch(self, on_delivery: Callable[[Delivery], None], source: Channel) -> bool:
         """Pass all arrived messages to ``on_delivery``. Return whether there were any."""
         arrived = bool(self._arrived)
         while self._arrived:
@@ -130,7 +132,7 @@ class Intake:
                 Delivery(
                     tag=taken.tag,
                     queue=taken.queue,
-                    content=KeptText(envelope, taken.raw, taken.queue) if readable else envelope,
+                    content=RedisStoredMessage(envelope, taken.raw, taken.queue) if readable else envelope,
                     exchange=received.exchange,
                     routing_key=taken.fetched_from or received.routing_key,
                     redelivered=received.redelivered,
@@ -139,13 +141,13 @@ class Intake:
             )
         return arrived
 
-    def _add(self, message: Taken) -> None:
+    def _add(self, message: TakenMessage) -> None:
         self._unsettled[message.tag] = message
         self._unsettled_by_queue[message.queue] += 1
         self._bytes += len(message.raw)
 
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
-        return room_by_queue(self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._strict)
+        return capacity_by_queue(self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._strict)
 
     # --- unsettled messages
 
@@ -207,7 +209,7 @@ class Outbox:
             lists[settlement].append(tag)
         return batch
 
-    def put_back(self, batch: Settled, unsettled: Container[str]) -> None:
+    def resend(self, batch: Settled, unsettled: Container[str]) -> None:
         """Return ``batch`` to the front of the outbox, because Redis did not confirm it.
 
         Only tags that are still ``unsettled`` are resent, and they are in doubt from now on.
@@ -217,11 +219,11 @@ class Outbox:
         self._in_doubt.update(tag for tag, _ in again)
         self._waiting.extendleft(reversed(again))
 
-    def certain(self, tags: Iterable[str]) -> int:
+    def count_certain(self, tags: Iterable[str]) -> int:
         """Count the ``tags`` that are not in doubt. Redis must still have those, unless the lease has expired."""
         return sum(tag not in self._in_doubt for tag in tags)
 
-    def answered(self, tags: Iterable[str]) -> None:
+    def confirm(self, tags: Iterable[str]) -> None:
         """Record that Redis has confirmed the settlement of ``tags``, so they are no longer in doubt."""
         self._in_doubt.difference_update(tags)
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 
-from greenworker.broker.redis.consumer.connections import Line, Problem
-from greenworker.broker.redis.consumer.session import Session
+from greenworker.broker.redis.consumer.connections import ConsumerConnection, KeyErrorLog
+from greenworker.broker.redis.consumer.session import RedisSession
 from greenworker.broker.redis.keys import (
     HELD_PREFIX,
     SESSIONS,
@@ -23,9 +23,9 @@ from greenworker.broker.redis.keys import (
     held_key,
     number_of,
 )
-from greenworker.broker.redis.message import Entry, read_entry
+from greenworker.broker.redis.message import UnackedEntry, read_entry
 from greenworker.broker.redis.routing import matching_queues
-from greenworker.broker.redis.scripts import LOOK, RESTORE, Argument
+from greenworker.broker.redis.scripts import FIND_ORPHANS, RESTORE, Argument
 
 logger = logging.getLogger(__name__)
 
@@ -39,19 +39,19 @@ OWN, DEAD, STALE = "own", "dead", "stale"  # whose messages are restored: see sc
 class Restorer:
     """Used only by the consumer's loop. All methods raise CONNECTION_ERRORS and ResponseError."""
 
-    def __init__(self, connection: Line, session: Session) -> None:
+    def __init__(self, connection: ConsumerConnection, session: RedisSession) -> None:
         self._connection = connection
         self._session = session
-        self._key_errors = Problem(
+        self._key_errors = KeyErrorLog(
             "Cannot requeue messages, which stay in unacked, because a queue's key in Redis is unusable: %s"
         )
 
-    def give_back(self, tags: Iterable[str]) -> None:
+    def requeue(self, tags: Iterable[str]) -> None:
         """Requeue messages of this session in their original order. Settled ones are skipped."""
         latest_first = sorted(tags, key=number_of, reverse=True)  # each is pushed in front of the previous one
         for start in range(0, len(latest_first), CHUNK):
             chunk = latest_first[start : start + CHUNK]
-            entries = self._connection.ask(("HMGET", UNACKED, *chunk))
+            entries = self._connection.execute(("HMGET", UNACKED, *chunk))
             self._restore(OWN, self._session.id, dict(zip(chunk, entries, strict=True)))
 
     def sweep(self) -> int:
@@ -60,7 +60,7 @@ class Restorer:
         These belong to a greenworker session whose lease has expired or, if there is none, to Celery workers and are
         past their visibility timeout. Return 0 if another consumer is sweeping.
         """
-        find = LOOK(
+        find = FIND_ORPHANS(
             [SESSIONS, UNACKED, UNACKED_INDEX, SWEEPER],
             self._session.layout.prefix + HELD_PREFIX,
             CHUNK,
@@ -68,7 +68,7 @@ class Restorer:
             int(SWEEP_TIMEOUT * 1000),
             TAG_PREFIX,
         )
-        found = self._connection.ask(find)
+        found = self._connection.execute(find)
         if not found:
             return 0
         session, tags, entries = found[0].decode(), [tag.decode() for tag in found[1]], found[2]
@@ -101,14 +101,14 @@ class Restorer:
         keys = [SESSIONS, UNACKED, UNACKED_INDEX, SWEEPER, held_key(session), *lists]
         timeout, delay = int(self._session.visibility_timeout), int(RETRY_DELAY * 1000)
         call = RESTORE(keys, which, session, timeout, delay, *arguments)
-        restored, problem = self._connection.ask(call)
-        self._key_errors.now(problem)
+        restored, problem = self._connection.execute(call)
+        self._key_errors.report(problem)
         return int(restored)
 
-    def _queues_of(self, entry: Entry) -> list[str]:
+    def _queues_of(self, entry: UnackedEntry) -> list[str]:
         if not entry.exchange:
             return [entry.routing_key]
-        bindings = self._connection.ask(("SMEMBERS", bindings_key(entry.exchange)))
+        bindings = self._connection.execute(("SMEMBERS", bindings_key(entry.exchange)))
         queues = matching_queues(bindings, entry.routing_key, self._session.layout)
         if not queues:
             logger.warning(
@@ -120,7 +120,7 @@ class Restorer:
         return queues or [entry.routing_key]
 
 
-def _decode_entry(tag: str, raw: bytes | None) -> Entry | None:
+def _decode_entry(tag: str, raw: bytes | None) -> UnackedEntry | None:
     """Decode an entry of unacked. Return None if it is gone or unreadable; RESTORE then deletes it."""
     try:
         return None if raw is None else read_entry(raw)

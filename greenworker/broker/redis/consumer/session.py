@@ -21,7 +21,7 @@ from uuid import uuid4
 
 from greenworker.base.records import record
 from greenworker.broker.redis.keys import (
-    KOMBUS,
+    DEFAULT_LAYOUT,
     PARKED,
     SESSIONS,
     TAG_PREFIX,
@@ -41,17 +41,17 @@ PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is retried whose target ke
 
 
 @record
-class Wanted:
+class QueueQuota:
     """A request for up to ``limit`` messages from one queue. See scripts.TAKE for ``weight`` and ``credit``."""
 
     queue: str
-    most: int
+    limit: int
     weight: int = 1
     credit: int = 0
 
 
 @record
-class Taken:
+class TakenMessage:
     """A message taken from Redis. ``fetched_from`` is set if it came from a side queue of ``queue``."""
 
     tag: str
@@ -61,7 +61,7 @@ class Taken:
 
 
 @record
-class Take:
+class TakeCall:
     """A call of scripts.TAKE, with the context needed to parse its reply.
 
     The call takes at most ``capacity`` messages, and stops once it has ``capacity_bytes``.
@@ -70,20 +70,22 @@ class Take:
     call: ScriptCall
     session: str
     first_number: int
-    wanted: Sequence[Wanted]
-    room: int
-    room_bytes: int
+    wanted: Sequence[QueueQuota]
+    capacity: int
+    capacity_bytes: int
 
-    def filled(self, taken: Sequence[Taken]) -> bool:
+    def filled(self, taken: Sequence[TakenMessage]) -> bool:
         """Return whether ``taken`` reached the overall limit or that of one queue, so that there may be more."""
         counts = Counter(each.queue for each in taken)
-        return len(taken) == self.room or any(counts[each.queue] == each.most for each in self.wanted)
+        return len(taken) == self.capacity or any(counts[each.queue] == each.limit for each in self.wanted)
 
     def read(self, reply: Any) -> TakeResult:
         """Parse the reply to ``call``."""
         rows, credits, problem = reply
         taken = [
-            Taken(tag_of(self.session, self.first_number + index // 2), self.wanted[rows[index]].queue, rows[index + 1])
+            TakenMessage(
+                tag_of(self.session, self.first_number + index // 2), self.wanted[rows[index]].queue, rows[index + 1]
+            )
             for index in range(0, len(rows), 2)
         ]
         by_queue = {each.queue: credit for each, credit in zip(self.wanted, credits, strict=True)}
@@ -94,13 +96,13 @@ class Take:
 class TakeResult:
     """The messages in delivery order, the queues' new credits, and any error about a queue's key."""
 
-    taken: Sequence[Taken]
+    taken: Sequence[TakenMessage]
     credits: Mapping[str, int]
     problem: bytes
 
 
 @record
-class News:
+class LeaseStatus:
     """The reply to a lease renewal (scripts.RENEW).
 
     ``alive``: the session still exists. ``parked_due``: seconds until the next parked message is due, or None.
@@ -112,15 +114,15 @@ class News:
     parked_due: float | None
 
     @classmethod
-    def of(cls, reply: Sequence[int]) -> News:
+    def of(cls, reply: Sequence[int]) -> LeaseStatus:
         alive, dead, stale, due = reply
         return cls(bool(alive), bool(dead), bool(stale), None if due < 0 else due / 1000)
 
 
-class Session:
+class RedisSession:
     """Used only by the consumer's loop, except that native threads also call ``renew`` and ``touch``."""
 
-    def __init__(self, lease_timeout: float, visibility_timeout: float, layout: Layout = KOMBUS) -> None:
+    def __init__(self, lease_timeout: float, visibility_timeout: float, layout: Layout = DEFAULT_LAYOUT) -> None:
         self.layout = layout
         self.id = uuid4().hex
         self.held = held_key(self.id)
@@ -158,24 +160,26 @@ class Session:
         self._touch_at = time.monotonic() + self.touch_interval
         return self.touch(held)
 
-    def take(self, wanted: Sequence[Wanted], room: int, *, strict: bool, room_bytes: int = sys.maxsize) -> Take:
+    def take(
+        self, wanted: Sequence[QueueQuota], capacity: int, *, strict: bool, capacity_bytes: int = sys.maxsize
+    ) -> TakeCall:
         """Return the call that takes up to ``capacity`` messages from ``wanted``, stopping at ``capacity_bytes``."""
-        first, self._number = self._number, self._number + room
+        first, self._number = self._number, self._number + capacity
         lists = [key for each in wanted for key in queue_keys(each.queue, self.layout)]
         queues = [
-            argument for each in wanted for argument in (each.weight, each.credit, each.most, entry_end(each.queue))
+            argument for each in wanted for argument in (each.weight, each.credit, each.limit, entry_end(each.queue))
         ]
         call = TAKE(
             [SESSIONS, self.held, UNACKED, UNACKED_INDEX, *lists],
             self.id,
             f"{TAG_PREFIX}{self.id}:",
             first,
-            room,
+            capacity,
             int(strict),
-            room_bytes,
+            capacity_bytes,
             *queues,
         )
-        return Take(call, self.id, first, wanted, room, room_bytes)
+        return TakeCall(call, self.id, first, wanted, capacity, capacity_bytes)
 
     def ack(self, tags: Sequence[str]) -> ScriptCall:
         """Return the call that acks ``tags``. Its reply is the number of them that this session still held."""

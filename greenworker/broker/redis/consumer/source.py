@@ -22,17 +22,17 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
-from greenworker.broker.redis.connection import LINK_ERRORS, code_of, is_from_replica, meaning_of
-from greenworker.broker.redis.consumer.connections import Line, Refusal, Step
-from greenworker.broker.redis.consumer.lease import Lease, SessionOverError, keep_session, loss_of_session
-from greenworker.broker.redis.consumer.prefetch import Intake, Outbox, Settled
+from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_from_replica
+from greenworker.broker.redis.consumer.connections import ConsumerConnection, PipelineStep, RefusalBackoff
+from greenworker.broker.redis.consumer.lease import Lease, SessionExpiredError, renew_session, session_lost_error
+from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
 from greenworker.broker.redis.consumer.restore import Restorer
 from greenworker.broker.redis.consumer.server_checks import warn_of_eviction, warn_of_unread_lists
-from greenworker.broker.redis.consumer.session import News, Session, Take, Taken, Wanted
+from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
-from greenworker.broker.redis.scripts import SESSION_OVER
+from greenworker.broker.redis.scripts import SESSION_EXPIRED
 from greenworker.broker.source import SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.backends import is_patched
@@ -64,20 +64,20 @@ class RedisSource:
         self._waiter = waiter
         # Seconds of outage after which this source fails.
         self._max_outage = (
-            min(options.lease_timeout, FAILOVER_TIMEOUT) if options.alternatives else options.lease_timeout
+            min(options.lease_timeout, FAILOVER_TIMEOUT) if options.has_failover else options.lease_timeout
         )
         self._outbox = Outbox()
-        self._intake = Intake(strict_order=options.strict_order)
-        self._intake.prefetch_bytes = options.prefetch_bytes
-        self._refusal = Refusal()
-        self._session = Session(options.lease_timeout, options.visibility_timeout, Layout.of(connecting))
-        self._on_reconnect = options.on_back
+        self._prefetcher = Prefetcher(strict_order=options.strict_order)
+        self._prefetcher.prefetch_bytes = options.prefetch_bytes
+        self._refusal = RefusalBackoff()
+        self._session = RedisSession(options.lease_timeout, options.visibility_timeout, Layout.of(connecting))
+        self._on_reconnect = options.on_reconnect
         # Never wait longer for a reply than the lease lasts.
-        self._line = Line(
+        self._connection = ConsumerConnection(
             url, connecting, min(connecting.heartbeat or REPLY_TIMEOUT, REPLY_TIMEOUT, options.lease_timeout)
         )
-        self._restorer = Restorer(self._line, self._session)
-        self._lease = Lease(self._line, self._session, self._restorer)
+        self._restorer = Restorer(self._connection, self._session)
+        self._lease = Lease(self._connection, self._session, self._restorer)
         self._keep_alive_at = 0.0  # monotonic time at which keep_alive next renews the lease
         self._lease.begin(url)
 
@@ -86,7 +86,7 @@ class RedisSource:
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
             self._outbox.put(str(delivery.tag), settlement)
-            self._waiter.ring()
+            self._waiter.notify()
 
     def forget(self, delivery: Delivery) -> None:
         """Record that the publisher's script settled ``delivery`` when it replaced it."""
@@ -98,7 +98,7 @@ class RedisSource:
         """Stop counting ``delivery`` as unsettled. The publisher calls this when the session no longer holds it."""
         if not self.closed:
             self._outbox.put(str(delivery.tag), None)
-            self._waiter.ring()
+            self._waiter.notify()
 
     @property
     def held_key(self) -> str:
@@ -106,12 +106,12 @@ class RedisSource:
         return self._session.layout.prefix + self._session.held
 
     @property
-    def away(self) -> bool:
-        return self.closed or not self._line.up
+    def unavailable(self) -> bool:
+        return self.closed or not self._connection.up
 
     @property
     def unsettled(self) -> int:
-        return len(self._intake)
+        return len(self._prefetcher)
 
     @property
     def session(self) -> str:
@@ -119,51 +119,51 @@ class RedisSource:
 
     def wake(self) -> None:
         if not self.closed:
-            self._waiter.ring()
+            self._waiter.notify()
 
     def keep_alive(self) -> None:
         if self.closed or time.monotonic() < self._keep_alive_at:
             return
         self._keep_alive_at = time.monotonic() + min(self._session.lease_timeout / 4, self._session.touch_interval)
         if is_patched():
-            self._line.do_unanswered(self._session.renew())
+            self._connection.send_without_reply(self._session.renew())
         else:
-            keep_session(self.url, self._connecting, self._session)
+            renew_session(self.url, self._connecting, self._session)
 
     def set_prefetch(self, count: int) -> None:
-        self._intake.prefetch = max(1, count)
+        self._prefetcher.prefetch = max(1, count)
         self.wake()
 
     def set_prefetch_bytes(self, size: int) -> None:
-        self._intake.prefetch_bytes = size
+        self._prefetcher.prefetch_bytes = size
         self.wake()
 
     # --- called by the consumer's boot steps
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
-        self._intake.prefetch = max(1, prefetch)
+        self._prefetcher.prefetch = max(1, prefetch)
         self._consume(queues)
         with self._handling_errors():
-            warn_of_eviction(self._line.ask, self.url)
-            warn_of_unread_lists(self._line.ask, [queue.name for queue in queues], self._session.layout)
+            warn_of_eviction(self._connection.execute, self.url)
+            warn_of_unread_lists(self._connection.execute, [queue.name for queue in queues], self._session.layout)
 
     def add_queue(self, queue: QueueSpec, *, retry: bool = False) -> None:
         self._consume([queue])
 
     def cancel_queue(self, name: str) -> None:
-        self._intake.remove(name)
+        self._prefetcher.remove(name)
         self._recall()
         with self._handling_errors():
-            self._line.watch(self._intake.names)
+            self._connection.watch(self._prefetcher.names)
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
-        taken: Sequence[Taken] | None = None
+        taken: Sequence[TakenMessage] | None = None
         with self._handling_errors():
-            if not self._intake.stopped and self._ready():
-                take = self._session.take([Wanted(queue.name, count)], count, strict=False)
-                taken = take.read(self._line.ask(take.call)).taken
-                self._intake.fetched(taken, origin)
-        self._intake.hand_out(self.on_delivery, self)
+            if not self._prefetcher.stopped and self._ready():
+                take = self._session.take([QueueQuota(queue.name, count)], count, strict=False)
+                taken = take.read(self._connection.execute(take.call)).taken
+                self._prefetcher.fetched(taken, origin)
+        self._prefetcher.dispatch(self.on_delivery, self)
         return None if taken is None else len(taken)
 
     def discard(self, queue: QueueSpec) -> None:
@@ -184,52 +184,52 @@ class RedisSource:
                     f"queue {queue.name}: tasks cannot be consumed from a fanout exchange on Redis, where messages are "
                     "broadcast and are lost if no consumer is listening"
                 )
-            self._intake.add(queue)
+            self._prefetcher.add(queue)
         with self._handling_errors():
-            self._line.watch(self._intake.names)  # first, because Redis may refuse to bind a queue
+            self._connection.watch(self._prefetcher.names)  # first, because Redis may refuse to bind a queue
             self._bind()
 
     def _bind(self) -> None:
         """Bind all consumed queues to their exchanges."""
-        for queue in self._intake.queues:
+        for queue in self._prefetcher.queues:
             for call in bind_calls(queue, self._session.layout):
-                self._line.ask(call)
+                self._connection.execute(call)
 
     def stop(self) -> None:
-        self._intake.stopped = True
+        self._prefetcher.stopped = True
         self._recall()
 
     def _recall(self) -> None:
         """Requeue, instead of dispatching, the messages already taken from queues that are no longer consumed."""
-        for tag in self._intake.recall():
+        for tag in self._prefetcher.recall():
             self._outbox.put(tag, Settlement.REQUEUE)
 
     def close(self) -> None:
-        self._intake.stopped = True
+        self._prefetcher.stopped = True
         if not self.closed:
             try:
                 self._close_session()
-            except (*LINK_ERRORS, ResponseError, SessionOverError, ConnectionLostError) as exc:
+            except (*CONNECTION_ERRORS, ResponseError, SessionExpiredError, ConnectionLostError) as exc:
                 logger.warning("Could not requeue messages; they return when their lease expires: %s", exc)
         self._teardown()
         self._waiter.close()
 
     def _close_session(self) -> None:
-        self._line.reply_timeout = min(self._line.reply_timeout, CLOSE_TIMEOUT)
-        if not self._line.up:
-            time.sleep(self._line.retry_in)  # this is the last attempt
+        self._connection.reply_timeout = min(self._connection.reply_timeout, CLOSE_TIMEOUT)
+        if not self._connection.up:
+            time.sleep(self._connection.retry_in)  # this is the last attempt
             if not self._reconnect():
                 raise ConnectionError("the connection to Redis is broken")
         self._refusal.try_now()
         self._flush_outbox()
         self.closed = True  # drop later settlements, because their messages are about to be requeued
-        self._lease.leave(self._intake.unsettled)
+        self._lease.end(self._prefetcher.unsettled)
 
     def _teardown(self) -> None:
         self.closed = True
-        self._line.close()
+        self._connection.close()
         self._outbox.clear()
-        self._intake.clear()
+        self._prefetcher.clear()
 
     # --- the loop
 
@@ -240,16 +240,18 @@ class RedisSource:
             else:
                 self._run_once(meanwhile=self._dispatch)
         # If there is more to do, the next iteration dispatches what this one took, so tasks run while Redis works.
-        if self._busy or self._intake.hand_out(self.on_delivery, self):
-            self._waiter.give_way()
+        if self._busy or self._prefetcher.dispatch(self.on_delivery, self):
+            self._waiter.yield_now()
             return
         with self._handling_errors():
-            if self._line.wait(self._waiter, min(timeout, self._next_run_in), hear=self._intake.has_room):
-                self._intake.more = True
+            if self._connection.wait(
+                self._waiter, min(timeout, self._next_run_in), listen=self._prefetcher.has_capacity
+            ):
+                self._prefetcher.more = True
 
     def _dispatch(self) -> None:
         """Dispatch the messages that have arrived, and yield so that their tasks can start."""
-        if self._intake.hand_out(self.on_delivery, self):
+        if self._prefetcher.dispatch(self.on_delivery, self):
             time.sleep(0)
 
     def flush(self) -> None:
@@ -259,34 +261,34 @@ class RedisSource:
     def confirm_acks(self, deliveries: Sequence[Delivery]) -> bool:
         with self._handling_errors():
             while self._ready():
-                if not (self._outbox and any(delivery.tag in self._intake for delivery in deliveries)):
+                if not (self._outbox and any(delivery.tag in self._prefetcher for delivery in deliveries)):
                     return True
                 self._run_once()
         return False
 
     def _check_wakeups(self) -> None:
         """Check for wakeups. Raises CONNECTION_ERRORS."""
-        self._intake.more = self._line.rang() or self._intake.more
+        self._prefetcher.more = self._connection.queues_changed() or self._prefetcher.more
 
     @property
     def _busy(self) -> bool:
         """Whether there is work to do without waiting."""
-        if not self._line.up or self._refusal.retry_in:
+        if not self._connection.up or self._refusal.retry_in:
             return False
-        return bool(self._outbox) or (self._intake.more and self._intake.has_room)
+        return bool(self._outbox) or (self._prefetcher.more and self._prefetcher.has_capacity)
 
     @property
     def _next_run_in(self) -> float:
         """Seconds until the next iteration is due even without a wakeup."""
-        if not self._line.up:
-            return self._line.retry_in
+        if not self._connection.up:
+            return self._connection.retry_in
         return self._refusal.retry_in or self._lease.due_in
 
     def _ready(self) -> bool:
         """Return whether commands can be sent now, after reconnecting if that is needed and due."""
         if self._refusal.retry_in:
             return False
-        if self._line.up:
+        if self._connection.up:
             return True
         if not self._reconnect():
             return False
@@ -301,67 +303,67 @@ class RedisSource:
         try:
             self._settle_and_take(settled, meanwhile)
         except BaseException:
-            self._outbox.put_back(settled, self._intake)
+            self._outbox.resend(settled, self._prefetcher)
             raise
 
     def _settle_and_take(self, settled: Settled, meanwhile: Callable[[], object]) -> None:
         """Renew the lease if it is due, send the settlements in ``settled``, and take new messages."""
         self._requeue(settled.requeued)
         self._forget(settled.replaced)
-        steps: list[Step] = []
-        statuses: list[News] = []  # this and ``held`` each get one reply if the lease is due
+        steps: list[PipelineStep] = []
+        statuses: list[LeaseStatus] = []  # this and ``held`` each get one reply if the lease is due
         held: list[int] = []
         known = self.unsettled
         due = not self._lease.due_in
         if due:
             self._check_wakeups()
-            steps.append((self._session.renew(), lambda reply: statuses.append(News.of(reply))))
+            steps.append((self._session.renew(), lambda reply: statuses.append(LeaseStatus.of(reply))))
             steps.append((("ZCARD", self._session.held), held.append))
         steps += [(call, None) for call in self._session.touch_if_due(known)]
         if settled.acked:
             steps.append((self._session.ack(settled.acked), functools.partial(self._on_acked, settled.acked)))
-        take = self._intake.plan(self._session, settled.acked, look=due)
+        take = self._prefetcher.plan(self._session, settled.acked, poll=due)
         if take is not None:
-            polled = due and not self._intake.more
+            polled = due and not self._prefetcher.more
             steps.append((take.call, functools.partial(self._on_taken, take, polled=polled)))
         if steps:
-            self._line.carry_out(steps, meanwhile)
+            self._connection.pipeline(steps, meanwhile)
             self._refusal.end()
         if statuses:
             if not statuses[0].alive:
-                raise SessionOverError
-            self._intake.more = self._lease.follow(statuses[0]) or self._intake.more
+                raise SessionExpiredError
+            self._prefetcher.more = self._lease.after_renewal(statuses[0]) or self._prefetcher.more
         # Redis holds more messages for this session than we know of: a take that was sent on a failed connection can
         # still reach Redis after ``reclaim`` has run on the new one.
         if held and held[0] > known:
-            self._lease.reclaim(self._intake.unsettled)
-            self._intake.more = True
+            self._lease.reclaim(self._prefetcher.unsettled)
+            self._prefetcher.more = True
 
-    def _on_taken(self, take: Take, reply: Any, *, polled: bool) -> None:
+    def _on_taken(self, take: TakeCall, reply: Any, *, polled: bool) -> None:
         result = take.read(reply)
-        self._intake.took(take, result)
+        self._prefetcher.record_take(take, result)
         if polled:
-            self._line.polled(found=bool(result.taken))
+            self._connection.record_poll(found=bool(result.taken))
 
     # --- settling
 
     def _flush_outbox(self) -> None:
         """Send all settlements in the outbox without taking new messages."""
-        stopped, self._intake.stopped = self._intake.stopped, True
+        stopped, self._prefetcher.stopped = self._prefetcher.stopped, True
         try:
             while self._outbox and self._ready():
                 self._run_once()
         finally:
-            self._intake.stopped = stopped
+            self._prefetcher.stopped = stopped
 
     def _requeue(self, tags: Sequence[str]) -> None:
         if tags:
-            self._restorer.give_back(tags)
+            self._restorer.requeue(tags)
             self._forget(tags)
-            self._intake.more = True  # our own changes cause no wakeup
+            self._prefetcher.more = True  # our own changes cause no wakeup
 
     def _on_acked(self, tags: Sequence[str], existed: int) -> None:
-        stale = self._outbox.certain(tags) - existed
+        stale = self._outbox.count_certain(tags) - existed
         if stale > 0:
             logger.warning(
                 "%d message(s) acked after the lease had expired: other workers may have run them too", stale
@@ -370,8 +372,8 @@ class RedisSource:
 
     def _forget(self, tags: Sequence[str]) -> None:
         """Record that these messages are settled, which frees their prefetch capacity."""
-        self._intake.settled(tags)
-        self._outbox.answered(tags)
+        self._prefetcher.settled(tags)
+        self._outbox.confirm(tags)
 
     # --- reconnection and failure
 
@@ -380,15 +382,15 @@ class RedisSource:
 
         Raise ConnectionLostError if the outage has lasted too long, and SessionExpiredError if the session is gone.
         """
-        if self._line.down_for > self._max_outage:
-            raise ConnectionLostError(f"no connection to Redis for {self._line.down_for:.0f} s")
-        return self._line.come_back(self._resume_session)
+        if self._connection.down_for > self._max_outage:
+            raise ConnectionLostError(f"no connection to Redis for {self._connection.down_for:.0f} s")
+        return self._connection.reconnect(self._resume_session)
 
     def _resume_session(self) -> None:
         """Resume the session on a new connection. Raises SessionExpiredError."""
-        self._lease.take_up(self._intake.unsettled)
+        self._lease.resume(self._prefetcher.unsettled)
         self._bind()
-        self._intake.more = True
+        self._prefetcher.more = True
 
     @contextlib.contextmanager
     def _handling_errors(self) -> Iterator[None]:
@@ -401,13 +403,13 @@ class RedisSource:
             raise ConnectionLostError("the connection to Redis is closed")
         try:
             yield
-        except LINK_ERRORS:
+        except CONNECTION_ERRORS:
             pass  # already logged by the connection
         except ResponseError as exc:
-            if code_of(exc) == SESSION_OVER:
+            if error_code(exc) == SESSION_EXPIRED:
                 self._raise_session_lost(exc)
             self._on_refused(exc)
-        except SessionOverError as exc:
+        except SessionExpiredError as exc:
             self._raise_session_lost(exc)
         except ConnectionLostError:
             self._teardown()
@@ -415,11 +417,11 @@ class RedisSource:
 
     def _raise_session_lost(self, exc: Exception) -> NoReturn:
         self._teardown()
-        raise loss_of_session() from exc
+        raise session_lost_error() from exc
 
     def _on_refused(self, exc: ResponseError) -> None:
         """Handle a refused command: log it once and schedule a retry."""
         if is_from_replica(exc):  # after a failover: reconnecting finds the new master
-            self._line.broke(meaning_of(exc))
+            self._connection.disconnect(describe_error(exc))
         else:
             self._refusal.begin(exc)

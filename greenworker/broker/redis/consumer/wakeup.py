@@ -19,7 +19,7 @@ from typing import Any
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
 
-from greenworker.broker.redis.connection import Command, Link, meaning_of
+from greenworker.broker.redis.connection import Command, RedisConnection, describe_error
 from greenworker.broker.redis.keys import queue_keys
 
 CHANNEL = "__redis__:invalidate"
@@ -29,22 +29,22 @@ CHUNK_BYTES = 65_536
 _NOTHING_TO_READ = (BlockingIOError, ssl.SSLWantReadError)
 
 
-class BellRefusedError(Exception):
+class WakeupRefusedError(Exception):
     """Redis refused a command that wakeups need, probably because of an ACL. ``args[0]`` is the reason."""
 
 
-class Bell:
+class WakeupConnection:
     """Used only by the consumer's loop."""
 
-    def __init__(self, conn: Link, timeout: float) -> None:
+    def __init__(self, conn: RedisConnection, timeout: float) -> None:
         """Subscribe ``conn`` to invalidation messages. Raises WakeupRefusedError or CONNECTION_ERRORS."""
         self._conn = conn
         self._ping_interval = timeout
         try:
-            self._client_id: int = conn.ask(("CLIENT", "ID"), timeout)
-            conn.ask(("SUBSCRIBE", CHANNEL), timeout)
+            self._client_id: int = conn.execute(("CLIENT", "ID"), timeout)
+            conn.execute(("SUBSCRIBE", CHANNEL), timeout)
         except ResponseError as exc:
-            raise BellRefusedError(meaning_of(exc)) from exc
+            raise WakeupRefusedError(describe_error(exc)) from exc
         self._socket: Any = conn.socket
         self._socket.settimeout(0.0)
         self._names = re.compile(b"(?!)")  # matches the RESP-encoded keys of the consumed queues
@@ -53,7 +53,7 @@ class Bell:
         self._pinged_at = time.monotonic()
         self._answered = True
 
-    def watch(self, commands: Link, queues: Sequence[str], timeout: float) -> None:
+    def watch(self, commands: RedisConnection, queues: Sequence[str], timeout: float) -> None:
         """Report changes to ``queues`` from now on, except our own, which are made on the connection ``commands``.
 
         Raises WakeupRefusedError or CONNECTION_ERRORS.
@@ -69,13 +69,13 @@ class Bell:
         replies = commands.call(calls, timeout)
         for reply in replies:
             if isinstance(reply, ResponseError):
-                raise BellRefusedError(meaning_of(reply))
+                raise WakeupRefusedError(describe_error(reply))
 
     def fileno(self) -> int:
         """Return the socket's descriptor, for the loop to wait on."""
         return int(self._socket.fileno())
 
-    def rang(self) -> bool:
+    def queues_changed(self) -> bool:
         """Drain the socket without blocking. Return whether a consumed queue has changed. Raises CONNECTION_ERRORS."""
         changed = False
         while True:

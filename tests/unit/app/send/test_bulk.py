@@ -13,7 +13,7 @@ from greenworker import App, BulkError
 from greenworker.app.send.bulk import CHUNK
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, LimitStoreError, PublishError
-from greenworker.limits.store import Answer, Claim, LimitStore
+from greenworker.limits.store import ClaimResult, LimitStore, PermitClaim
 from greenworker.settings.model import SecuritySettings
 from tests.support.recording import Project, RecordingPublisher
 
@@ -168,10 +168,10 @@ class Locks:
     def __init__(self) -> None:
         self.holders: dict[str, str] = {}  # by the name of the lock
 
-    def take(self, claims: Sequence[Claim]) -> list[Answer]:
-        return [Answer(self.holders.setdefault(claim.name, claim.holder), "") for claim in claims]
+    def take(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
+        return [ClaimResult(self.holders.setdefault(claim.name, claim.holder), "") for claim in claims]
 
-    def give(self, claims: Sequence[tuple[Claim, str]]) -> list[bool]:
+    def give(self, claims: Sequence[tuple[PermitClaim, str]]) -> list[bool]:
         return [self.holders.pop(claim.name) == claim.holder for claim, _ in claims]
 
 
@@ -197,7 +197,7 @@ def test_a_lock_whose_answer_was_lost_is_freed(app: App) -> None:
     """Or the next call would find its lock held by a task that was never sent."""
 
     class Forgetful(Locks):
-        def take(self, claims: Sequence[Claim]) -> list[Answer]:
+        def take(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
             super().take(claims)
             raise LimitStoreError("the connection broke")
 

@@ -113,10 +113,10 @@ def test_what_changes_between_two_calls_is_in_the_next_message(project: Project)
 
 
 def test_names_without_an_end_do_not_fill_the_memory(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(templates, "MOST_DRAFTS", 3)
+    monkeypatch.setattr(templates, "MAX_TEMPLATES", 3)
     for number in range(10):
         app.send_task(f"made.up{number}")
-    assert len(app._drafts._drafts) == 3
+    assert len(app._templates._templates) == 3
 
 
 def test_delay_and_names(app: App, publisher: RecordingPublisher) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from greenworker import App
-from greenworker.app.send.publishers import EventfulPublisher
+from greenworker.app.send.publishers import SentEventPublisher
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BulkError, PublishError
 from greenworker.settings import Settings
@@ -37,7 +37,7 @@ def broker() -> Losing:
 @pytest.fixture
 def app(broker: Losing) -> App:
     app = App("shop", settings=Settings())
-    app.use_publisher(EventfulPublisher(broker, "amqp://"))
+    app.use_publisher(SentEventPublisher(broker, "amqp://"))
     return app
 
 

@@ -130,7 +130,7 @@ def test_a_call_goes_where_celerys_client_sends_it(task: str, options: dict[str,
     app = served(celery)
     found = app.prepare(task, (), {}, options)
     sender = celery.tasks[task].apply_async if task in celery.tasks else lambda **given: celery.send_task(task, **given)
-    (expected,) = app.made_by(lambda producer: sender(producer=producer, **options), {})
+    (expected,) = app.capture_messages(lambda producer: sender(producer=producer, **options), {})
     assert (found.exchange, found.routing_key) == (expected.exchange, expected.routing_key)
     assert found.envelope.properties["priority"] == expected.envelope.properties["priority"]
 

@@ -16,14 +16,14 @@ import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
 
-from greenworker.bridge.config.report import is_used, project_lines, start_notes, without_effect
+from greenworker.bridge.config.report import is_read_by_celery, project_lines, startup_notes, without_effect
 from greenworker.bridge.config.settings import (
     COMBINED,
+    MAPPED,
+    READ_BY_CELERY,
     REFUSED,
-    TAKEN,
-    USED,
     WITHOUT_EFFECT,
-    tell_project,
+    apply_overrides,
     with_project,
 )
 from greenworker.errors import SettingsError
@@ -63,7 +63,7 @@ def merged(
         files = [folder / "shop.ini"]
         files[0].write_text(ini)
     operators = load_settings(config_files=files, environ={"HOME": "/home/someone", **(environ or {})})
-    tell_project(operators, app)
+    apply_overrides(operators, app)
     return with_project(operators, app)
 
 
@@ -71,14 +71,14 @@ def merged(
 
 
 def test_the_tables_have_each_setting_of_celerys_once() -> None:
-    taken = [taken.name for taken in TAKEN]
+    taken = [taken.name for taken in MAPPED]
     for name in DEFAULTS:
         places = [name in [*taken, *COMBINED], name in REFUSED, bool(without_effect(name))]
-        assert sum(places) + (not any(places) and is_used(name)) == 1, name
+        assert sum(places) + (not any(places) and is_read_by_celery(name)) == 1, name
 
 
 def test_the_tables_have_nothing_that_celery_does_not_know() -> None:
-    for pattern in (*(taken.name for taken in TAKEN), *COMBINED, *REFUSED, *WITHOUT_EFFECT, *USED):
+    for pattern in (*(taken.name for taken in MAPPED), *COMBINED, *REFUSED, *WITHOUT_EFFECT, *READ_BY_CELERY):
         assert any(fnmatchcase(name, pattern) for name in DEFAULTS), pattern
 
 
@@ -309,26 +309,28 @@ def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
 def test_the_start_tells_what_nobody_chose() -> None:
     app = project(worker_concurrency=4, worker_pool="eventlet", worker_max_tasks_per_child=9, worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
-    early, few, pool, idle = start_notes(merged(app), app)
+    early, few, pool, idle = startup_notes(merged(app), app)
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert few.startswith("worker_concurrency = 4 of the project") and "-c 1000" in few
     assert "-P eventlet" in pool
     assert idle.startswith("No effect here: worker_max_tasks_per_child (")
-    [vain] = start_notes(merged(project(task_acks_late=True), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}), project())
+    [vain] = startup_notes(
+        merged(project(task_acks_late=True), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}), project()
+    )
     assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
 
 
 def test_the_start_is_silent_where_all_was_chosen() -> None:
     app = project(worker_pool="prefork", task_acks_late=True)
     app.task(name="proj.add", shared=False)(work)
-    assert list(start_notes(merged(app), app)) == []
+    assert list(startup_notes(merged(app), app)) == []
     early = project()
     early.task(name="proj.add", shared=False, acks_late=True)(work)
-    assert list(start_notes(merged(early), early)) == []
+    assert list(startup_notes(merged(early), early)) == []
     chosen = project(worker_concurrency=4, task_acks_late=False)
     chosen.task(name="proj.add", shared=False)(work)
     environ = {"GREENWORKER_WORKER_CONCURRENCY": "4"}
-    assert list(start_notes(merged(chosen, environ=environ), chosen)) == []
+    assert list(startup_notes(merged(chosen, environ=environ), chosen)) == []
 
 
 def test_the_list_says_what_becomes_of_each_setting() -> None:

@@ -14,8 +14,8 @@ from celery.result import AsyncResult
 from celery.utils.dispatch import Signal
 
 from greenworker.bridge import databases
-from greenworker.bridge.app import CeleryApp, TaskContexts
-from greenworker.bridge.plain import may_look
+from greenworker.bridge.app import CeleryApp, FlaskTaskContexts
+from greenworker.bridge.plain import may_read_result
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.batched import DocumentWriter, document_writer
 from greenworker.protocol.message import TaskMessage, encode_task
@@ -57,11 +57,11 @@ def test_documents_are_celerys(redis_url: str, conf: dict[str, Any], has_childre
     request = make_request(redis_url, **conf)
     celery = request.task.app.celery
     if has_children:
-        request.seen.children.append(celery.AsyncResult("child"))
+        request.celery_context.children.append(celery.AsyncResult("child"))
     value = {"text": "ü", "at": datetime(2026, 1, 2, tzinfo=UTC), "cost": Decimal("1.5"), "id": UUID(int=1)}
 
     record = writer_of(request).record(request, value)
-    celery.backend.store_result(request.id, value, "SUCCESS", request=request.seen)
+    celery.backend.store_result(request.id, value, "SUCCESS", request=request.celery_context)
 
     assert record is not None
     ours, theirs = (json.loads(text) for text in (record.body, celery.backend.get(f"celery-task-meta-{request.id}")))
@@ -107,10 +107,10 @@ def test_other_backends_have_no_writer(redis_url: str, url: str, conf: dict[str,
 
 def test_results_are_stored_first_only_for_receivers_that_may_look_for_them() -> None:
     signal = Signal("postrun")
-    assert not may_look(signal)
-    contexts = TaskContexts()
+    assert not may_read_result(signal)
+    contexts = FlaskTaskContexts()
     signal.connect(contexts._pop)
     signal.connect(databases._drop_unfinished, weak=False)
-    assert not may_look(signal)
+    assert not may_read_result(signal)
     signal.connect(add)
-    assert may_look(signal)
+    assert may_read_result(signal)

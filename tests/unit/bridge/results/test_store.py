@@ -16,7 +16,7 @@ from celery.backends.cache import CacheBackend
 from celery.exceptions import Reject
 
 from greenworker.bridge.results import backends
-from greenworker.bridge.results.backends import MOST_FAULTS, PATIENCE, Clients, Outage
+from greenworker.bridge.results.backends import MAX_FAULTS, OUTAGE_TIMEOUT, ClientPool, Outage
 from greenworker.bridge.results.store import CeleryResults, share_backend
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 
@@ -30,7 +30,7 @@ def away() -> None:
 def impatiently(call: Callable[[], Any]) -> Any:
     """Call it where nobody waits for a backend that is away."""
     context = copy_context()
-    context.run(PATIENCE.set, 0.0)
+    context.run(OUTAGE_TIMEOUT.set, 0.0)
     return context.run(call)
 
 
@@ -38,7 +38,7 @@ def test_a_message_goes_back_when_the_backend_is_away_for_too_long(caplog: pytes
     outage = Outage("redis://results")
     for _ in range(3):
         with pytest.raises(Reject) as raised:
-            impatiently(lambda: outage.sit_out(away))
+            impatiently(lambda: outage.retry(away))
         assert raised.value.requeue
     assert [record.levelname for record in caplog.records] == ["ERROR"]
 
@@ -61,7 +61,7 @@ def test_all_go_on_when_one_has_reached_the_backend() -> None:
             away()
         stored.append(1)
 
-    threads = [threading.Thread(target=outage.sit_out, args=(store,)) for _ in range(20)]
+    threads = [threading.Thread(target=outage.retry, args=(store,)) for _ in range(20)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -76,17 +76,17 @@ def test_a_result_that_the_backend_never_takes_keeps_nobody_waiting() -> None:
 
     def too_large() -> None:
         tries.append(1)
-        outage.sit_out(lambda: None)  # others are served
+        outage.retry(lambda: None)  # others are served
         away()
 
     with pytest.raises(ConnectionError):
-        outage.sit_out(too_large)
-    assert len(tries) == MOST_FAULTS
+        outage.retry(too_large)
+    assert len(tries) == MAX_FAULTS
 
 
 def test_errors_of_the_result_are_raised_at_once() -> None:
     with pytest.raises(TypeError):
-        Outage("redis://results").sit_out(lambda: len(5))  # type: ignore[arg-type]
+        Outage("redis://results").retry(lambda: len(5))  # type: ignore[arg-type]
 
 
 def test_each_call_has_a_client_of_its_own() -> None:
@@ -104,7 +104,7 @@ def test_each_call_has_a_client_of_its_own() -> None:
         def fail(self) -> None:
             raise OSError
 
-    clients, together = Clients(Client, 3), threading.Barrier(3)
+    clients, together = ClientPool(Client, 3), threading.Barrier(3)
     threads = [threading.Thread(target=clients.get, args=(together,)) for _ in range(3)]
     for thread in threads:
         thread.start()

@@ -13,7 +13,7 @@ import pytest
 from amqp.exceptions import ChannelError, RecoverableConnectionError
 
 from greenworker.broker.amqp import publisher as module
-from greenworker.broker.amqp.publisher import Link
+from greenworker.broker.amqp.publisher import AmqpPublisherConnection
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
@@ -65,7 +65,7 @@ def outgoing(*keys: str) -> list[Outgoing]:
 
 
 def test_what_was_refused_before_the_connection_broke_is_not_published(broker: Broker) -> None:
-    link = Link(["amqp://"], ConnectionOptions(), 0.0)
+    link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     messages = outgoing("taken", "nowhere", "full", "unanswered")
     broker.answers += [
         ("basic_ack", 1, False),
@@ -84,12 +84,12 @@ def test_a_broker_that_answers_no_more_delays_the_opening_until_the_deadline_alo
 ) -> None:
     allowed: list[float] = []
     monkeypatch.setattr(broker, "confirm_select", lambda: allowed.append(broker.reply_timeout))
-    Link(["amqp://"], ConnectionOptions(), time.monotonic() + 1.0)
+    AmqpPublisherConnection(["amqp://"], ConnectionOptions(), time.monotonic() + 1.0)
     assert allowed[0] <= 1.0
 
 
 def test_of_several_parts_each_is_written_before_the_next_is_made(broker: Broker) -> None:
-    link = Link(["amqp://"], ConnectionOptions(), 0.0)
+    link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     written: list[int] = []
 
     def parts() -> Iterator[list[Outgoing]]:
@@ -105,7 +105,7 @@ def test_of_several_parts_each_is_written_before_the_next_is_made(broker: Broker
 
 
 def test_a_part_that_cannot_be_encoded_ends_what_the_parts_before_it_began(broker: Broker) -> None:
-    link = Link(["amqp://"], ConnectionOptions(), 0.0)
+    link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     wrong = [*outgoing("fine"), *outgoing("q" * 300)]
     broker.answers.append(("basic_ack", 2, True))
     with pytest.raises(EncodeError, match="at most 255 bytes"):
@@ -121,7 +121,7 @@ def test_a_declaration_that_is_refused_takes_nothing_confirmed_with_it(
         raise ChannelError("refused")
 
     monkeypatch.setattr(module, "declare", refuse)
-    link = Link(["amqp://"], ConnectionOptions(), 0.0)
+    link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     refused = [dataclasses.replace(*outgoing("3"), queue=QueueSpec("3"))]
     broker.answers.append(("basic_ack", 2, True))
     with pytest.raises(ChannelError):
@@ -133,7 +133,7 @@ def test_on_a_connection_that_is_closed_already_nothing_is_taken_for_published(b
     def refuse(timeout: float) -> None:
         raise RecoverableConnectionError("the connection is closed")
 
-    link = Link(["amqp://"], ConnectionOptions(), 0.0)
+    link = AmqpPublisherConnection(["amqp://"], ConnectionOptions(), 0.0)
     broker.sock.settimeout = refuse
     messages = outgoing("1", "2")
     with pytest.raises(RecoverableConnectionError):

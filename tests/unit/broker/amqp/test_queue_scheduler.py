@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greenworker.broker.amqp.consumption import MANY_CHANNELS, MAX_WINDOW, split_prefetch, split_windows
-from greenworker.broker.amqp.queue_scheduler import Arranger
+from greenworker.broker.amqp.consumption import MAX_WINDOW, PREFERRED_MAX_CHANNELS, split_prefetch, split_windows
+from greenworker.broker.amqp.queue_scheduler import QueueScheduler
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from tests.support.polling import wait_until
 
@@ -33,9 +33,9 @@ def has_nothing(queue: str) -> bool:
     return False
 
 
-def arranger_of(weights: dict[str, int], *, strict: bool = False) -> tuple[Arranger, list[Delivery]]:
+def arranger_of(weights: dict[str, int], *, strict: bool = False) -> tuple[QueueScheduler, list[Delivery]]:
     out: list[Delivery] = []
-    made = Arranger(out.append, has_nothing, strict=strict)
+    made = QueueScheduler(out.append, has_nothing, strict=strict)
     made.set_queues(weights)
     return made, out
 
@@ -82,7 +82,7 @@ def test_strict_order() -> None:
 def test_a_queue_with_a_backlog_is_waited_for_and_one_without_is_not(strict: bool) -> None:
     """A window that was full tells of a backlog. All that was here of it is settled: more of it is on its way."""
     out: list[Delivery] = []
-    arranger = Arranger(out.append, has_nothing, strict=strict)
+    arranger = QueueScheduler(out.append, has_nothing, strict=strict)
     arranger.set_queues({"a": 100, "b": 1}, {"a": 4, "b": 4})
     for queue in "aaaab":
         arranger.add(delivery(queue))
@@ -122,7 +122,7 @@ def test_a_queue_is_waited_for_as_long_as_the_broker_says_that_it_has_more() -> 
         asked.append(queue)
         return answers[len(asked) - 1]
 
-    arranger = Arranger(out.append, has_backlog, strict=False)
+    arranger = QueueScheduler(out.append, has_backlog, strict=False)
     arranger.set_queues({"a": 100, "b": 1}, {"a": 4, "b": 4})
     arranger.add(delivery("b"))  # and nothing of a: its consumer has just begun
 
@@ -163,7 +163,7 @@ def test_shares_of_a_prefetch_fit_16_bits_and_are_never_0(prefetch: int) -> None
 def test_a_channel_has_few_outstanding_while_there_are_channels_enough() -> None:
     assert split_prefetch(1_999) == [1_999]
     assert split_prefetch(10_001) == [1_667] * 5 + [1_666]
-    assert len(split_prefetch(100_000)) == MANY_CHANNELS
+    assert len(split_prefetch(100_000)) == PREFERRED_MAX_CHANNELS
     assert len(split_prefetch(40 * MAX_WINDOW)) == 40
 
 

@@ -13,7 +13,7 @@ from amqp.exceptions import UnexpectedFrame
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greenworker.broker.amqp.connection import Connection
+from greenworker.broker.amqp.connection import AmqpConnection
 
 CONSUMER = b"tag"
 
@@ -58,7 +58,7 @@ class Recorder:
     def __init__(self, pieces: list[bytes], *, compiled: bool = True) -> None:
         self.delivered: list[tuple[Any, ...]] = []
         self.methods: list[tuple[int, int, bytes]] = []
-        self.connection = Connection("nowhere")
+        self.connection = AmqpConnection("nowhere")
         self.connection.transport = Chunks(pieces)
         if not compiled:
             self.connection.take_delivery = None

@@ -14,13 +14,13 @@ from celery import Celery
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
-from greenworker.broker.drivers import driver_at, open_connection
+from greenworker.broker.drivers import make_driver, open_connection
 from greenworker.broker.kombu.publisher import KombuPublisher
 from greenworker.broker.kombu.source import KombuSource
 from greenworker.broker.listener import Listener
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.errors import BrokerError, PublishError
-from greenworker.green.backends import library
+from greenworker.green.backends import get_backend
 from tests.support.polling import wait_until
 
 CONNECTING = ConnectionOptions()
@@ -54,7 +54,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def publisher_at(url: str, connecting: ConnectionOptions) -> KombuPublisher:
-    publisher = driver_at([url], connecting).publisher(PublisherOptions(timeout=2.0))
+    publisher = make_driver([url], connecting).publisher(PublisherOptions(timeout=2.0))
     assert isinstance(publisher, KombuPublisher)
     return publisher
 
@@ -71,7 +71,7 @@ def open_source(url: str) -> Iterator[Callable[[list[Delivery]], KombuSource]]:
     opened: list[KombuSource] = []
 
     def make(got: list[Delivery]) -> KombuSource:
-        source = KombuSource(open_connection(url, CONNECTING), got.append, library("threads").make_waiter())
+        source = KombuSource(open_connection(url, CONNECTING), got.append, get_backend("threads").make_waiter())
         opened.append(source)
         return source
 

@@ -14,12 +14,12 @@ from redis.exceptions import NoPermissionError, OutOfMemoryError, ReadOnlyError,
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import Envelope
-from greenworker.broker.drivers import driver_at, make_source, open_connection
+from greenworker.broker.drivers import make_driver, make_source, open_connection
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.redis import publisher as publisher_module
-from greenworker.broker.redis.address import Address, Login, parse_address
-from greenworker.broker.redis.connection import code_of, meaning_of
-from greenworker.broker.redis.consumer.session import News, Session, Wanted
+from greenworker.broker.redis.address import Login, RedisAddress, parse_address
+from greenworker.broker.redis.connection import describe_error, error_code
+from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession
 from greenworker.broker.redis.consumer.wakeup import _prefixes
 from greenworker.broker.redis.keys import (
     PRIORITY_STEPS,
@@ -33,7 +33,7 @@ from greenworker.broker.redis.keys import (
     tag_of,
 )
 from greenworker.broker.redis.kombu import kombu_redis_url
-from greenworker.broker.redis.message import Received, entry_end, pack, priority_of, read_entry, unpack
+from greenworker.broker.redis.message import RedisMessage, entry_end, pack, priority_of, read_entry, unpack
 from greenworker.broker.redis.routing import matching_queues, topic_pattern
 from greenworker.broker.source import SourceOptions
 from greenworker.errors import BrokerError
@@ -44,18 +44,18 @@ from greenworker.settings.urls import BROKER_URLS
 @pytest.mark.parametrize(
     ("url", "address"),
     [
-        ("redis://", Address((("localhost", 6379),))),
-        ("redis://h", Address((("h", 6379),))),
-        ("redis://[::1]:1/2", Address((("::1", 1),), 2)),
-        ("REDIS://:p%40w@h:1/2", Address((("h", 1),), 2, Login(None, "p@w"))),
-        ("redis://u:a/b:c@h", Address((("h", 6379),), 0, Login("u", "a/b:c"))),
-        ("redis://h?db=3", Address((("h", 6379),), 3)),
-        ("rediss://u:p@h/1", Address((("h", 6379),), 1, Login("u", "p"), tls=True)),
-        ("redis+socket:///run/r%20s?virtual_host=4", Address((), 4, path="/run/r s")),
-        ("redis+socket://u:p@/run/r", Address((), 0, Login("u", "p"), path="/run/r")),
+        ("redis://", RedisAddress((("localhost", 6379),))),
+        ("redis://h", RedisAddress((("h", 6379),))),
+        ("redis://[::1]:1/2", RedisAddress((("::1", 1),), 2)),
+        ("REDIS://:p%40w@h:1/2", RedisAddress((("h", 1),), 2, Login(None, "p@w"))),
+        ("redis://u:a/b:c@h", RedisAddress((("h", 6379),), 0, Login("u", "a/b:c"))),
+        ("redis://h?db=3", RedisAddress((("h", 6379),), 3)),
+        ("rediss://u:p@h/1", RedisAddress((("h", 6379),), 1, Login("u", "p"), tls=True)),
+        ("redis+socket:///run/r%20s?virtual_host=4", RedisAddress((), 4, path="/run/r s")),
+        ("redis+socket://u:p@/run/r", RedisAddress((), 0, Login("u", "p"), path="/run/r")),
         (
             "sentinel://:p@a;b:1/2?master_name=m&sentinel_password=s%26&tls=yes",
-            Address(
+            RedisAddress(
                 (("a", 26379), ("b", 1)),
                 2,
                 Login(None, "p"),
@@ -66,7 +66,7 @@ from greenworker.settings.urls import BROKER_URLS
         ),
     ],
 )
-def test_addresses(url: str, address: Address) -> None:
+def test_addresses(url: str, address: RedisAddress) -> None:
     assert parse_address(url) == address
 
 
@@ -146,7 +146,7 @@ def test_a_message_comes_out_as_it_went_in(body: str | bytes) -> None:
     received = unpack(text, "q")
     raw = body.encode() if isinstance(body, str) else body
     expected = Envelope(raw, "application/json", "utf-8", sent.headers, {**sent.properties, "priority": 0})
-    assert received == Received(expected, "exchange", "key", False)
+    assert received == RedisMessage(expected, "exchange", "key", False)
     message = json.loads(text)
     assert message["properties"]["delivery_info"] == {"exchange": "exchange", "routing_key": "key"}
     assert json.loads(pack(sent, "", "q"))["properties"]["delivery_tag"] != message["properties"]["delivery_tag"]
@@ -231,8 +231,8 @@ def test_bindings_match_as_kombus() -> None:
     ],
 )
 def test_codes_of_errors(error: ResponseError, code: str) -> None:
-    assert code_of(error) == code
-    assert str(error) in meaning_of(error)
+    assert error_code(error) == code
+    assert str(error) in describe_error(error)
 
 
 class IdleLink:
@@ -276,9 +276,9 @@ def test_prefixes_never_overlap() -> None:
 
 
 def test_numbers_of_takes_never_overlap() -> None:
-    session = Session(60.0, 3_600.0)
-    first = session.take([Wanted("q", 10)], 10, strict=False)
-    second = session.take([Wanted("q", 10)], 10, strict=False)
+    session = RedisSession(60.0, 3_600.0)
+    first = session.take([QueueQuota("q", 10)], 10, strict=False)
+    second = session.take([QueueQuota("q", 10)], 10, strict=False)
     result = second.read([[0, b"m"], [3], b""])
     assert (first.first_number, second.first_number) == (0, 10)
     assert [(taken.tag, taken.queue, taken.raw) for taken in result.taken] == [(tag_of(session.id, 10), "q", b"m")]
@@ -286,8 +286,8 @@ def test_numbers_of_takes_never_overlap() -> None:
 
 
 def test_news() -> None:
-    assert News.of([1, 0, 1, -1]) == News(True, False, True, None)
-    assert News.of([0, 1, 0, 1500]) == News(False, True, False, 1.5)
+    assert LeaseStatus.of([1, 0, 1, -1]) == LeaseStatus(True, False, True, None)
+    assert LeaseStatus.of([0, 1, 0, 1500]) == LeaseStatus(False, True, False, 1.5)
 
 
 def test_a_missing_package_is_told_by_whoever_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,4 +299,4 @@ def test_a_missing_package_is_told_by_whoever_needs_it(monkeypatch: pytest.Monke
     with pytest.raises(BrokerError, match=told):
         make_source(url, connecting, lambda delivery: None, NativeWaiter(), SourceOptions())
     with pytest.raises(BrokerError, match=told):
-        driver_at([url], connecting).publisher(PublisherOptions())
+        make_driver([url], connecting).publisher(PublisherOptions())

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from redis.exceptions import BusyLoadingError, InvalidResponse, NoScriptError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from greenworker.broker.redis.replies import Replies
+from greenworker.broker.redis.replies import ReplyReader
 
 REPLIES = st.recursive(
     st.none() | st.integers() | st.binary(max_size=8) | st.sampled_from([b"\r\n", b"\r", b"$1\r\n"]),
@@ -29,9 +29,9 @@ def written(reply: Any) -> bytes:
     return b"$-1\r\n" if reply is None else b":%d\r\n" % reply
 
 
-def coming(data: bytes, at_once: int = 1_000) -> Replies:
+def coming(data: bytes, at_once: int = 1_000) -> ReplyReader:
     pieces = (data[start : start + at_once] for start in range(0, len(data), at_once))
-    return Replies(SimpleNamespace(recv=lambda most: next(pieces, b"")))
+    return ReplyReader(SimpleNamespace(recv=lambda most: next(pieces, b"")))
 
 
 @given(st.lists(REPLIES, max_size=3), st.integers(1, 30))
@@ -62,13 +62,13 @@ def test_silence_is_no_fault_between_two_replies_but_within_one() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.settimeout(0.02)
-        replies = Replies(ours)
-        assert not replies.begin_within(0.0)
-        assert not replies.begin_within(0.001)
+        replies = ReplyReader(ours)
+        assert not replies.wait_readable(0.0)
+        assert not replies.wait_readable(0.001)
         theirs.sendall(b":1\r\n$5\r\nab")
-        assert replies.begin_within(5.0)
+        assert replies.wait_readable(5.0)
         assert replies.read() == 1
-        assert replies.begin_within(0.0)
+        assert replies.wait_readable(0.0)
         with pytest.raises(TimeoutError, match="timed out waiting for Redis"):
             replies.read()
         assert ours.gettimeout() == 0.02

@@ -10,8 +10,8 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
-from greenworker.broker.sqlite.maintenance import Session, has_dead_sessions, release_dead_sessions
-from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
+from greenworker.broker.sqlite.maintenance import SqliteSession, has_dead_sessions, release_dead_sessions
+from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore, StoreOptions
 from tests.support.polling import wait_until
 from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
 
@@ -131,7 +131,7 @@ def test_sessions_of_another_boot_are_dead_at_once(path: Path) -> None:
 def test_a_session_given_up_cannot_be_renewed_and_begins_anew(path: Path) -> None:
     now = 1_000.0
     store = QueueStore(path, StoreOptions(create=True))
-    session = Session(store, 60.0, lambda: now)
+    session = SqliteSession(store, 60.0, lambda: now)
     first = session.id
     assert not session.renew_due
     now += 20
@@ -161,10 +161,10 @@ def test_expired_messages_go_and_persistent_ones_stay(path: Path, consumer: Cons
 def test_a_queue_without_a_consumer_expires_with_what_is_in_it(path: Path, consumer: Consumer) -> None:
     store = QueueStore(path, StoreOptions())
     with store.transaction() as tx:
-        store.declare_queue(tx, Queue("reply", expires_after=0.2))
+        store.declare_queue(tx, QueueDeclaration("reply", expires_after=0.2))
         store.declare_exchange(tx, "replies", "direct")
         store.bind(tx, "reply", "replies", "reply")
-        store.put(tx, [Row("reply", 0, "{}", "x")] * 250)
+        store.put(tx, [MessageRow("reply", 0, "{}", "x")] * 250)
     consumer.pump_until(lambda: not store.has_queue("reply"))
     assert count(path, "queue = 'reply'") == 0
     assert store.bindings("replies") == []

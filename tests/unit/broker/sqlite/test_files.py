@@ -25,7 +25,7 @@ from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions
 from greenworker.errors import PublishError, StateFolderError, StopTask
-from greenworker.execution.outcome import PutBack
+from greenworker.execution.outcome import Requeued
 from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
 
@@ -213,7 +213,7 @@ def test_a_time_limit_right_after_begin_leaves_no_transaction(path: Path, monkey
 
     def begin_and_raise(begin: Callable[[], object], deadline: float) -> None:
         begin()
-        raise StopTask(PutBack())
+        raise StopTask(Requeued())
 
     with monkeypatch.context() as patch, pytest.raises(StopTask):
         patch.setattr(store._database, "_retry_locked", begin_and_raise)
@@ -303,7 +303,7 @@ def test_a_member_of_the_configured_group_can_produce_and_wakes_the_worker(open_
     consumer.settle_down()
     done = produce_as(STRANGER, gid, open_path)
     assert done.returncode == 0, done.stderr
-    consumer.source._waiter.wait(consumer.source._maintenance.bell.fileno(), 5.0)
+    consumer.source._waiter.wait(consumer.source._maintenance.wakeup.fileno(), 5.0)
     assert consumer.take(1)[0].envelope.body == "from another user"
     consumer.close()
 

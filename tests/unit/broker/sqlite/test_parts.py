@@ -14,7 +14,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
 from greenworker.broker.sqlite.source import QueueOrder
 from greenworker.broker.sqlite.store import parse_tag, topic_matches
-from greenworker.broker.sqlite.wakeup import Bell, Ringer
+from greenworker.broker.sqlite.wakeup import WakeupNotifier, WakeupSocket
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.errors import EncodeError
 from tests.support.queue_file import envelope
@@ -119,37 +119,37 @@ def test_tags_name_row_and_attempt() -> None:
 def test_bells_ring_whatever_the_length_of_their_path(tmp_path: Path, depth: int) -> None:
     folder = tmp_path.joinpath(*["deep"] * depth)
     folder.mkdir(parents=True)
-    bell, ringer = Bell(folder), Ringer(folder)
+    bell, ringer = WakeupSocket(folder), WakeupNotifier(folder)
     assert not bell.wait(0.01)
-    ringer.ring()
-    ringer.ring()
+    ringer.notify()
+    ringer.notify()
     assert bell.wait(5.0)
     assert not bell.wait(0.01)  # both rings were taken by one wait
-    ringer.ring(but=bell.name)
+    ringer.notify(exclude=bell.name)
     assert not bell.wait(0.01)
     bell.close()
     bell.close()
-    ringer.ring()
+    ringer.notify()
     ringer.close()
     assert list(folder.iterdir()) == []
 
 
 def test_a_ringer_waits_for_the_first_worker_to_make_the_folder(tmp_path: Path) -> None:
     """After a copy of the file alone, say from a backup, there is none."""
-    ringer = Ringer(tmp_path / "later")
-    ringer.ring()
+    ringer = WakeupNotifier(tmp_path / "later")
+    ringer.notify()
     (tmp_path / "later").mkdir()
-    bell = Bell(tmp_path / "later")
-    ringer.ring()
+    bell = WakeupSocket(tmp_path / "later")
+    ringer.notify()
     assert bell.wait(5.0)
     bell.close()
     ringer.close()
 
 
 def test_a_full_bell_counts_as_rung(tmp_path: Path) -> None:
-    bell, ringer = Bell(tmp_path), Ringer(tmp_path)
+    bell, ringer = WakeupSocket(tmp_path), WakeupNotifier(tmp_path)
     for _ in range(5_000):
-        ringer.ring()
+        ringer.notify()
     assert bell.wait(1.0)
     assert not bell.wait(0.01)
     bell.close()
@@ -159,12 +159,12 @@ def test_a_full_bell_counts_as_rung(tmp_path: Path) -> None:
 def test_the_bell_of_a_dead_process_is_taken_down_by_the_next_ring(tmp_path: Path) -> None:
     child = os.fork()
     if child == 0:
-        Bell(tmp_path)
+        WakeupSocket(tmp_path)
         os._exit(0)
     os.waitpid(child, 0)
     assert len(list(tmp_path.iterdir())) == 1
     (tmp_path / "no socket").touch()
-    ringer = Ringer(tmp_path)
-    ringer.ring()
+    ringer = WakeupNotifier(tmp_path)
+    ringer.notify()
     ringer.close()
     assert list(tmp_path.iterdir()) == [tmp_path / "no socket"]

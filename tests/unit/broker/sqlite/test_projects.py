@@ -15,7 +15,7 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QueueStore, StoreOptions
-from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, Claim
+from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim
 from tests.support.queue_file import QUEUE, Consumer, envelope
 
 
@@ -55,7 +55,7 @@ class Machine:
         """Send a task. ``project``: that of the sender, if it defines the task."""
         headers = {"task": task, "id": task}
         if project is not None:
-            headers[CLAIM_HEADER] = str(Claim(project.name, code or project.tasks[task]))
+            headers[CLAIM_HEADER] = str(ProjectClaim(project.name, code or project.tasks[task]))
         self._publisher.publish([Outgoing(envelope(headers=headers), queue, queue=QueueSpec(queue))])
 
     def settle_down(self) -> None:
@@ -229,7 +229,7 @@ def test_whoever_puts_something_aside_wakes_the_others(machine: Machine) -> None
     taker, owner = machine.worker(one), machine.worker(two)
     machine.settle_down()
     machine.send("b")
-    bell = owner.source._maintenance.bell
+    bell = owner.source._maintenance.wakeup
     bell.clear()  # of the sender's ring
     taker.source.pump(0.01)
     assert select.select([bell.fileno()], [], [], 5.0)[0]

@@ -159,7 +159,7 @@ def test_expired_results_are_neither_read_nor_kept(path: Path) -> None:
     stored(results, meta("2"))
 
     def left() -> list[tuple[str]]:
-        results.upkeep()
+        results.maintain()
         return results._opened().read("SELECT task_id FROM results")
 
     wait_until(lambda: left() == [("1",)], 10.0, "the expired result is removed, and no other")

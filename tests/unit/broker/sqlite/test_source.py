@@ -13,7 +13,7 @@ import pytest
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.source import SourceOptions
-from greenworker.broker.sqlite.store import Queue, QueueStore, Row, StoreOptions
+from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore, StoreOptions
 from tests.support.queue_file import QUEUE, Consumer, count, envelope, outgoing, publish
 
 # --- deliveries and settlements -----------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ def test_a_requeue_wakes_other_consumers(path: Path, consumer: Consumer) -> None
     consumer.source.stop()
     delivery.requeue()
     consumer.source.flush()
-    assert other.waiter.wait(other.source._maintenance.bell.fileno(), 5.0)
+    assert other.waiter.wait(other.source._maintenance.wakeup.fileno(), 5.0)
     assert other.take(1)[0].redelivered
     other.close()
 
@@ -181,7 +181,7 @@ def test_a_message_whose_head_cannot_be_read_comes_as_a_malformed_one(
 ) -> None:
     store = QueueStore(path, StoreOptions())
     with store.transaction() as tx:
-        store.put(tx, [Row(QUEUE.name, 0, head, "body")])
+        store.put(tx, [MessageRow(QUEUE.name, 0, head, "body")])
     store.close()
     (delivery,) = consumer.take(1)
     assert delivery.envelope == Envelope("body", None, None, {}, {})
@@ -299,13 +299,13 @@ def test_deleting_an_empty_queue_costs_the_same_beside_many_messages(path: Path)
     with store.transaction() as tx:
         tx.set_progress_handler(lambda: steps.append(1), 100)
         for others in (10, 5_000):
-            store.declare_queue(tx, Queue("side"))
-            store.put(tx, [Row("celery", 0, "{}", "")] * others)
+            store.declare_queue(tx, QueueDeclaration("side"))
+            store.put(tx, [MessageRow("celery", 0, "{}", "")] * others)
             steps.clear()
             store.drop_if_empty(tx, "side")
             assert len(steps) < 10, f"{others} messages elsewhere"
-        store.declare_queue(tx, Queue("side"))
-        store.put(tx, [Row("side", 0, "{}", "", delay=60.0)])
+        store.declare_queue(tx, QueueDeclaration("side"))
+        store.put(tx, [MessageRow("side", 0, "{}", "", delay=60.0)])
         store.drop_if_empty(tx, "side")
         assert store.route(tx, "", "side") == ["side"], "one is parked there"
     store.close()

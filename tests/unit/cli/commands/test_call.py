@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from greenworker.cli.commands.call import QUIET_TIME
+from greenworker.cli.commands.call import NOTICE_DELAY
 from greenworker.cli.main import run
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -141,8 +141,8 @@ class Terminal(io.StringIO):
 def test_a_wait_for_the_broker_is_told_on_a_terminal(
     state: Path, monkeypatch: pytest.MonkeyPatch, stream: type[io.StringIO], told: int
 ) -> None:
-    assert QUIET_TIME <= 2
-    monkeypatch.setattr("greenworker.cli.commands.call.QUIET_TIME", 0.05)
+    assert NOTICE_DELAY <= 2
+    monkeypatch.setattr("greenworker.cli.commands.call.NOTICE_DELAY", 0.05)
     monkeypatch.setattr("sys.stderr", stream())
     began = time.monotonic()
     assert run(["call", "shop.add", "-b", "amqp://me:secret@127.0.0.1:1//", "--broker-publish-timeout", "400ms"]) == 69
@@ -158,7 +158,9 @@ def test_a_broker_that_answers_at_once_is_no_wait(embedded: Any, monkeypatch: py
     monkeypatch.setattr("sys.stderr", Terminal())
     assert run(["call", "shop.add"]) == 0
     timers = [thread for thread in threading.enumerate() if isinstance(thread, threading.Timer)]
-    wait_until(lambda: not any(timer.is_alive() for timer in timers), timeout=QUIET_TIME / 2, what="the notice is off")
+    wait_until(
+        lambda: not any(timer.is_alive() for timer in timers), timeout=NOTICE_DELAY / 2, what="the notice is off"
+    )
     assert sys.stderr.getvalue() == ""  # type: ignore[attr-defined]
 
 

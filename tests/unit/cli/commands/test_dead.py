@@ -11,12 +11,12 @@ from typing import Any, cast
 import pytest
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.dead_letters import Letter
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.dead_letters import DeadLetter
+from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
-from greenworker.cli.commands.dead import Found, matching
+from greenworker.cli.commands.dead import FoundDeadLetter, matching
 from greenworker.cli.main import run
-from greenworker.protocol.dead_letters import dead_letter, read_buried
+from greenworker.protocol.dead_letters import dead_letter, read_dead_letter
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task
 
 LETTERS = {
@@ -36,7 +36,7 @@ def bury(envelope: Envelope, kind: str, reason: str, queue: str = "celery") -> E
 def letters(embedded: Any) -> Any:
     """Three letters and one that is no task's."""
     embedded.declare("celery", "celery.dead")
-    publisher = driver_at([f"sqlite:///{embedded.path}"], ConnectionOptions()).publisher(PublisherOptions())
+    publisher = make_driver([f"sqlite:///{embedded.path}"], ConnectionOptions()).publisher(PublisherOptions())
     found = [
         bury(encode_task(TaskMessage(task_id, task, args=["one", 2])), kind, reason)
         for task_id, (task, kind, reason) in LETTERS.items()
@@ -106,7 +106,7 @@ def test_retry_sends_back_what_it_was(letters: Any, capsys: pytest.CaptureFixtur
 
 
 def test_a_whole_id_means_that_letter_alone(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    publisher = driver_at([f"sqlite:///{letters.path}"], ConnectionOptions()).publisher(PublisherOptions())
+    publisher = make_driver([f"sqlite:///{letters.path}"], ConnectionOptions()).publisher(PublisherOptions())
     longer = [encode_task(TaskMessage(f"3f2a9c1e-0001{end}", "shop.add")) for end in ("0", "1")]
     publisher.publish([Outgoing(bury(each, "rejected", "no"), "celery.dead") for each in longer])
     publisher.close()
@@ -119,10 +119,12 @@ def test_a_whole_id_means_that_letter_alone(letters: Any, capsys: pytest.Capture
 def test_reading_ends_at_the_last_letter_that_is_named_whole() -> None:
     """On RabbitMQ, whoever reads on keeps a hundred thousand letters from others."""
     envelopes = [encode_task(TaskMessage(f"id-{number:04}", "shop.add")) for number in range(1_000)]
-    letters = (Found(Letter(each, None), read_buried(each, "celery"), cast(Any, None)) for each in envelopes)
+    letters = (
+        FoundDeadLetter(DeadLetter(each, None), read_dead_letter(each, "celery"), cast(Any, None)) for each in envelopes
+    )
     everything = argparse.Namespace(task=None, reason=None)
-    assert [each.buried.id for each in matching(letters, ["id-0007", "id-0003"], everything)] == ["id-0003", "id-0007"]
-    assert next(letters).buried.id == "id-0008"
+    assert [each.content.id for each in matching(letters, ["id-0007", "id-0003"], everything)] == ["id-0003", "id-0007"]
+    assert next(letters).content.id == "id-0008"
     assert len(list(matching(letters, ["id-00", "id-0010"], everything))) == 91, "one of them is short"
 
 

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from greenworker.cli.commands import events
-from greenworker.cli.commands.events import OTHERS, EventView, Rate, line_of
+from greenworker.cli.commands.events import OTHERS, EventView, Rate, format_event
 from tests.support.clocks import FakeClock
 
 
@@ -82,9 +82,9 @@ def test_an_event_with_wrong_fields_is_shown_as_well_as_it_can_be() -> None:
 
 
 def test_it_fits_the_terminal_and_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "MOST_TASKS", 30)
-    monkeypatch.setattr(events, "MOST_IDS", 30)
-    monkeypatch.setattr(events, "MOST_NODES", 30)
+    monkeypatch.setattr(events, "MAX_TASKS", 30)
+    monkeypatch.setattr(events, "MAX_IDS", 30)
+    monkeypatch.setattr(events, "MAX_NODES", 30)
     view = EventView(lambda: None, FakeClock())
     for number in range(100):
         view.add(heartbeat(f"w{number}@host"))
@@ -109,4 +109,4 @@ def test_a_rate_is_the_mean_of_whole_seconds() -> None:
 
 
 def test_a_line_of_an_event_without_a_time() -> None:
-    assert line_of({"type": "x", "timestamp": "soon", "hostname": "w"}) == "??:??:?? x                w"
+    assert format_event({"type": "x", "timestamp": "soon", "hostname": "w"}) == "??:??:?? x                w"

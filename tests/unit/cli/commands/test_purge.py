@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import driver_at
+from greenworker.broker.drivers import make_driver
 from greenworker.cli.main import run
-from greenworker.limits.store import LISTED, LimitStoreOptions, SideQueue
+from greenworker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
 
 
 class Terminal(io.StringIO):
@@ -35,13 +35,13 @@ def test_force_deletes_and_counts(embedded: Any, capsys: pytest.CaptureFixture[s
 
 def test_what_limits_have_put_aside_goes_with_its_queue(embedded: Any, capsys: pytest.CaptureFixture[str]) -> None:
     side, other = SideQueue("celery", "shop.add", "key"), SideQueue("mail", "shop.mail", "key")
-    store = driver_at([f"sqlite:///{embedded.path}"], ConnectionOptions()).limit_store(LimitStoreOptions(create=True))
+    store = make_driver([f"sqlite:///{embedded.path}"], ConnectionOptions()).limit_store(LimitStoreOptions(create=True))
     assert store is not None
-    for number in range(LISTED):
-        store.put_aside(SideQueue("mail", "shop.mail", str(number)))
+    for number in range(SIDE_QUEUE_PAGE_SIZE):
+        store.mark_side_queue(SideQueue("mail", "shop.mail", str(number)))
     for queue in (side, other):
         embedded.put(queue.name, 2)
-        store.put_aside(queue)
+        store.mark_side_queue(queue)
     store.close()
     embedded.put("celery", 1)
     assert run(["purge", "--force"]) == 0

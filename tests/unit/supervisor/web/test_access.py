@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.settings.kinds import Address
+from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web.access import Access
-from greenworker.supervisor.web.server import BadRequestError, Request
+from greenworker.supervisor.web.server import BadRequestError, HttpRequest
 
 TOKEN = "0123456789abcdef"
-LOCAL, PUBLIC, UNIX = Address("127.0.0.1", 9270), Address("0.0.0.0", 9270), Address(path="/run/web")
+LOCAL, PUBLIC, UNIX = SocketAddress("127.0.0.1", 9270), SocketAddress("0.0.0.0", 9270), SocketAddress(path="/run/web")
 WITH_TOKEN = {"authorization": f"Bearer {TOKEN}"}
 JSON = {"content-type": "application/json; charset=utf-8"}
 
 
 def outcome(
-    address: Address, path: str, headers: dict[str, str], method: str = "GET", token: str | None = TOKEN
+    address: SocketAddress, path: str, headers: dict[str, str], method: str = "GET", token: str | None = TOKEN
 ) -> int:
     """200 if all is shown, 203 if numbers and names alone are, else the status of the refusal."""
-    request = Request(method, path, {}, {"host": "127.0.0.1:9270", **headers}, b"{}", "10.0.0.1")
+    request = HttpRequest(method, path, {}, {"host": "127.0.0.1:9270", **headers}, b"{}", "10.0.0.1")
     try:
         return 200 if Access(address, lambda: token).check(request) else 203
     except BadRequestError as exc:
@@ -50,7 +50,7 @@ def outcome(
         (UNIX, "/status", {"host": "any"}, 203),
     ],
 )
-def test_who_may_see_what(address: Address, path: str, headers: dict[str, str], expected: int) -> None:
+def test_who_may_see_what(address: SocketAddress, path: str, headers: dict[str, str], expected: int) -> None:
     assert outcome(address, path, headers) == expected
 
 

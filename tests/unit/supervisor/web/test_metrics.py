@@ -12,9 +12,9 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.openmetrics import parser as openmetrics
 
 from greenworker.errors import Retry
-from greenworker.execution.outcome import Failed, Outcome, PutBack, Rejected, Retried, Revoked, Succeeded
-from greenworker.middleware.metrics import Measures
-from greenworker.protocol.metrics import BOUNDS, MOST_SERIES, quantile
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, Succeeded
+from greenworker.middleware.metrics import TaskMetrics
+from greenworker.protocol.metrics import BOUNDS, MAX_SERIES, quantile
 from greenworker.service.ipc import Report
 from greenworker.supervisor.web.exposition import OPENMETRICS, Exposition
 from greenworker.supervisor.web.metrics import METRICS
@@ -28,13 +28,13 @@ class Worker:
     """Measures as a worker does, and tells the totals."""
 
     def __init__(self, totals: Totals) -> None:
-        self.measures = Measures(texts=True)
+        self.measures = TaskMetrics(texts=True)
         self._totals = totals
 
     def ran(self, task: str, outcome: Outcome = DONE, seconds: float = 0.1) -> None:
         """A task has ended."""
         message = SimpleNamespace(task=task, eta=None)
-        self.measures.settling(
+        self.measures.on_outcome(
             SimpleNamespace(message=message, received_at=5.0, started_at=5.5, runtime=seconds),  # type: ignore[arg-type]
             outcome,
         )
@@ -51,7 +51,11 @@ def totals() -> Totals:
 
 def overview(totals: Totals, *workers: Any) -> Overview:
     supervisor: Any = SimpleNamespace(
-        workers=workers, told=Report(), turned_at=time.monotonic(), exits=0, history=lambda child: (0, "")
+        workers=workers,
+        last_report=Report(),
+        last_iteration_at=time.monotonic(),
+        exits=0,
+        history=lambda child: (0, ""),
     )
     return Overview(supervisor, totals)
 
@@ -76,7 +80,7 @@ def test_sums_go_on_when_workers_are_replaced(totals: Totals) -> None:
         worker.ran("shop.add", seconds=30.0)
         worker.ran("shop.add", Failed(ValueError("x"), ""))
         worker.ran("shop.add", Retried(Retry(), ""))
-        for never_ended in Revoked("revoked"), PutBack():
+        for never_ended in Revoked("revoked"), Requeued():
             worker.ran("shop.add", never_ended)
         worker.ran("shop.add", Rejected("no", False))
         worker.tell()
@@ -94,17 +98,17 @@ def test_sums_go_on_when_workers_are_replaced(totals: Totals) -> None:
 def test_whatever_names_there_are_the_series_are_bounded(totals: Totals) -> None:
     for generation in range(3):
         worker = Worker(totals)
-        for number in range(2 * MOST_SERIES):
+        for number in range(2 * MAX_SERIES):
             error = type(f"Error{number}-{generation}", (Exception,), {})
             worker.ran(f"task-{number}-{generation}", Failed(error(), ""))
             worker.ran(f"task-{number}-{generation}")
         worker.tell()
     found = samples(totals)
-    assert len({key[1] for key in found if key[0] == "greenworker_task_run_seconds_count"}) == MOST_SERIES + 1
+    assert len({key[1] for key in found if key[0] == "greenworker_task_run_seconds_count"}) == MAX_SERIES + 1
     assert sum(value for key, value in found.items() if key[0] == "greenworker_task_failures_total") == 1200
     status = overview(totals).status(True)
     assert sum(task["succeeded"] for task in status["tasks"]) == status["totals"]["succeeded"] == 1200
-    assert len(status["failures"]) == MOST_SERIES + 1
+    assert len(status["failures"]) == MAX_SERIES + 1
 
 
 @pytest.mark.parametrize("accept", ["", OPENMETRICS, "text/plain; version=1.0.0; escaping=allow-utf-8"])
@@ -181,9 +185,9 @@ def test_the_history_has_what_happened_in_each_interval(totals: Totals, monkeypa
             worker.ran("add")
         worker.ran("fail", Failed(ValueError("x"), ""))
         worker.tell()
-        totals.note(number)
+        totals.record_point(number)
         now += POINT_INTERVAL
-        totals.note(number, waiting=7)
+        totals.record_point(number, waiting=7)
     points = overview(totals).history()["points"]
     assert len(points) == HISTORY / POINT_INTERVAL
     assert [point["ended"] for point in points] == list(range(121, 301))

@@ -15,32 +15,32 @@ import httpx
 import pytest
 
 from greenworker.errors import SettingsError
-from greenworker.settings.kinds import Address
+from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web import server as serving
-from greenworker.supervisor.web.server import HttpServer, Request, Response
+from greenworker.supervisor.web.server import HttpRequest, HttpResponse, HttpServer
 from greenworker.supervisor.web.setup import Certificate
 from tests.support import amqp_certificates
 from tests.support.polling import wait_until
 
-HERE = Address("127.0.0.1", 0)
+HERE = SocketAddress("127.0.0.1", 0)
 LARGE = b"x" * 10_000_000  # more than any socket takes at once
 
 
-async def answer(request: Request) -> Response:
+async def answer(request: HttpRequest) -> HttpResponse:
     """Tells what it was asked."""
     if request.path == "/large":
-        return Response(LARGE)
+        return HttpResponse(LARGE)
     if request.path == "/fault":
         raise RuntimeError("ours")
     told = [request.method, request.path, dict(request.query), request.body.decode()]
-    return Response(json.dumps(told).encode(), "application/json")
+    return HttpResponse(json.dumps(told).encode(), "application/json")
 
 
 @pytest.fixture
 def serve() -> Iterator[Callable[..., HttpServer]]:
     servers: list[HttpServer] = []
 
-    def start(address: Address = HERE, tls: Callable[[], ssl.SSLContext] | None = None) -> HttpServer:
+    def start(address: SocketAddress = HERE, tls: Callable[[], ssl.SSLContext] | None = None) -> HttpServer:
         servers.append(HttpServer(address, answer, tls))
         servers[-1].start()
         wait_until(lambda: servers[-1].url)
@@ -83,7 +83,7 @@ def test_it_speaks_http(serve: Any, caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_whoever_neither_writes_nor_reads_keeps_nobody_out(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "MOST_CONNECTIONS", 10)
+    monkeypatch.setattr(serving, "MAX_CONNECTIONS", 10)
     server = serve()
     greedy = [connect(server) for _ in range(30)]
     for place, client in enumerate(greedy):
@@ -98,11 +98,11 @@ def test_whoever_sends_many_requests_at_once_takes_turns_with_others() -> None:
     answered: list[str] = []
     go_on = threading.Event()
 
-    async def noting(request: Request) -> Response:
+    async def noting(request: HttpRequest) -> HttpResponse:
         answered.append(request.path)
         if request.path == "/hold":
             assert go_on.wait(10.0)  # the server's whole thread, until both clients have sent
-        return Response(b"ok")
+        return HttpResponse(b"ok")
 
     server = HttpServer(HERE, noting)
     server.start()
@@ -157,7 +157,7 @@ def test_a_unix_socket_is_taken_over_only_if_nobody_listens(
     serve: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(serving, "BIND_INTERVAL", 0.05)
-    address = Address(path=str(tmp_path / "web"))
+    address = SocketAddress(path=str(tmp_path / "web"))
     with socket.socket(socket.AF_UNIX) as killed:
         killed.bind(address.path)
     first = serve(address)
@@ -179,7 +179,7 @@ def test_an_ordinary_file_at_the_sockets_path_is_never_deleted(
     monkeypatch.setattr(serving, "BIND_INTERVAL", 0.05)
     path = tmp_path / "web"
     path.write_text("there before")
-    server = HttpServer(Address(path=str(path)), answer)
+    server = HttpServer(SocketAddress(path=str(path)), answer)
     server.start()
     try:
         wait_until(lambda: server.url or "found another file" in caplog.text)

@@ -12,7 +12,7 @@ import pytest
 from greenworker.consumer.control import NameTakenError
 from greenworker.settings import load_settings
 from greenworker.worker.process import node_name as own_name
-from greenworker.worker.process.node_name import OwnName
+from greenworker.worker.process.node_name import NodeName
 
 HOST = socket.gethostname()
 PLAIN, SECOND, THIRD = (f"greenworker{number}@{HOST}" for number in ("", "-2", "-3"))
@@ -25,13 +25,13 @@ class Workers:
         self.folder = folder
         self.environ = {"STATE_DIRECTORY": str(folder)}
 
-    def start(self, **environ: str) -> OwnName:
+    def start(self, **environ: str) -> NodeName:
         environ = {**self.environ, **environ}
-        return OwnName.choose(load_settings(environ=environ), environ)
+        return NodeName.choose(load_settings(environ=environ), environ)
 
-    def refuse(self, worker: OwnName, *nodes: str, **environ: str) -> OwnName:
+    def refuse(self, worker: NodeName, *nodes: str, **environ: str) -> NodeName:
         """The broker has found ``nodes``, of which one has the worker's name."""
-        return worker.after(NameTakenError("taken", nodes), {**self.environ, **environ})
+        return worker.after_conflict(NameTakenError("taken", nodes), {**self.environ, **environ})
 
     def write_state(self, name: str) -> None:
         self.folder.mkdir(exist_ok=True)
@@ -49,7 +49,7 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
             os.close(int(descriptor.name))
 
 
-def end(worker: OwnName) -> None:
+def end(worker: NodeName) -> None:
     assert worker._lock is not None
     os.close(worker._lock)
 
@@ -104,7 +104,7 @@ def test_many_that_are_refused_at_once_soon_want_different_names(workers: Worker
     def names(refusals: int) -> Collection[str]:
         chosen = set()
         for _ in range(50):
-            worker = OwnName(PLAIN, settings=load_settings(environ=workers.environ), conflicts=refusals)
+            worker = NodeName(PLAIN, settings=load_settings(environ=workers.environ), conflicts=refusals)
             workers.folder.unlink(missing_ok=True)
             workers.folder.write_text("no folder")
             chosen.add(workers.refuse(worker, PLAIN).name)
@@ -116,7 +116,7 @@ def test_many_that_are_refused_at_once_soon_want_different_names(workers: Worker
 
 def test_it_gives_up_after_many_refusals(workers: Workers) -> None:
     worker = workers.start()
-    for _ in range(own_name.REFUSALS):
+    for _ in range(own_name.MAX_CONFLICTS):
         worker = workers.refuse(worker, worker.name)
     with pytest.raises(NameTakenError, match="choose a different name"):
         workers.refuse(worker, worker.name)
@@ -131,10 +131,10 @@ def test_a_given_name_is_never_changed(workers: Workers) -> None:
 
 def test_the_program_that_replaces_it_has_the_name_and_the_lock(workers: Workers) -> None:
     worker = workers.start()
-    handed_on = worker.handed_on()
+    handed_on = worker.exec_environ()
     assert worker._lock is not None
     assert os.get_inheritable(worker._lock)
     assert workers.start(**handed_on).name == PLAIN
     assert not os.get_inheritable(worker._lock)
-    other_process = {own_name.HANDED_ON: handed_on[own_name.HANDED_ON].replace(str(os.getpid()), "1", 1)}
+    other_process = {own_name.NAME_VARIABLE: handed_on[own_name.NAME_VARIABLE].replace(str(os.getpid()), "1", 1)}
     assert workers.start(**other_process).name == SECOND

@@ -6,12 +6,12 @@ import signal
 
 import pytest
 
-from greenworker.worker.process.signals import End, EndSignals
+from greenworker.worker.process.signals import ShutdownMode, ShutdownSignals
 from tests.support.greenproc import POOLS, run_patched
 from tests.support.programs import load_program
 
 TERM, INT, QUIT = signal.SIGTERM, signal.SIGINT, signal.SIGQUIT
-WARM, COLD = End.WARM, End.COLD
+WARM, COLD = ShutdownMode.WARM, ShutdownMode.COLD
 
 
 @pytest.mark.parametrize(
@@ -28,9 +28,9 @@ WARM, COLD = End.WARM, End.COLD
         ([signal.SIGUSR1], [None]),
     ],
 )
-def test_what_each_signal_asks_for(signals: list[signal.Signals], wishes: list[End | None]) -> None:
-    asked = EndSignals()
-    assert [asked.asks_for(signum) for signum in signals] == wishes
+def test_what_each_signal_asks_for(signals: list[signal.Signals], wishes: list[ShutdownMode | None]) -> None:
+    asked = ShutdownSignals()
+    assert [asked.mode_for(signum) for signum in signals] == wishes
 
 
 @pytest.mark.parametrize("pool", POOLS)
