@@ -82,7 +82,7 @@ def load_user_steps(section: str, steps: Iterable[StepClass | str]) -> list[Step
         if step in found:
             continue
         found.append(step)
-        if section != "consumer" and issubclass(step, ConsumerStep) and step.has_consumers():
+        if section != "consumer" and issubclass(step, ConsumerStep) and step.takes_messages():
             problems.append(
                 f"[{section}] steps: {describe_step(step)} defines get_consumers, but this blueprint has "
                 "no connection: list it in [consumer] steps"

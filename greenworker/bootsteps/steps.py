@@ -139,14 +139,14 @@ class ConsumerStep(StartStopStep[Parent]):
         return ()
 
     @classmethod
-    def has_consumers(cls) -> bool:
+    def takes_messages(cls) -> bool:
         """Return True if the class overrides ``get_consumers``."""
         return cls.get_consumers is not ConsumerStep.get_consumers
 
     def start(self, parent: Parent) -> None:
         """Create the consumers. They start consuming once all steps have started: see consumer/custom_consumers."""
         super().start(parent)
-        if self.has_consumers():
+        if self.takes_messages():
             channel = parent.connection.channel()  # type: ignore[attr-defined]  # only consumers have such steps
             self.consumers = tuple(self.get_consumers(channel) or ())
 

@@ -33,15 +33,15 @@ WAKE_SUFFIX = ".wake"
 class Purpose:
     """What a file is used for, as named in error messages. ``setting`` is the setting that its path comes from.
 
-    ``has_consumers``: consumers wait for messages in this file, so it needs a directory for their wakeups.
+    ``takes_messages``: consumers wait for messages in this file, so it needs a directory for their wakeups.
     """
 
     name: str
     setting: str
-    has_consumers: bool = False
+    takes_messages: bool = False
 
 
-BROKER_FILE = Purpose("embedded broker", "[broker] url", has_consumers=True)
+BROKER_FILE = Purpose("embedded broker", "[broker] url", takes_messages=True)
 RESULTS_FILE = Purpose("results store", "[results] url")
 
 
@@ -62,7 +62,7 @@ def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
     try:
         _create_directory(path.parent, gid)
         _create_file(path, gid)
-        if purpose.has_consumers:
+        if purpose.takes_messages:
             _create_directory(wakeup_directory(path), gid)
     except OSError as exc:
         if gid is not None and isinstance(exc, PermissionError) and gid not in {os.getegid(), *os.getgroups()}:
