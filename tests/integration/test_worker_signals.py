@@ -49,7 +49,7 @@ def test_a_receiver_that_waits_keeps_no_signal_from_being_heard(tmp_path: Path) 
         Worker(tmp_path, app="shop.tasks:app", files=files) as worker,
     ):
         client.send_task("shop.long")
-        worker.wait_for_line(r"shop.long\[.*\] received")
+        worker.wait_for_line("long: started")
         worker.send(signal.SIGTERM)
         worker.wait_for_line("leaving: Warm")
         assert worker.stop(signal.SIGQUIT, 10.0) == EXIT_PUT_BACK

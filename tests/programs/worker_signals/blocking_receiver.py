@@ -8,6 +8,7 @@ app, never = App("shop"), threading.Event()
 
 @app.task(name="shop.long")
 def long():
+    print("long: started", flush=True)
     never.wait(60)
 
 
