@@ -60,7 +60,7 @@ echo "idle stop: $(state $unit Result) $(state $unit ExecMainStatus) $(state $un
 systemctl start $unit
 ready 3
 as_producer call shop.sleep 100 >/dev/null
-for _ in $(seq 100); do journal $unit | grep -q shop.sleep && break; sleep 0.1; done
+for _ in $(seq 100); do journal $unit | grep -q "sleep has started" && break; sleep 0.1; done
 systemctl stop $unit
 echo "busy stop: $(state $unit Result) $(state $unit ExecMainStatus) $(state $unit ActiveState)"
 
@@ -113,7 +113,7 @@ kill -KILL "$main"
 until_ is $pair NRestarts 1 && until_ is $pair ActiveState active
 echo "after kill -9: $(state $pair ActiveState) $(state $pair NRestarts) restarts"
 to_pair shop.sleep 5 >/dev/null
-until_ says $pair "shop.sleep.* received"
+until_ says $pair "sleep has started"
 systemctl stop --no-block $pair
 until_ runs $pair 1
 echo "while it stops: $(state $pair ActiveState)"

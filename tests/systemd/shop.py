@@ -16,6 +16,7 @@ def add(x, y):
 
 @app.task
 def sleep(seconds):
+    print("sleep has started", flush=True)
     time.sleep(seconds)
 
 
