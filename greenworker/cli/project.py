@@ -20,6 +20,14 @@ from greenworker.settings.model import Settings
 
 # The settings listed in the help of commands that talk to running nodes
 SHOWN = ("worker.app", "broker.accept", *BROKER_SETTINGS)
+SHOWN_WITH_QUEUES = ("worker.app", "worker.queues", "worker.exclude_queues", *BROKER_SETTINGS)
+
+
+def app_name(settings: Settings) -> str:
+    """Return ``[worker] app``, or raise SettingsError if it is not set."""
+    if settings.worker.app is None:
+        raise SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
+    return settings.worker.app
 
 
 def load_project(name: str) -> App:
@@ -64,9 +72,9 @@ def start_notes(app: App, settings: Settings) -> Iterable[str]:
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge.config import report as setting_report  # imports Celery
+    from greenworker.bridge.config import report  # imports Celery
 
-    return setting_report.startup_notes(settings, celery)
+    return report.startup_notes(settings, celery)
 
 
 def project_lines(app: App, settings: Settings) -> Iterable[str]:
@@ -74,9 +82,9 @@ def project_lines(app: App, settings: Settings) -> Iterable[str]:
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge.config import report as setting_report  # imports Celery
+    from greenworker.bridge.config import report  # imports Celery
 
-    return setting_report.project_lines(settings, celery)
+    return report.project_lines(settings, celery)
 
 
 def project_steps(app: App) -> Mapping[str, Iterable[Any]]:

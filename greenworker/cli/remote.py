@@ -107,13 +107,13 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
             ping_timeout = DEFAULT_TIMEOUT if namespace.timeout is None else timeout
             nodes = list(by_node(control.ping(timeout=ping_timeout)))
             timeout = timeout if nodes else ping_timeout
-        answers = {} if nodes == [] else _send(control, command, arguments, nodes, timeout)
+        replies = {} if nodes == [] else _send(control, command, arguments, nodes, timeout)
     if namespace.json:
-        print_json(answers)
-    elif answers:
-        show_replies(make_console(), name, answers if command.answered else dict.fromkeys(answers, "sent"))
-    code = exit_code(group, name, answers, namespace.destination, timeout)
-    if not (answers or namespace.destination) and revoked_by(name, arguments) is not None:
+        print_json(replies)
+    elif replies:
+        show_replies(make_console(), name, replies if command.answered else dict.fromkeys(replies, "sent"))
+    code = exit_code(group, name, replies, namespace.destination, timeout)
+    if not (replies or namespace.destination) and revoked_by(name, arguments) is not None:
         warn(
             group, "the revocation is stored on the broker anyway: greenworker nodes that start later skip these tasks"
         )
@@ -132,29 +132,29 @@ def _send(
     return {node: {"ok": "told"} for node in alive}
 
 
-def exit_code(command: str, asked: str, answers: Mapping[str, Any], nodes: Sequence[str] | None, timeout: float) -> int:
-    """Return the exit code of ``greenworker COMMAND``, and report on stderr which nodes did not reply."""
-    missing = [node for node in nodes or () if node not in answers]
-    if missing or not answers:
+def exit_code(command: str, sent: str, replies: Mapping[str, Any], nodes: Sequence[str] | None, timeout: float) -> int:
+    """Return the exit code for the replies to the remote command ``sent``, and report missing replies on stderr."""
+    missing = [node for node in nodes or () if node not in replies]
+    if missing or not replies:
         who = ", ".join(missing) or "any node"
         print_stderr(
             f"greenworker {command}: no reply from {who} within {units.format_duration(timeout)}. "
             "Check that workers are running on this broker, or raise --timeout if they are busy."
         )
-    unsupported = [node for node, answer in answers.items() if is_unknown(asked, answer)]
+    unsupported = [node for node, reply in replies.items() if is_unknown(sent, reply)]
     if unsupported:
         nodes_text = ", ".join(unsupported)
         print_stderr(
-            f"greenworker {command}: {asked!r} is not supported by {nodes_text}; Celery nodes lack some commands"
+            f"greenworker {command}: {sent!r} is not supported by {nodes_text}; Celery nodes lack some commands"
         )
-    if any(error_of(answer) for node, answer in answers.items() if node not in unsupported):
+    if any(error_of(reply) for node, reply in replies.items() if node not in unsupported):
         return EXIT_SOFTWARE
-    return EXIT_UNAVAILABLE if missing or len(unsupported) == len(answers) or (nodes and unsupported) else EXIT_OK
+    return EXIT_UNAVAILABLE if missing or len(unsupported) == len(replies) or (nodes and unsupported) else EXIT_OK
 
 
-def print_json(answers: Mapping[str, Any]) -> None:
+def print_json(replies: Mapping[str, Any]) -> None:
     """Print the replies as one JSON object on one line."""
-    print(json.dumps(answers, ensure_ascii=False, sort_keys=True, default=str))
+    print(json.dumps(replies, ensure_ascii=False, sort_keys=True, default=str))
 
 
 def _example(group: Group) -> str:
@@ -172,8 +172,7 @@ def _custom_placeholder(node: Any) -> None:
     """Stand in for the function of a custom command, which exists only on the nodes."""
 
 
-# --- argument parsing
-# ---------------------------------------------------------------------------------------------------
+# --- argument parsing -------------------------------------------------------------------------------------------------
 
 
 def find_command(group: Group, name: str) -> NodeCommand:

@@ -9,19 +9,17 @@ import logging
 import os
 import socket
 from collections.abc import Iterator, Mapping
-from typing import Any, cast
 from urllib.parse import quote
 
 import greenworker
 from greenworker.cli.celery_flags import ignored_flags
-from greenworker.cli.invocation import STARTED_VARIABLE, Invocation
 from greenworker.cli.output import announce
-from greenworker.cli.process import log_stream, node_path, pid_file, prepare
+from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.errors import EXIT_OK, StateFolderError, UsageError
 from greenworker.green.backends import get_backend
-from greenworker.service.logs import set_up
 from greenworker.service.systemd import SystemdNotifier
-from greenworker.settings import Settings, settings_from
+from greenworker.settings import Settings
+from greenworker.settings.command_line import settings_from
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose, create_files
 from greenworker.supervisor.supervisor import Supervisor
@@ -35,13 +33,12 @@ def run(namespace: argparse.Namespace) -> int:
     """Run the workers until a signal stops them, and return the exit code."""
     invocation = Invocation.current()
     settings = settings_from(namespace)
-    if invocation.is_trial:
+    if invocation.is_preflight:
         return EXIT_OK
     prepare(namespace)
     name = settings.worker.name.replace("%h", socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_lock(settings, name):
-        stream = log_stream(settings.log.file and node_path(settings.log.file, name))
-        set_up(settings.log, get_backend("threads"), cast(Any, stream))  # nothing is patched here
+        set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
         count = settings.worker.processes  # None: a single worker, which prints all this itself
         if count is not None:
             for flag, reason in ignored_flags(namespace).items():
@@ -92,9 +89,7 @@ def name_lock(settings: Settings, name: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def http_server(settings: Settings, supervisor: Supervisor, environ: Mapping[str, str]) -> Iterator[None]:
-    """Run the HTTP server for the duration of the block, if ``[http] listen`` is set. Raise SettingsError on
-    failure.
-    """
+    """Run the HTTP server during the block, if ``[http] listen`` is set. Raise SettingsError on failure."""
     if settings.http.listen is None:
         yield
         return

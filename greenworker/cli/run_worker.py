@@ -10,7 +10,6 @@ import os
 import resource
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
 
 import greenworker
 from greenworker.app.app import App
@@ -18,11 +17,11 @@ from greenworker.app.remote.purge import Purge
 from greenworker.bridge.import_hook import replace_build_tracer
 from greenworker.broker.delivery import QueueSpec
 from greenworker.cli.celery_flags import ignored_flags
-from greenworker.cli.invocation import STARTED_VARIABLE, Invocation
 from greenworker.cli.output import announce
-from greenworker.cli.process import log_stream, node_path, pid_file, prepare
+from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.cli.project import (
     app_config_file,
+    app_name,
     load_project,
     project_steps,
     start_notes,
@@ -30,15 +29,16 @@ from greenworker.cli.project import (
     with_app_config_file,
 )
 from greenworker.consumer.control import NameTakenError
-from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, SettingsError, StateFolderError
+from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import PatchReport, blocking_drivers, check
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
-from greenworker.service.logs import set_up, use_native_handler_locks
+from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
-from greenworker.settings import Settings, mask, mask_url, settings_from
-from greenworker.settings.command_line import settings_warnings
+from greenworker.settings import Settings
+from greenworker.settings.command_line import settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
+from greenworker.settings.secrets import mask, mask_url
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import reason_for_no_hub
@@ -47,9 +47,8 @@ from greenworker.worker.steps import STEPS, check_steps
 
 logger = logging.getLogger(__name__)
 
-OPEN_FILES = (
-    65_536  # as in the systemd unit; a much higher limit slows down programs that close every possible descriptor
-)
+# As in the systemd unit. A much higher limit slows down programs that close every possible descriptor.
+OPEN_FILES = 65_536
 FILES_PER_SLOT = 2  # for tasks that hold a connection or two
 
 
@@ -58,8 +57,8 @@ def run(namespace: argparse.Namespace) -> int:
     invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
-    if invocation.is_trial:
-        _run_trial(namespace, settings)
+    if invocation.is_preflight:
+        _run_preflight(namespace, settings)
         return EXIT_OK
     identity = WorkerIdentity.from_environ(os.environ)
     node_name = NodeName.choose(settings, os.environ, numbered=identity is not None and not identity.alone)
@@ -79,19 +78,14 @@ def _run(
 ) -> int:
     settings = node_name.settings
     backend = get_backend(settings.worker.pool)
-    set_up(
-        settings.log, backend, cast(Any, log_stream(settings.log.file and node_path(settings.log.file, node_name.name)))
-    )
+    set_up_logging(settings.log, backend, node_name.name)
     for flag, reason in ignored_flags(namespace).items():
         logger.warning("%s has no effect here: %s", flag, reason)
-    if settings.worker.app is None:
-        raise _no_app()
     try:
-        app = _load(settings.worker.app, settings.worker.include)
+        app = _load(settings)
     except AppError as exc:
-        if not (
-            settings.worker.reload and invocation.is_reexec
-        ):  # on the first start, the app name itself may be wrong
+        # On the first start, the app name itself may be wrong
+        if not (settings.worker.reload and invocation.is_reexec):
             raise
         _wait_for_change(invocation.cwd, exc)
         invocation.reexec(node_name.exec_environ())
@@ -108,7 +102,7 @@ def _run(
     _raise_open_file_limit(settings.worker.slots.maximum)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
     controller = WorkController(
-        app, settings, STEPS, on_ready=_print_ready, spawn_preflight=invocation.spawn_trial, family=family
+        app, settings, STEPS, on_ready=_print_ready, spawn_preflight=invocation.spawn_preflight, family=family
     )
     finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
@@ -134,8 +128,8 @@ def _start_reporting(
 ) -> Callable[[], None]:
     """Start reporting the worker's status to the supervisor or systemd. Return a function to call after it stops."""
     if identity is None:
-        service = SystemdNotifier.from_environ(environ)
-        service.start(controller.report, lambda: controller.loop_watch.responsive, controller.backend)
+        notifier = SystemdNotifier.from_environ(environ)
+        notifier.start(controller.report, lambda: controller.loop_watch.responsive, controller.backend)
         return lambda: None
     inspector = None
     if controller.measures is not None:
@@ -150,25 +144,19 @@ def _start_reporting(
     return channel.report_now
 
 
-def _run_trial(namespace: argparse.Namespace, settings: Settings) -> None:
+def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     """Run the startup checks that cannot affect a running worker. Raise any error that would prevent a start."""
-    if settings.worker.app is None:
-        raise _no_app()
-    app = _load(settings.worker.app, settings.worker.include)
+    app = _load(settings)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
     check((*namespace.audit.findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 
-def _no_app() -> SettingsError:
-    return SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
-
-
-def _load(name: str, include: Iterable[str]) -> App:
-    """Load the named App and import the modules in ``include``. Raise AppError on failure."""
+def _load(settings: Settings) -> App:
+    """Load ``[worker] app`` and import ``[worker] include``. Raise SettingsError or AppError on failure."""
     replace_build_tracer()
-    app = load_project(name)
-    for module in include:
+    app = load_project(app_name(settings))
+    for module in settings.worker.include:
         try:
             importlib.import_module(module)
         except (Exception, SystemExit) as exc:  # user code can raise anything
@@ -238,8 +226,8 @@ def _report_unpatched(audit: PatchReport, settings: Settings) -> None:
 def banner(controller: WorkController) -> str:
     """Return the worker's startup banner."""
     settings, app = controller.settings, controller.app
-    span = settings.worker.autoscale
-    slots = f"{span.minimum} to {span.maximum}" if span else str(controller.pool.size)
+    bounds = settings.worker.autoscale
+    slots = f"{bounds.minimum} to {bounds.maximum}" if bounds else str(controller.pool.size)
     reason = reason_for_no_hub(controller.capabilities.green, settings.broker.url[0])
     loop = (
         f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"

@@ -35,7 +35,7 @@ from greenworker.signals import node_join, node_leave, node_lost
 logger = logging.getLogger(__name__)
 
 TICK_INTERVAL = 0.5  # seconds between checks for lost nodes, while there are other nodes
-ACT_TIMEOUT = 2.0  # seconds to publish an elected task; other nodes take over after elections.DONE_TIMEOUT
+PUBLISH_TIMEOUT = 2.0  # seconds to publish an elected task; other nodes take over after elections.DONE_TIMEOUT
 QUEUE_LENGTH = 10_000  # backlog of unread events; beyond this the oldest are dropped
 TASK = "task"  # Celery's topic: the elected node sends the task in this signature
 DEFAULT_INTERVAL = 60.0  # assumed heartbeat interval of a node that does not report one; Celery's value
@@ -242,36 +242,36 @@ class Cluster:
     def _apply(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, PerformAction):
-                threading.Thread(target=self._act, args=(effect,), name="elected", daemon=True).start()
+                threading.Thread(target=self._perform, args=(effect,), name="elected", daemon=True).start()
             else:
                 self._events.send(effect.kind, effect.fields, at_once=True)
 
-    def _act(self, act: PerformAction) -> None:
+    def _perform(self, elected: PerformAction) -> None:
         """Perform the action that this node was elected for, and report it as done.
 
         A task and the report are published together, which leaves almost no window for the process to be killed between
         them. A function is called after the report: it may take a long time, and no other node should repeat it if the
         process is killed meanwhile.
         """
-        logger.info("Elected for %s %r", act.topic, act.election)
-        messages = [self._events.message(DONE, act.fields)]
-        if act.topic == TASK:
+        logger.info("Elected for %s %r", elected.topic, elected.election)
+        messages = [self._events.message(DONE, elected.fields)]
+        if elected.topic == TASK:
             try:
-                messages = [*self._tasks(act), *messages]
+                messages = [*self._tasks(elected), *messages]
             except Exception as exc:  # the action is arbitrary client input; other nodes would fail too
-                logger.error("Election %s: cannot send its task: %s: %s", act.election, type(exc).__name__, exc)
+                logger.error("Election %s: cannot send its task: %s: %s", elected.election, type(exc).__name__, exc)
         try:
-            self._app.publisher.publish(messages, ACT_TIMEOUT)
+            self._app.publisher.publish(messages, PUBLISH_TIMEOUT)
         except (BrokerError, StateFolderError) as exc:
-            logger.warning("Election %s: cannot publish, so the next node takes over: %s", act.election, exc)
+            logger.warning("Election %s: cannot publish, so the next node takes over: %s", elected.election, exc)
             return
-        if act.topic != TASK:
+        if elected.topic != TASK:
             try:
-                self.topics[act.topic](act.action)
+                self.topics[elected.topic](elected.action)
             except Exception:  # user code
-                logger.exception("Election %s: %s failed", act.election, act.topic)
+                logger.exception("Election %s: %s failed", elected.election, elected.topic)
 
-    def _tasks(self, act: PerformAction) -> list[Any]:
+    def _tasks(self, elected: PerformAction) -> list[Any]:
         """Return the messages of the elected task. There may be several (see Client.prepare_all).
 
         The task id is derived from the election id, so that it is the same task if two nodes send it.
@@ -279,12 +279,12 @@ class Cluster:
         The second message is then marked as resent, and a worker that has seen the first one skips it. It is not marked
         if the caller supplied an id, because that id may have been used for other work before.
         """
-        signature = self._app.signature(act.action)
+        signature = self._app.signature(elected.action)
         options = {name: value for name, value in signature.options.items() if name in SendOptions.__annotations__}
-        derived_id = str(uuid5(NAMESPACE_URL, f"greenworker:election:{act.election}"))
+        derived_id = str(uuid5(NAMESPACE_URL, f"greenworker:election:{elected.election}"))
         is_derived = options.setdefault("task_id", derived_id) == derived_id
         messages = self._app.prepare_all(signature.task, signature.args, signature.kwargs, options)
-        if act.again and is_derived:
+        if elected.again and is_derived:
             return [replace(outgoing, envelope=mark_sent_again(outgoing.envelope)) for outgoing in messages]
         return messages
 

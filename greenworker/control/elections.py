@@ -42,9 +42,8 @@ DONE_TIMEOUT = 3.0
 CLAIM_LIFETIME = 1.0
 CELERY_TIMEOUT = 5.0  # Celery nodes send a heartbeat every 2 s, and are lost after missing two
 ELECTION_TIMEOUT = 60.0
-MAX_ELECTIONS = (
-    1_000  # elections remembered, so that a finished one does not restart; also caps the candidates per election
-)
+# Elections remembered, so that a finished one does not restart. Also caps the candidates per election.
+MAX_ELECTIONS = 1_000
 
 
 @record
@@ -211,9 +210,9 @@ class Elections:
         if event.process != self._process or now > election.claimed_at + CLAIM_LIFETIME:
             return []
         again = election.claims > 1
-        act = PerformAction(election.name, election.topic, election.action, {"election": election.name}, again)
+        effect = PerformAction(election.name, election.topic, election.action, {"election": election.name}, again)
         election.finish()
-        return [act]
+        return [effect]
 
     def _choose_leader(self, election: _Election, now: float) -> list[Effect]:
         """Determine the current leader, and claim if it is this node."""

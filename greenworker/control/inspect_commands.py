@@ -51,7 +51,7 @@ PACKAGES = ("kombu", "amqp", "redis", "gevent", "eventlet", "greenlet")
 @commands.inspect
 def active(node: Node, safe: bool | None = None) -> Any:  # Celery's clients send ``safe``
     """List the running tasks."""
-    return _tasks(node, "active")
+    return [_describe(request, node.hostname) for request in _requests_in(node, "active")]
 
 
 @commands.inspect
@@ -60,7 +60,7 @@ def reserved(node: Node) -> Any:
 
     This includes tasks that are waiting for their rate limit.
     """
-    return _tasks(node, "reserved")
+    return [_describe(request, node.hostname) for request in _requests_in(node, "reserved")]
 
 
 @commands.inspect
@@ -116,10 +116,6 @@ def stacks(node: Node, ids: Annotated[list[str] | None, Argument(ID, "task ids",
     ages = {each["id"]: each for each in node.loop_watch.running(len(running) if ids else MAX_STACKS)}
     wanted = [task_id for task_id in ages if task_id in running and (not ids or task_id in ids)]
     return {task_id: {**ages[task_id], "stack": node.loop_watch.stack_of(running[task_id])} for task_id in wanted}
-
-
-def _tasks(node: Node, state: str) -> list[dict[str, Any]]:
-    return [_describe(request, node.hostname) for request in _requests_in(node, state)]
 
 
 def _requests_in(node: Node, state: str) -> Iterator[Request]:
@@ -321,8 +317,8 @@ def memdump(node: Node, samples: Annotated[int, Argument(COUNT, "number of sampl
 
     The reply is text with the last ``samples`` values and the current memory usage.
     """
-    taken = list(node.memory_samples)[-samples:] if samples > 0 else []
-    lines = ["- rss (sample):", *(f"-    > {_mebibytes(sample)}," for sample in taken)]
+    recent = list(node.memory_samples)[-samples:] if samples > 0 else []
+    lines = ["- rss (sample):", *(f"-    > {_mebibytes(sample)}," for sample in recent)]
     return "\n".join([*lines, f"- rss (end): {_mebibytes(resident_bytes())}.", ""])
 
 
@@ -371,7 +367,7 @@ def hello(
         return None
     if isinstance(revoked, (list, dict)):  # older Celery versions send a mapping keyed by id
         node.revocations.merge([task_id for task_id in revoked if isinstance(task_id, str)])
-    known: dict[str, Any] = {"nodes": node.cluster.members.names} if node.cluster.running else {}
-    if orders := node.consumer.control_state.known:
-        known["orders"] = list(map(str, orders))
-    return {"revoked": node.revocations.listing(), "clock": node.logical_clock.forward(), **known}
+    extra: dict[str, Any] = {"nodes": node.cluster.members.names} if node.cluster.running else {}
+    if persisted := node.consumer.control_state.known:
+        extra["orders"] = list(map(str, persisted))
+    return {"revoked": node.revocations.listing(), "clock": node.logical_clock.forward(), **extra}

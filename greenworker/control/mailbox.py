@@ -6,8 +6,8 @@ Rules:
 * ``ping`` is answered immediately, regardless of other commands. All others run in order, one at a time, but a command
   that hangs does not block the rest.
 * No pattern can tie up a node. Anyone who can write to the broker can send one, and some regular expressions, such as
-  ``(a+)+$``, take Python years to match. So the number of ways a pattern could match a name is estimated first, and a
-  pattern with more than MAX_WAYS is rejected.
+  ``(a+)+$``, take Python years to match. So the number of paths that the matcher could try is estimated first, and
+  a pattern with more than MAX_MATCH_PATHS is rejected.
 """
 
 from __future__ import annotations
@@ -80,8 +80,8 @@ class Mailbox:
         if time.time() > command.expires + CLOCK_SKEW:
             self._drop(f"{command.method!r} arrived {time.time() - command.expires:.0f} s after its sender timed out")
         elif command.method == IMMEDIATE_COMMAND:
-            self._answer(command)
-        elif not self._runner.submit(command.method, functools.partial(self._answer, command)):
+            self._handle(command)
+        elif not self._runner.submit(command.method, functools.partial(self._handle, command)):
             names = ", ".join(self._runner.names)
             self._reply(command, {"error": f"not started: {MAX_COMMANDS} commands are still running ({names})"})
 
@@ -99,22 +99,22 @@ class Mailbox:
 
     # --- in the command's thread --------------------------------------------------------------------------------
 
-    def _answer(self, command: Command) -> None:
+    def _handle(self, command: Command) -> None:
         self._reply(command, self._run(command))
 
     def _run(self, command: Command) -> Any:
-        known = self._commands.get(command.method)
-        if known is None:
+        handler = self._commands.get(command.method)
+        if handler is None:
             return {"error": NO_COMMAND.format(bounded_text(command.method, 80))}
-        if known.group == "control":
+        if handler.group == "control":
             logger.log(
                 logging.DEBUG if command.method in ROUTINE_COMMANDS else logging.INFO, "Remote control: %s", command
             )
-        order = to_persisted(command.method, command.arguments)
-        if order is not None and command.destination is None and command.pattern is None:
-            self._node.consumer.control_state.remember(order)  # Celery clients do not persist it on the broker
+        persisted = to_persisted(command.method, command.arguments)
+        if persisted is not None and command.destination is None and command.pattern is None:
+            self._node.consumer.control_state.remember(persisted)  # Celery clients do not persist it on the broker
         try:
-            return known.run(self._node, command.arguments)
+            return handler.run(self._node, command.arguments)
         except (GreenworkerError, ValueError) as exc:  # an expected failure; the message explains it
             logger.info("Remote control: %s rejected: %s", command.method, exc)
             return {"error": str(exc)}
@@ -124,12 +124,12 @@ class Mailbox:
             logger.error("Remote command %s failed: %r", command, exc, exc_info=first)
             return {"error": f"{type(exc).__name__}: {exc}"}
 
-    def _reply(self, command: Command, answer: Any) -> None:
+    def _reply(self, command: Command, reply: Any) -> None:
         if command.reply_to is None:
             return
         clock = self._node.logical_clock.forward()
         try:
-            envelope = encode_reply(self._node.hostname, answer, command, clock)
+            envelope = encode_reply(self._node.hostname, reply, command, clock)
         except EncodeError as exc:  # only possible with a custom command
             error = {"error": f"{command.method} ran, but its reply cannot be encoded: {exc}"}
             envelope = encode_reply(self._node.hostname, error, command, clock)
@@ -176,7 +176,7 @@ class CommandRunner:
         """Schedule ``call`` after the previous command. Only one thread may call this.
 
         If MAX_COMMANDS are running, wait ORDERING_TIMEOUT seconds for one to finish, and return False without running
-        ``call`` if none does. Further calls then return False immediately until there is room again, so that a hundred
+        ``call`` if none does. Further calls then return False immediately until one finishes, so that a hundred
         commands do not wait ORDERING_TIMEOUT seconds each.
         """
         if not self._capacity.acquire(timeout=self._admission_timeout):
@@ -215,7 +215,7 @@ class CommandRunner:
 
 
 MAX_PATTERN_CHARS = 1_000
-MAX_WAYS = 1_000_000  # this many take a few hundredths of a second
+MAX_MATCH_PATHS = 1_000_000  # this many take a few hundredths of a second
 
 _match: Any = matcher.match  # annotated as bytes, but meant for str
 _TOKENS = re.compile(
@@ -253,7 +253,7 @@ def _pattern_error(pattern: str, matcher_name: str, length: int) -> str | None:
         return f"expected at most {MAX_PATTERN_CHARS} characters, got {len(pattern)}"
     if matcher_name != "pcre":  # glob patterns, the only other kind, are always fast
         return None
-    ways, alternatives = 1, [1]  # ``alternatives`` has an entry for each open group
+    paths, alternatives = 1, [1]  # ``alternatives`` has an entry for each open group
     for token in _TOKENS.finditer(pattern):
         match token.lastgroup:
             case "extension" | "repeated_group":
@@ -263,9 +263,9 @@ def _pattern_error(pattern: str, matcher_name: str, length: int) -> str | None:
             case "branch":
                 alternatives[-1] += 1
             case "close" if len(alternatives) > 1:
-                ways *= alternatives.pop()
+                paths *= alternatives.pop()
             case "repeat":
-                ways *= length + 1
-    if ways * alternatives[0] > MAX_WAYS:
+                paths *= length + 1
+    if paths * alternatives[0] > MAX_MATCH_PATHS:
         return "expected fewer repetitions (* + ? {}) and alternatives (|): it could match in too many ways"
     return None

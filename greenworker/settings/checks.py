@@ -43,7 +43,8 @@ def find_problems(
 
 
 def _violations(settings: Settings) -> Iterator[Violation]:
-    yield from _durations(settings)
+    yield from _not_greater(settings, ("task", "soft_time_limit"), ("task", "time_limit"))
+    yield from _not_greater(settings, ("broker", "reconnect_delay"), ("broker", "reconnect_delay_max"))
     yield from _excluded_queues(settings)
     yield from _autoscale(settings)
     yield from _tls(settings)
@@ -57,11 +58,6 @@ def _violations(settings: Settings) -> Iterator[Violation]:
         yield from _pattern(table.LIMIT, pattern)
     for name, periodic in settings.periodic.items():
         yield from _periodic(name, periodic)
-
-
-def _durations(settings: Settings) -> Iterator[Violation]:
-    yield from _not_greater(settings, ("task", "soft_time_limit"), ("task", "time_limit"))
-    yield from _not_greater(settings, ("broker", "reconnect_delay"), ("broker", "reconnect_delay_max"))
 
 
 def _not_greater(settings: Settings, lower: Name, upper: Name) -> Iterator[Violation]:
@@ -127,7 +123,7 @@ def _serializers(settings: Settings) -> Iterator[Violation]:
 
 def _queue(section: str, name: str, queue: QueueSettings) -> Iterator[Violation]:
     def violation(text: str, *keys: str) -> Violation:
-        return Violation(tuple((section, key) for key in keys or _keys(table.QUEUE)), f"[{section}] {text}")
+        return Violation(tuple((section, key) for key in keys or table.QUEUE.keys), f"[{section}] {text}")
 
     if len(name.encode()) > MAX_QUEUE_NAME_BYTES:
         yield violation(f"the queue name is longer than {MAX_QUEUE_NAME_BYTES} bytes")
@@ -155,20 +151,16 @@ def _queue(section: str, name: str, queue: QueueSettings) -> Iterator[Violation]
 def _pattern(named: table.Section, pattern: str) -> Iterator[Violation]:
     if any(character.isspace() for character in pattern):
         section = f"{named.name} {pattern}"
-        names = tuple((section, key) for key in _keys(named))
+        names = tuple((section, key) for key in named.keys)
         yield Violation(names, f"[{section}] expected a single task name pattern without spaces, such as shop.*")
 
 
 def _periodic(name: str, periodic: PeriodicSettings) -> Iterator[Violation]:
     section = f"{table.PERIODIC.name} {name}"
-    names = tuple((section, key) for key in _keys(table.PERIODIC))
+    names = tuple((section, key) for key in table.PERIODIC.keys)
     if periodic.task is None and periodic.schedule is not None:
         yield Violation(names, f"[{section}] task is missing; expected task = NAME, the task to send")
     if periodic.schedule is None and periodic.task is not None:
         yield Violation(names, f"[{section}] schedule is missing; expected one such as every 30s or 0 3 * * *")
     if len(name.encode()) > MAX_NAME_BYTES:
         yield Violation(names, f"[{section}] the name is longer than {MAX_NAME_BYTES} bytes")
-
-
-def _keys(section: table.Section) -> Iterator[str]:
-    return (row.key for row in section.rows)

@@ -160,18 +160,14 @@ def config_files(namespace: argparse.Namespace) -> tuple[str, ...]:
     return tuple(getattr(namespace, _CONFIG_DESTINATION, ()))
 
 
-def process_list_warnings(settings: Settings) -> tuple[str, ...]:
-    """Return a warning for each secret on the command line. A URL without a password is not a secret."""
-    return tuple(
+def settings_warnings(settings: Settings) -> tuple[str, ...]:
+    """Return warnings about valid but probably unintended settings: exposed secrets and options with no effect."""
+    exposed = tuple(
         f"{row.name} was given on the command line, where the process list shows its password to every user; "
         "put it in an INI file"
         for row in masked_rows(settings)
         if settings.origin(row.section, row.key).kind == "override"
     )
-
-
-def settings_warnings(settings: Settings) -> tuple[str, ...]:
-    """Return warnings about valid but probably unintended settings: exposed secrets and options with no effect."""
     urls = (("[broker] url", settings.broker.url), ("[results] url", (settings.results.url or "",)))
     ignored = tuple(
         f"{setting}: no effect: {', '.join(names)}; the supported URL parameters are {', '.join(PARAMETERS)}"
@@ -184,7 +180,7 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
             for key in ("max_tasks", "max_memory", "max_age")
             if not settings.origin("worker", key).is_default
         )
-    return (*process_list_warnings(settings), *ignored)
+    return (*exposed, *ignored)
 
 
 def _destination(row: table.SettingRow) -> str:

@@ -10,7 +10,7 @@ import argparse
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any
 
 from greenworker.settings.ini import CONFIG_FLAGS, read_files, read_ini
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
@@ -59,13 +59,13 @@ def _value(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> 
     try:
         text = next(_raw_values(row, argv, environ), None)
         return row.default if text is None or not text.strip() else row.kind.parse(text.strip())
-    except (_BadCommandLineError, ValueError):
+    except (argparse.ArgumentError, ValueError):
         return row.default
 
 
 def _raw_values(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the raw values given for the setting, highest precedence first."""
-    flags = _FlagParser(allow_abbrev=False, add_help=False)
+    flags = argparse.ArgumentParser(allow_abbrev=False, add_help=False, exit_on_error=False)
     flags.add_argument(*row.flags, dest="value")
     flags.add_argument(*CONFIG_FLAGS, dest="config_files", action="append", default=[])
     known = flags.parse_known_args(list(argv))[0]
@@ -80,12 +80,3 @@ def _raw_values(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]
                 for entry in read_ini(source.text).entries
                 if (entry.section, entry.key) == (row.section, row.key)
             )
-
-
-class _BadCommandLineError(Exception):
-    """The command line is invalid. The command's own parser reports the error."""
-
-
-class _FlagParser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise _BadCommandLineError(message)

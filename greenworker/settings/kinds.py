@@ -49,21 +49,10 @@ class ValueKind(Protocol[T]):
         """Return text that :meth:`parse` reads back as an equal value."""
 
 
-@record
 class _OneLine:
     """Base class of single-line kinds."""
 
-    @property
-    def multiline(self) -> bool:
-        return False
-
-
-def _between(minimum: str | None, maximum: str | None) -> str:
-    if minimum is not None and maximum is not None:
-        return f" from {minimum} to {maximum}"
-    if minimum is not None:
-        return f" of at least {minimum}"
-    return f" of at most {maximum}" if maximum is not None else ""
+    multiline = False
 
 
 @record
@@ -76,7 +65,7 @@ class Integer(_OneLine):
 
     @property
     def expected(self) -> str:
-        return f"an integer{_between(str(self.minimum), str(self.maximum))}"
+        return f"an integer from {self.minimum} to {self.maximum}"
 
     def parse(self, text: str) -> int:
         if not re.fullmatch(r"[+-]?[0-9]{1,18}", text) or not self.minimum <= int(text) <= self.maximum:
@@ -103,7 +92,7 @@ class ProcessCount(Integer):
 
     @property
     def expected(self) -> str:
-        return f"{Integer.expected.fget(self)}, or auto for one per CPU"  # type: ignore[attr-defined]
+        return f"an integer from {self.minimum} to {self.maximum}, or auto for one per CPU"
 
     def parse(self, text: str) -> int:
         if text.lower() != "auto":
@@ -121,7 +110,7 @@ class Number(_OneLine):
 
     @property
     def expected(self) -> str:
-        return f"a number{_between(f'{self.minimum:g}', f'{self.maximum:g}')}"
+        return f"a number from {self.minimum:g} to {self.maximum:g}"
 
     def parse(self, text: str) -> float:
         if not re.fullmatch(r"[0-9]{1,18}(\.[0-9]{1,9})?", text) or not self.minimum <= float(text) <= self.maximum:
@@ -142,10 +131,10 @@ class Duration(_OneLine):
 
     @property
     def expected(self) -> str:
-        bounds = _between(
-            units.format_duration(self.minimum) if self.minimum else None,
-            units.format_duration(self.maximum) if self.maximum < MAX_DURATION else None,
-        )
+        low, high = units.format_duration(self.minimum), units.format_duration(self.maximum)
+        bounds = f" of at least {low}" if self.minimum else ""
+        if self.maximum < MAX_DURATION:
+            bounds = f" from {low} to {high}"
         return f"a duration{bounds}, such as 30s, 5m, 1h or 500ms (a plain number is seconds)"
 
     def parse(self, text: str) -> float:
@@ -173,8 +162,8 @@ class Size(_OneLine):
 
     @property
     def expected(self) -> str:
-        bounds = _between(units.format_size(self.minimum), units.format_size(self.maximum))
-        return f"a size{bounds}, such as 64MiB or 512KiB (a plain number is bytes)"
+        low, high = units.format_size(self.minimum), units.format_size(self.maximum)
+        return f"a size from {low} to {high}, such as 64MiB or 512KiB (a plain number is bytes)"
 
     def parse(self, text: str) -> int:
         try:
@@ -357,12 +346,11 @@ class Arguments:
     metavar: str = "x-NAME=VALUE,..."
     expected: str = "x-name=value pairs separated by commas, such as x-max-length=1000, x-overflow=reject-publish"
     multiline: bool = True
-    _pair: re.Pattern[str] = field(default=re.compile(r"(x-[A-Za-z0-9.\-]{1,100})\s*=\s*([^\s,=]{1,200})"), repr=False)
 
     def parse(self, text: str) -> Mapping[str, Any]:
         arguments: dict[str, Any] = {}
         for part in filter(None, (part.strip() for part in re.split(r"[,\n]", text))):
-            pair = self._pair.fullmatch(part)
+            pair = re.fullmatch(r"(x-[A-Za-z0-9.\-]{1,100})\s*=\s*([^\s,=]{1,200})", part)
             if pair is None or pair[1] in arguments:
                 raise ValueError(self.expected)
             arguments[pair[1]] = _broker_value(pair[2])
@@ -392,10 +380,10 @@ class SettingSpec:
 
     kind: ValueKind[Any]
     help: str
-    flags: tuple[str, ...] = ()  # in addition to --section-key, which every setting has
-    switches: Switches = ()
-    secret: bool = False
-    default_note: str = ""  # describes the default in words
+    short_flags: tuple[str, ...]  # in addition to --section-key, which every setting has
+    switches: Switches
+    secret: bool
+    default_note: str  # describes the default in words
 
 
 def setting(
@@ -409,15 +397,15 @@ def setting(
     default_note: str = "",
 ) -> T:
     """Declare a setting that always has a value."""
-    column = SettingSpec(kind, help, flags, switches, secret, default_note)
+    spec = SettingSpec(kind, help, flags, switches, secret, default_note)
     if isinstance(default, Mapping):
-        return field(default_factory=lambda: default, metadata={"column": column})
-    return field(default=default, repr=not secret, metadata={"column": column})
+        return field(default_factory=lambda: default, metadata={"spec": spec})
+    return field(default=default, repr=not secret, metadata={"spec": spec})
 
 
 def optional(
     kind: ValueKind[T], help: str, *, flags: tuple[str, ...] = (), secret: bool = False, default_note: str = "not set"
 ) -> T | None:
     """Declare a setting that is None if it is unset or empty."""
-    column = SettingSpec(kind, help, flags, (), secret, default_note)
-    return field(default=None, repr=not secret, metadata={"column": column})
+    spec = SettingSpec(kind, help, flags, (), secret, default_note)
+    return field(default=None, repr=not secret, metadata={"spec": spec})

@@ -89,22 +89,22 @@ def _effective(
     effective = {value.name: value for value in given if table.split_section(value.section)[1]}
     merger = _merger({value.row.flag for value in given})
     merger.parse_args(
-        [f"{flag}={value.text}" for (place, flag), value in last.items() if place is SettingsLayer.OVERRIDES],
+        [f"{flag}={value.text}" for (layer, flag), value in last.items() if layer is SettingsLayer.OVERRIDES],
         # Within one text the first duplicate key wins, so the last file goes first. "[]" closes a file's last section.
         config_file_contents="\n[]\n".join(source.text for source in reversed(files) if source.text is not None),
         env_vars=environ,
     )
-    for source, decided in merger.get_source_to_settings_dict().items():
-        place = _LAYERS[source.partition("|")[0]]
-        for flag in _flags(place, decided):
-            effective[last[place, flag].name] = last[place, flag]
+    for source, chosen in merger.get_source_to_settings_dict().items():
+        layer = _LAYERS[source.partition("|")[0]]
+        for flag in _flags(layer, chosen):
+            effective[last[layer, flag].name] = last[layer, flag]
     return effective
 
 
-def _flags(place: SettingsLayer, decided: Mapping[str, tuple[Any, Any]]) -> list[str]:
-    if place is SettingsLayer.OVERRIDES:
-        return [argument.partition("=")[0] for argument in decided[""][1]]
-    return [action.option_strings[0] for action, _ in decided.values()]
+def _flags(layer: SettingsLayer, chosen: Mapping[str, tuple[Any, Any]]) -> list[str]:
+    if layer is SettingsLayer.OVERRIDES:
+        return [argument.partition("=")[0] for argument in chosen[""][1]]
+    return [action.option_strings[0] for action, _ in chosen.values()]
 
 
 class _IniFormat(configargparse.ConfigFileParser):  # type: ignore[misc]
@@ -129,7 +129,7 @@ class _Merger(configargparse.ArgumentParser):  # type: ignore[misc]
 def _merger(flags: Collection[str]) -> _Merger:
     merger = _Merger(config_file_parser_class=_IniFormat, allow_abbrev=False, add_help=False)
     for row in table.ROWS:
-        if row.flag in flags:  # each one more makes ConfigArgParse go through all of them once more
+        if row.flag in flags:  # only those in use: ConfigArgParse's cost is quadratic in the number of options
             merger.add_argument(row.flag, env_var=row.variable)
     return merger
 

@@ -1,5 +1,4 @@
-"""The sections that can occur many times in an INI file, each with its own name. One field per setting, as in
-``model``.
+"""The repeatable sections of an INI file, such as [queue NAME]. Each setting is a field, as in ``model``.
 
 They can only be set in INI files, because flags and environment variables have no room for the name.
 """

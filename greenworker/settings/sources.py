@@ -19,6 +19,7 @@ from greenworker.settings.model import Origin
 from greenworker.settings.secrets import HIDDEN, mask_url
 
 _MAX_SHOWN_CHARS = 80
+_SECTION_NAMES = tuple(section.name for section in table.SECTIONS)
 
 
 class SettingsLayer(enum.IntEnum):
@@ -176,26 +177,21 @@ def _document_problems(document: Document) -> Iterator[tuple[int, str]]:
 
 
 def _is_section(section: str) -> bool:
-    return section in _section_names() or bool(table.split_section(section)[1])
-
-
-def _section_names() -> tuple[str, ...]:
-    return tuple(section.name for section in table.SECTIONS)
+    return section in _SECTION_NAMES or bool(table.split_section(section)[1])
 
 
 def _unknown_section(section: str) -> str:
-    names = _section_names()
     word, _, name = section.partition(" ")
     for named in table.NAMED_SECTIONS:
         if word == named.name:
             return f"section [{named.name}] needs a {named.of}: expected {named.title}"
         if name and _closest_match(word, (named.name,)):
             return f"unknown section [{section}]; did you mean {named.header(name)}?"
-    hint = _closest_match(section, names)
+    hint = _closest_match(section, _SECTION_NAMES)
     if hint:
         return f"unknown section [{section}]; did you mean [{hint}]?"
-    named_titles = ", ".join(named.title for named in table.NAMED_SECTIONS)
-    return f"unknown section [{section}]; expected one of {', '.join(f'[{name}]' for name in names)}, {named_titles}"
+    titles = ", ".join(known.title for known in (*table.SECTIONS, *table.NAMED_SECTIONS))
+    return f"unknown section [{section}]; expected one of {titles}"
 
 
 def _variable_hint(variable: str) -> str:
@@ -211,7 +207,7 @@ def _variable_hint(variable: str) -> str:
 def _unknown_key(entry: IniEntry) -> str:
     problem = f"unknown key {entry.written!r} in section [{entry.section}]"
     sections = (*table.SECTIONS, *table.NAMED_SECTIONS)
-    owners = [section.title for section in sections if entry.key in _keys(section)]
+    owners = [section.title for section in sections if entry.key in section.keys]
     if owners:
         return f"{problem}; it belongs in {' or '.join(owners)}"
     flag = f"--{entry.key}".replace("_", "-")  # these are often Celery's names: broker_url, result_backend
@@ -220,14 +216,14 @@ def _unknown_key(entry: IniEntry) -> str:
             section_hint = "" if row.section == entry.section else f" in [{row.section}]"
             return f"{problem}; did you mean {row.key!r}{section_hint}?"
     current = _section(entry.section)
-    hint = _closest_match(entry.key, _keys(current))
+    hint = _closest_match(entry.key, current.keys)
     if hint:
         return f"{problem}; did you mean {hint!r}?"
     for section in sections:
-        hint = _closest_match(entry.key, _keys(section), cutoff=0.8)
+        hint = _closest_match(entry.key, section.keys, cutoff=0.8)
         if hint:
             return f"{problem}; did you mean {hint!r} in {section.title}?"
-    return f"{problem}; valid keys are {', '.join(_keys(current))}"
+    return f"{problem}; valid keys are {', '.join(current.keys)}"
 
 
 def _misindented_lines(entry: IniEntry) -> Iterator[tuple[int, str]]:
@@ -236,24 +232,17 @@ def _misindented_lines(entry: IniEntry) -> Iterator[tuple[int, str]]:
         key, equals, _ = text.partition("=")
         header = text[1:-1].strip() if text.startswith("[") and text.endswith("]") else ""
         if equals and table.find_row(entry.section, normalize_key(key.strip())) is not None:
-            yield (
-                line,
-                f"key {key.strip()!r} is indented, which makes it part of {entry.key!r} above; remove the indentation",
-            )
+            what = f"key {key.strip()!r}"
         elif header and _is_section(header):
-            yield (
-                line,
-                f"section [{header}] is indented, which makes it part of {entry.key!r} above; remove the indentation",
-            )
+            what = f"section [{header}]"
+        else:
+            continue
+        yield line, f"{what} is indented, which makes it part of {entry.key!r} above; remove the indentation"
 
 
 def _section(header: str) -> table.Section:
     word, name = table.split_section(header)
     return next(section for section in (table.NAMED_SECTIONS if name else table.SECTIONS) if section.name == word)
-
-
-def _keys(section: table.Section) -> tuple[str, ...]:
-    return tuple(row.key for row in section.rows)
 
 
 def _closest_match(name: str, names: Iterable[str], cutoff: float = 0.6) -> str:

@@ -14,8 +14,8 @@ from greenworker.settings.credentials import with_password
 from greenworker.settings.model import Settings
 
 DIRECTORY_NAME = "greenworker"
-BROKER_FILE = "broker.db"
-RESULTS_FILE = "results.db"
+BROKER_FILE_NAME = "broker.db"
+RESULTS_FILE_NAME = "results.db"
 NO_DIRECTORY = Path("/dev/null/greenworker")  # cannot be created, so code that needs the directory fails and reports it
 STARTS_FILE = "starts.db"
 
@@ -48,7 +48,7 @@ def has_shared_broker(settings: Settings) -> bool:
     """
     if settings.worker.state_directory is not None or not urls.is_embedded(settings.broker.url):
         return False
-    return settings.broker.url == (urls.sqlite_url(state_directory(settings) / BROKER_FILE),)
+    return settings.broker.url == (urls.sqlite_url(state_directory(settings) / BROKER_FILE_NAME),)
 
 
 def with_urls(settings: Settings, environ: Mapping[str, str]) -> Settings:
@@ -57,10 +57,10 @@ def with_urls(settings: Settings, environ: Mapping[str, str]) -> Settings:
     The results URL becomes None if it is ``none``, or if it is unset and the broker is not the embedded one.
     """
     settings = with_password(settings, environ)
-    brokers = settings.broker.url or (urls.sqlite_url(state_directory(settings, environ) / BROKER_FILE),)
+    brokers = settings.broker.url or (urls.sqlite_url(state_directory(settings, environ) / BROKER_FILE_NAME),)
     results = settings.results.url
     if results is None and urls.is_embedded(brokers):
-        results = urls.sqlite_url(urls.database_path(brokers[0]).parent / RESULTS_FILE)
+        results = urls.sqlite_url(urls.database_path(brokers[0]).parent / RESULTS_FILE_NAME)
     return replace(
         settings,
         broker=replace(settings.broker, url=brokers),

@@ -33,15 +33,15 @@ WAKE_SUFFIX = ".wake"
 class Purpose:
     """What a file is used for, as named in error messages. ``setting`` is the setting that its path comes from.
 
-    ``takes_messages``: consumers wait for messages in this file, so it needs a directory for their wakeups.
+    ``has_wakeups``: consumers wait for messages in this file, so it needs a directory for their wakeups.
     """
 
     name: str
     setting: str
-    takes_messages: bool = False
+    has_wakeups: bool = False
 
 
-BROKER_FILE = Purpose("embedded broker", "[broker] url", takes_messages=True)
+BROKER_FILE = Purpose("embedded broker", "[broker] url", has_wakeups=True)
 RESULTS_FILE = Purpose("results store", "[results] url")
 
 
@@ -62,7 +62,7 @@ def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
     try:
         _create_directory(path.parent, gid)
         _create_file(path, gid)
-        if purpose.takes_messages:
+        if purpose.has_wakeups:
             _create_directory(wakeup_directory(path), gid)
     except OSError as exc:
         if gid is not None and isinstance(exc, PermissionError) and gid not in {os.getegid(), *os.getgroups()}:
@@ -70,7 +70,7 @@ def create_files(path: Path, purpose: Purpose, file_group: str | None) -> None:
                 f"{purpose.name}: user {_user(os.geteuid())} cannot assign {path} to group {file_group!r} "
                 "([broker] file_group) without being a member; add the user to the group, or unset file_group"
             ) from exc
-        raise StateFolderError(f"{cannot_open(path, purpose, str(exc.strerror))}") from exc
+        raise StateFolderError(cannot_open(path, purpose, str(exc.strerror))) from exc
 
 
 def _create_directory(directory: Path, gid: int | None) -> None:

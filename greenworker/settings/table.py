@@ -5,12 +5,12 @@ from __future__ import annotations
 import inspect
 import keyword
 from collections.abc import Iterator
-from dataclasses import MISSING, Field, fields
+from dataclasses import MISSING, fields
 from typing import Any
 
 from greenworker.base.records import record
 from greenworker.settings.ini import CONFIG_VARIABLE
-from greenworker.settings.kinds import SettingSpec, Switches, ValueKind
+from greenworker.settings.kinds import SettingSpec
 from greenworker.settings.model import (
     AgentSettings,
     BeatSettings,
@@ -38,18 +38,12 @@ OTHER_VARIABLES = {
 
 
 @record
-class SettingRow:
+class SettingRow(SettingSpec):
     """One setting. ``default`` is None if the setting is disabled or computed by default."""
 
     section: str
     key: str
-    kind: ValueKind[Any]
     default: Any
-    help: str
-    secret: bool
-    short_flags: tuple[str, ...]
-    switches: Switches
-    default_note: str
 
     @property
     def attribute(self) -> str:
@@ -61,9 +55,7 @@ class SettingRow:
         return getattr(values, self.attribute)
 
     def is_representable(self, value: Any) -> bool:
-        """Return whether an INI file can express ``value``. A Celery project may have values that only Celery
-        accepts.
-        """
+        """Return whether an INI file can express ``value``, which may come from a Celery project."""
         try:
             return value is None or value == self.default or bool(self.kind.parse(self.kind.format(value)) == value)
         except (ValueError, TypeError, AttributeError):  # a value of the wrong type may fail to format
@@ -128,6 +120,11 @@ class Section:
         """The settings, in field order."""
         return tuple(_rows(self))
 
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The keys of the settings."""
+        return tuple(row.key for row in self.rows)
+
 
 SECTIONS = (
     Section("worker", WorkerSettings),
@@ -153,22 +150,10 @@ NAMED_SECTIONS = (QUEUE, ROUTE, LIMIT, PERIODIC)
 
 def _rows(section: Section) -> Iterator[SettingRow]:
     for field in fields(section.model):
-        column: SettingSpec = field.metadata["column"]
-        yield SettingRow(
-            section.name,
-            field.name.rstrip("_"),
-            column.kind,
-            _default(field),
-            column.help,
-            column.secret,
-            column.flags,
-            column.switches,
-            column.default_note,
-        )
-
-
-def _default(field: Field[Any]) -> Any:
-    return field.default_factory() if field.default_factory is not MISSING else field.default
+        spec: SettingSpec = field.metadata["spec"]
+        described = {part.name: getattr(spec, part.name) for part in fields(spec)}
+        default = field.default_factory() if field.default_factory is not MISSING else field.default
+        yield SettingRow(**described, section=section.name, key=field.name.rstrip("_"), default=default)
 
 
 ROWS = tuple(row for section in SECTIONS for row in section.rows)

@@ -14,10 +14,10 @@ from greenworker.base.clock import SystemClock
 from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
-from greenworker.cli.invocation import Invocation
 from greenworker.cli.output import warn, warn_about_settings
-from greenworker.cli.project import load_project, with_app_config_file
-from greenworker.errors import EXIT_OK, BrokerError, SettingsError, StateFolderError
+from greenworker.cli.process import Invocation
+from greenworker.cli.project import app_name, load_project, with_app_config_file
+from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.schedules import time_zone
 from greenworker.service.early_signals import DEFERRED_SIGNALS
@@ -31,8 +31,8 @@ logger = logging.getLogger(__name__)
 COMMAND = "beat"
 SUMMARY = "Send periodic tasks on schedule, or list them."
 SHOWN = ("worker.app", *BROKER_SETTINGS, "beat.timezone", "beat.lease_timeout", "log.level", "log.format")
-_TITLES = ("NAME", "TASK", "SCHEDULE", "LAST", "NEXT")
-_END_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_HEADINGS = ("NAME", "TASK", "SCHEDULE", "LAST", "NEXT")
+_EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _DESCRIPTION = """\
 Send an app's periodic tasks when they are due, for workers to run. The schedule comes from the [beat NAME] sections of
@@ -67,44 +67,46 @@ def run(namespace: argparse.Namespace) -> int:
     """Send periodic tasks until a signal arrives, or list them."""
     invocation = Invocation.current()
     settings = settings_from(namespace)
-    if settings.worker.app is None:
-        raise SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
+    name = app_name(settings)
     warn_about_settings(COMMAND, settings)
-    app = load_project(settings.worker.app)
+    app = load_project(name)
     app.use_settings(with_app_config_file(settings, app, namespace))
     with app:
-        if invocation.is_trial:
+        if invocation.is_preflight:
             return EXIT_OK
         if namespace.list:
             return _list(app)
         set_up(settings.log, get_backend("threads"))  # nothing is patched here
-        restart = _serve(app, Preflight(invocation.spawn_trial))
+        restart = _serve(app, Preflight(invocation.spawn_preflight))
     if restart:
         invocation.reexec({})
     return EXIT_OK
 
 
-def _serve(app: App, trial: Preflight) -> bool:
+def _serve(app: App, preflight: Preflight) -> bool:
     """Send tasks until a signal arrives. Return whether to restart."""
     scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
     hangup = HangupAction.detect()
-    handled = {*_END_SIGNALS, *DEFERRED_SIGNALS} - ({signal.SIGHUP} if hangup is HangupAction.IGNORED else set())
+    handled = {*_EXIT_SIGNALS, *DEFERRED_SIGNALS} - ({signal.SIGHUP} if hangup is HangupAction.IGNORED else set())
     signal.pthread_sigmask(signal.SIG_BLOCK, handled)  # before starting threads, which inherit the mask
     scheduler.start()
     restart = False
     while not restart:
         signum = signal.Signals(signal.sigwait(handled))
-        if signum in _END_SIGNALS or (signum is signal.SIGHUP and hangup is HangupAction.ENDS):
+        if signum in _EXIT_SIGNALS or (signum is signal.SIGHUP and hangup is HangupAction.ENDS):
             logger.info("Beat: stopping on %s", signum.name)
             break
         if signum is signal.SIGHUP:
-            fault = trial.run()
-            restart = fault is None
-            logger.log(*((logging.ERROR, RESTART_REFUSED, fault) if fault else (logging.WARNING, "Beat: restarting")))
+            error = preflight.run()
+            restart = error is None
+            if restart:
+                logger.warning("Beat: restarting")
+            else:
+                logger.error(RESTART_REFUSED, error)
         else:
             logger.info("Beat: ignoring %s", signum.name)
     scheduler.stop()
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _EXIT_SIGNALS)
     return restart
 
 
@@ -114,7 +116,7 @@ def _list(app: App) -> int:
     for problem in problems:
         warn(COMMAND, problem)
     if tasks:
-        print(_table([_TITLES, *_rows(app, tasks, _progress(app, tasks), now)]))
+        print(_table([_HEADINGS, *_rows(app, tasks, _progress(app, tasks), now)]))
     else:
         print(f"{app.name} has no periodic tasks: define them in [beat NAME] sections of the INI file, or in code")
     return EXIT_OK
@@ -122,14 +124,14 @@ def _list(app: App) -> int:
 
 def _progress(app: App, tasks: Sequence[PeriodicTask]) -> Mapping[str, Progress] | None:
     """Return each periodic task's progress by name. If the broker is unavailable, warn and return None."""
-    known = leases(app, beat_store(app), tasks)
+    store = leases(app, beat_store(app), tasks)
     try:
-        return known.progress()
+        return store.progress()
     except (BrokerError, StateFolderError) as exc:
         warn(COMMAND, f"cannot read the last run times: {exc}")
         return None
     finally:
-        known.close()
+        store.close()
 
 
 def _rows(
@@ -142,17 +144,17 @@ def _rows(
 
     rows: list[tuple[str, ...]] = []
     for task in tasks:
-        known = None if progress is None else progress.get(task.name)
-        sent = datetime.fromtimestamp(known.sent, UTC) if known is not None and known.sent else None
+        state = None if progress is None else progress.get(task.name)
+        sent = datetime.fromtimestamp(state.sent, UTC) if state is not None and state.sent else None
         last = "?" if progress is None else shown(sent)
-        rows.append((task.name, task.call.task, task.schedule.words, last, shown(_next(task, known, now, zone))))
+        rows.append((task.name, task.call.task, task.schedule.words, last, shown(_next(task, state, now, zone))))
     return rows
 
 
-def _next(task: PeriodicTask, known: Progress | None, now: datetime, zone: tzinfo) -> datetime | None:
+def _next(task: PeriodicTask, state: Progress | None, now: datetime, zone: tzinfo) -> datetime | None:
     """Return when the task is next due. Some Celery schedules count from the last run instead of the epoch."""
-    if known is not None and known.schedule.startswith(str(task.schedule)):
-        found = task.schedule.after(datetime.fromtimestamp(known.done, UTC), zone)
+    if state is not None and state.schedule.startswith(str(task.schedule)):
+        found = task.schedule.after(datetime.fromtimestamp(state.done, UTC), zone)
         if found is None or found > now:
             return found
     return task.schedule.after(now, zone)

@@ -28,9 +28,8 @@ from greenworker.app.remote.dead_letters import (
     requeue_dead_letters,
 )
 from greenworker.broker.dead_letters import DeadQueue
-from greenworker.cli.commands.purge import SHOWN
 from greenworker.cli.output import confirm_delete, escape_control_chars
-from greenworker.cli.project import client_app
+from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app
 from greenworker.cli.replies import format_elapsed, make_console, make_table
 from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK, MalformedMessage, UsageError
@@ -102,7 +101,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line (list, show)")
     parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation (drop)")
-    add_arguments(parser, shown=("worker.app", *SHOWN))
+    add_arguments(parser, shown=SHOWN_WITH_QUEUES)
 
 
 def run(namespace: argparse.Namespace) -> int:
@@ -121,11 +120,9 @@ def run(namespace: argparse.Namespace) -> int:
     app = client_app(COMMAND, namespace)
     limit = namespace.limit or (DEFAULT_LIST_LIMIT if action == "list" else MAX_MESSAGES)
     with contextlib.ExitStack() as stack:
-        letters = matching(find_dead_letters(app, app.settings.worker.consumed_queues, stack), ids, namespace)
-        found = sorted(
-            itertools.islice(letters, min(limit, MAX_MESSAGES)), key=lambda each: each.content.last_death.at or ""
-        )
-        is_complete = next(letters, None) is None
+        dead_letters = matching(find_dead_letters(app, app.settings.worker.consumed_queues, stack), ids, namespace)
+        found = sorted(itertools.islice(dead_letters, limit), key=lambda each: each.content.last_death.at or "")
+        is_complete = next(dead_letters, None) is None
         if action in READ_ONLY_ACTIONS:
             # Release the messages before printing: on RabbitMQ they are hidden from other clients while we hold them
             stack.close()
@@ -148,11 +145,11 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def matching(
-    letters: Iterator[FoundDeadLetter], ids: Sequence[str], namespace: argparse.Namespace
+    dead_letters: Iterator[FoundDeadLetter], ids: Sequence[str], namespace: argparse.Namespace
 ) -> Iterator[FoundDeadLetter]:
     """Yield the selected dead letters. Stop reading once every ID has an exact match."""
     missing = set(ids)
-    for each in letters:
+    for each in dead_letters:
         if _matches(each.content, ids, namespace.task, namespace.reason):
             yield each
             missing.discard(each.content.id)
@@ -160,13 +157,13 @@ def matching(
                 return
 
 
-def _matches(buried: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: str | None) -> bool:
-    if ids and not buried.id.startswith(tuple(ids)):
+def _matches(info: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: str | None) -> bool:
+    if ids and not info.id.startswith(tuple(ids)):
         return False
-    if task is not None and not fnmatch.fnmatchcase(buried.task or "", task):
+    if task is not None and not fnmatch.fnmatchcase(info.task or "", task):
         return False
-    burial = buried.last_death
-    return reason is None or reason == burial.kind or reason.lower() in burial.reason.lower()
+    death = info.last_death
+    return reason is None or reason == death.kind or reason.lower() in death.reason.lower()
 
 
 def _resolve_ids(ids: Sequence[str], found: Sequence[FoundDeadLetter]) -> list[FoundDeadLetter]:
@@ -197,11 +194,11 @@ def _list(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namesp
 
 
 def _show(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
-    letters = [(each.content, each.letter.envelope) for each in found]
+    dead_letters = [(each.content, each.letter.envelope) for each in found]
     if namespace.json:
-        print_json([buried for buried, _ in letters], [envelope for _, envelope in letters])
+        print_json([info for info, _ in dead_letters], [envelope for _, envelope in dead_letters])
     else:
-        show_details(make_console(), letters)
+        show_details(make_console(), dead_letters)
     return EXIT_OK
 
 
@@ -210,17 +207,16 @@ def _retry(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Names
     if truncated:
         print(f"Not requeued because their bodies were too large to store: {', '.join(truncated)}", file=sys.stderr)
         found = [each for each in found if each.content.id not in truncated]
-
     return _apply("requeued", _by_queue(found), functools.partial(requeue_dead_letters, app))
 
 
 def _drop(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
-    letters = "1 dead letter" if len(found) == 1 else f"{len(found)} dead letters"
+    what = "1 dead letter" if len(found) == 1 else f"{len(found)} dead letters"
     groups = {queue: [each.letter for each in group] for queue, group in _by_queue(found).items()}
     if not namespace.force:
         for queue in groups:
             queue.release()  # the user may take a long time to answer
-        if not confirm_delete(f"{letters} on {mask(app.settings.broker.url)}"):
+        if not confirm_delete(f"{what} on {mask(app.settings.broker.url)}"):
             return EXIT_NOT_FOUND
         groups = {queue: list(queue.reacquire(group)) for queue, group in groups.items()}
     return _apply("deleted", groups, lambda queue, group: queue.drop(group))
@@ -237,9 +233,9 @@ def _apply(verb: str, groups: Mapping[DeadQueue, list[Item]], action: Callable[[
     """Call ``action`` on each queue's messages in chunks, and print the count with ``verb``, such as "deleted"."""
     count = 0
     try:
-        for queue, letters in groups.items():
-            for start in range(0, len(letters), CHUNK):
-                count += action(queue, letters[start : start + CHUNK])
+        for queue, dead_letters in groups.items():
+            for start in range(0, len(dead_letters), CHUNK):
+                count += action(queue, dead_letters[start : start + CHUNK])
     finally:
         print(f"{count} {'message' if count == 1 else 'messages'} {verb}")
     return EXIT_OK if count else EXIT_NOT_FOUND
@@ -252,47 +248,47 @@ READ_ONLY_ACTIONS = {"list", "show"}
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
-def print_json(letters: Sequence[DeadLetterInfo], envelopes: Sequence[Envelope] = ()) -> None:
+def print_json(dead_letters: Sequence[DeadLetterInfo], envelopes: Sequence[Envelope] = ()) -> None:
     """Print one line of JSON per dead letter. With ``envelopes``, include the messages themselves."""
-    for index, buried in enumerate(letters):
-        burial, *history = [asdict(each) for each in buried.deaths]
-        fields = {"id": buried.id, "task": buried.task, **burial, "history": history}
+    for index, info in enumerate(dead_letters):
+        death, *history = [asdict(each) for each in info.deaths]
+        fields = {"id": info.id, "task": info.task, **death, "history": history}
         if envelopes:
             envelope = envelopes[index]
             fields |= {"headers": envelope.headers, "properties": envelope.properties, **_content(envelope)}
         print(json.dumps(fields, default=str))
 
 
-def show_list(console: Console, letters: Sequence[DeadLetterInfo]) -> None:
+def show_list(console: Console, dead_letters: Sequence[DeadLetterInfo]) -> None:
     """Print a table with a row per dead letter. The reason is truncated to fit the terminal."""
-    size = _distinct_prefix_length({buried.id for buried in letters})
-    several = len({buried.last_death.queue for buried in letters}) > 1
-    table = make_table("ID", "Task", *(["Queue"] if several else []), "Age", "Attempts", "Reason")
-    rows = [_cells(buried, size, several, console.width // 3) for buried in letters]
+    id_chars = _distinct_prefix_length({info.id for info in dead_letters})
+    with_queue = len({info.last_death.queue for info in dead_letters}) > 1
+    table = make_table("ID", "Task", *(["Queue"] if with_queue else []), "Age", "Attempts", "Reason")
+    rows = [_cells(info, id_chars, with_queue, console.width // 3) for info in dead_letters]
     names = [str(column.header) for column in table.columns]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
-    room = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - GAP * (len(widths) - 1))
+    reason_width = max(MIN_REASON_CHARS, console.width - sum(widths[:-1]) - GAP * (len(widths) - 1))
     for *cells, reason in rows:
-        table.add_row(*map(Text, cells), Text(bounded_text(reason, room)))
+        table.add_row(*map(Text, cells), Text(bounded_text(reason, reason_width)))
     console.print(table)
 
 
-def _cells(buried: DeadLetterInfo, size: int, queue: bool, max_width: int) -> list[str]:
-    burial = buried.last_death
-    cells = [buried.id[:size], buried.task or "-", *([burial.queue] if queue else []), _age(burial.at)]
-    cells = [bounded_text(cell, max_width) for cell in [*cells, str(burial.tries or "-")]]
-    return [_plain(cell, breaks=False) for cell in [*cells, f"{burial.kind}: {burial.reason}"]]
+def _cells(info: DeadLetterInfo, id_chars: int, with_queue: bool, max_width: int) -> list[str]:
+    death = info.last_death
+    cells = [info.id[:id_chars], info.task or "-", *([death.queue] if with_queue else []), _age(death.at)]
+    cells = [bounded_text(cell, max_width) for cell in [*cells, str(death.tries or "-")]]
+    return [_plain(cell, newlines=False) for cell in [*cells, f"{death.kind}: {death.reason}"]]
 
 
-def show_details(console: Console, letters: Sequence[tuple[DeadLetterInfo, Envelope]]) -> None:
+def show_details(console: Console, dead_letters: Sequence[tuple[DeadLetterInfo, Envelope]]) -> None:
     """Print the full details of each dead letter."""
-    for buried, envelope in letters:
-        console.print(Text(_plain(f"{buried.task or 'no task'}  {buried.id}"), "bold"))
+    for info, envelope in dead_letters:
+        console.print(Text(_plain(f"{info.task or 'no task'}  {info.id}"), "bold"))
         table = Table(box=None, pad_edge=False, show_header=False)
         table.add_column(style="dim", no_wrap=True)
         table.add_column(overflow="fold")
-        for number, burial in enumerate(buried.deaths):
-            table.add_row("previously" if number else "reason", Text(_plain(_describe(burial))))
+        for number, death in enumerate(info.deaths):
+            table.add_row("previously" if number else "reason", Text(_plain(_describe(death))))
         headers = {name: value for name, value in envelope.headers.items() if not _is_redundant(name, value)}
         rows = {**_content(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
         for name, value in {**rows, "headers": headers}.items():
@@ -317,12 +313,10 @@ def _is_redundant(header: str, value: Any) -> bool:
     return value is None or header.startswith("x-greenworker-") or header in _NOT_SHOWN
 
 
-def _describe(burial: DeathRecord) -> str:
-    tries = f", after {burial.tries} {'attempt' if burial.tries == 1 else 'attempts'}" if burial.tries else ""
-    where = f" by {burial.hostname}" if burial.hostname else ""
-    return (
-        f"{burial.kind}: {burial.reason}\n{burial.at or 'at an unknown time'}{where}, from queue {burial.queue}{tries}"
-    )
+def _describe(death: DeathRecord) -> str:
+    tries = f", after {death.tries} {'attempt' if death.tries == 1 else 'attempts'}" if death.tries else ""
+    where = f" by {death.hostname}" if death.hostname else ""
+    return f"{death.kind}: {death.reason}\n{death.at or 'at an unknown time'}{where}, from queue {death.queue}{tries}"
 
 
 def _age(at: str | None) -> str:
@@ -340,7 +334,7 @@ def _distinct_prefix_length(ids: set[str]) -> int:
     )
 
 
-def _plain(text: str, *, breaks: bool = True) -> str:
-    """Return ``text`` with control characters escaped, including newlines unless ``breaks`` is set."""
+def _plain(text: str, *, newlines: bool = True) -> str:
+    """Return ``text`` with control characters escaped, but keep line breaks if ``newlines`` is set."""
     shown: str = escape_control_chars(text)
-    return shown if breaks else shown.replace("\n", "\\n")
+    return shown if newlines else shown.replace("\n", "\\n")

@@ -1,8 +1,4 @@
-"""``greenworker events``: a live view of all nodes, per-task counts and rates, and the latest events.
-
-The view's memory is bounded. Beyond the limits, tasks are counted under ``(others)``, and the oldest nodes and ids are
-evicted.
-"""
+"""``greenworker events``: a live view of all nodes, per-task counts and rates, and the latest events."""
 
 from __future__ import annotations
 
@@ -34,11 +30,9 @@ from greenworker.settings.command_line import add_arguments
 SUMMARY = "Monitor tasks and workers in real time."
 REFRESHES_PER_SECOND = 4
 MAX_EVENTS = 1_000_000_000
-MAX_TASKS = 500  # task names that get their own row
-MAX_NODES = 500
 MAX_IDS = 50_000  # cached task names by id, because most events carry only the id
 MAX_LINES = 50
-OTHERS = "(others)"
+OTHERS = "(others)"  # the row for tasks whose name is unknown
 MIN_WIDTH_FOR_TIMES = 80  # minimum terminal width for the rate and runtime columns
 RATE_WINDOW = 10  # seconds that rates are averaged over
 NODE_LOST_AFTER = 2.0  # missed heartbeat intervals after which a node is shown in red
@@ -165,7 +159,7 @@ class EventView:
         self._clock = clock
         self._lock = threading.Lock()  # guards everything below
         self._tasks: dict[str, TaskRow] = {}
-        self._nodes: OrderedDict[str, NodeRow] = OrderedDict()  # least recently seen first
+        self._nodes: dict[str, NodeRow] = {}
         self._names = TaskNames()
         self._lines: deque[str] = deque(maxlen=MAX_LINES)
 
@@ -175,25 +169,16 @@ class EventView:
         now = self._clock.monotonic()
         with self._lock:
             name = self._names.name_of(event)
-            if group == "worker":
-                self._add_node(str(event.get("hostname")), kind, event, now)
+            if group == "worker" and kind == "offline":
+                self._nodes.pop(str(event.get("hostname")), None)
+            elif group == "worker":
+                self._nodes[str(event.get("hostname"))] = NodeRow(now, event)
             elif group == "task":
                 self._add_task(name or OTHERS, kind, event, now)
             if kind != "heartbeat":
                 self._lines.append(format_event({**event, "name": name}))
 
-    def _add_node(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
-        if kind == "offline":
-            self._nodes.pop(name, None)
-            return
-        self._nodes[name] = NodeRow(now, event)
-        self._nodes.move_to_end(name)
-        if len(self._nodes) > MAX_NODES:
-            self._nodes.popitem(last=False)
-
     def _add_task(self, name: str, kind: str, event: Mapping[str, Any], now: float) -> None:
-        if name not in self._tasks and len(self._tasks) >= MAX_TASKS:
-            name = OTHERS
         row = self._tasks.setdefault(name, TaskRow())
         row.counts[kind] += 1
         if kind in {"succeeded", "failed"}:
@@ -210,8 +195,9 @@ class EventView:
             tasks = self._task_table(now, height // 4, options.max_width) if self._tasks else Text(_HINT, "dim")
             parts += [tasks, Text()]
             used = sum(len(console.render_lines(part, options)) for part in parts)
-            room = max(0, height - used - 2)
-            parts += [Text(line, no_wrap=True, overflow="ellipsis") for line in list(self._lines)[-room:] if room]
+            free_rows = max(0, height - used - 2)
+            lines = list(self._lines)[-free_rows:] if free_rows else []
+            parts += [Text(line, no_wrap=True, overflow="ellipsis") for line in lines]
         connection_error = self._connection_error()
         if connection_error:
             parts.append(Text(f"Disconnected, retrying: {connection_error}", "red", no_wrap=True, overflow="ellipsis"))

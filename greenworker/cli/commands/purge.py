@@ -8,13 +8,12 @@ from collections.abc import Mapping
 
 from greenworker.app.remote.purge import Purge, PurgeLocation
 from greenworker.cli.output import confirm_delete, warn
-from greenworker.cli.project import client_app
+from greenworker.cli.project import SHOWN_WITH_QUEUES, client_app
 from greenworker.errors import EXIT_OK
-from greenworker.settings.command_line import BROKER_SETTINGS, add_arguments
+from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
 
 SUMMARY = "Delete all waiting messages from the queues."
-SHOWN = ("worker.queues", "worker.exclude_queues", *BROKER_SETTINGS)
 MAX_LISTED = 20  # side queues listed by name; there may be thousands
 
 _DESCRIPTION = """\
@@ -35,7 +34,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.add_argument("-f", "--force", action="store_true", help="do not ask for confirmation")
-    add_arguments(parser, shown=("worker.app", *SHOWN))
+    add_arguments(parser, shown=SHOWN_WITH_QUEUES)
 
 
 def run(namespace: argparse.Namespace) -> int:

@@ -16,8 +16,7 @@ from greenworker.cli.order import command_first
 from greenworker.cli.output import escape_control_chars, print_stderr
 from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK, UsageError
-from greenworker.settings import add_arguments, settings_from
-from greenworker.settings.command_line import config_files
+from greenworker.settings.command_line import add_arguments, config_files, settings_from
 
 SUMMARY = "Reload a local worker's code and settings."
 _DESCRIPTION = """\
@@ -122,8 +121,8 @@ def _read_pid(pidfile: str) -> int:
 
 def workers() -> Iterator[LocalWorker]:
     """Return the workers on this machine, excluding the children of a supervisor."""
-    numbers = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
-    found = {pid: worker for pid in sorted(numbers) if (worker := _inspect_process(pid)) is not None}
+    pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
+    found = {pid: worker for pid in sorted(pids) if (worker := _inspect_process(pid)) is not None}
     return (worker for worker in found.values() if worker.parent not in found)
 
 

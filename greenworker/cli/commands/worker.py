@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.settings import add_arguments
+from greenworker.settings.command_line import add_arguments
 
 SUMMARY = "Run a worker that consumes tasks and runs them on green threads."
 _DESCRIPTION = """\

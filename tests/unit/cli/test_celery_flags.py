@@ -14,7 +14,8 @@ from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.commands import worker as worker_command
 from greenworker.cli.main import parse
 from greenworker.errors import SettingsError
-from greenworker.settings import Settings, load_settings, settings_from
+from greenworker.settings import Settings, load_settings
+from greenworker.settings.command_line import settings_from
 from greenworker.settings.early import find_pool
 from greenworker.settings.kinds import SlotRange
 

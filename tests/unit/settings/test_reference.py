@@ -9,7 +9,7 @@ from pathlib import Path
 
 from greenworker.settings import table
 from greenworker.settings.load import load_settings
-from greenworker.settings.reference import ini_text, page_text
+from scripts.settings_reference import ini_text, page_text
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 ENVIRON = {"STATE_DIRECTORY": "/s"}

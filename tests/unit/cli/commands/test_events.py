@@ -82,20 +82,19 @@ def test_an_event_with_wrong_fields_is_shown_as_well_as_it_can_be() -> None:
 
 
 def test_it_fits_the_terminal_and_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "MAX_TASKS", 30)
     monkeypatch.setattr(events, "MAX_IDS", 30)
-    monkeypatch.setattr(events, "MAX_NODES", 30)
     view = EventView(lambda: None, FakeClock())
     for number in range(100):
         view.add(heartbeat(f"w{number}@host"))
         view.add(task("received", str(number), name=f"shop.task{number}"))
-    view.add(task("succeeded", "1"))  # whose name is forgotten
+    view.add(task("succeeded", "1"))  # its name was evicted
+    view.add(task("succeeded", "2"))
     for height in (12, 24, 60):
         lines = drawn(view, height=height).splitlines()
         assert len(lines) < height
         assert all(len(line) <= 80 for line in lines)
     [others] = [line.split() for line in drawn(view, height=60).splitlines() if line.startswith(OTHERS)]
-    assert others[:3] == [OTHERS, "70", "1"]
+    assert others[:3] == [OTHERS, "0", "2"]
 
 
 def test_a_rate_is_the_mean_of_whole_seconds() -> None:
