@@ -83,17 +83,17 @@ def dead_letter(
     return replace(envelope, headers={**headers, **neutralized, **ours}, properties={**properties, "delivery_mode": 2})
 
 
-def without_body(letter: Envelope) -> Envelope:
-    """Return ``letter`` without its body, for a broker that rejects it as too large. The reason records the size."""
-    headers = letter.headers
-    reason = f"{headers[REASON_HEADER]} (its body of {len(letter.body)} bytes was too large for the dead-letter queue)"
+def without_body(envelope: Envelope) -> Envelope:
+    """Return a dead letter without its body, for a broker that rejects it as too large. The reason records the size."""
+    headers, size = envelope.headers, len(envelope.body)
+    reason = f"{headers[REASON_HEADER]} (its body of {size} bytes was too large for the dead-letter queue)"
     cut = ", ".join(name for name in (headers.get(CUT_HEADER), BODY) if name)
-    return replace(letter, body=b"", headers={**headers, REASON_HEADER: reason, CUT_HEADER: cut})
+    return replace(envelope, body=b"", headers={**headers, REASON_HEADER: reason, CUT_HEADER: cut})
 
 
-def has_body(letter: Envelope) -> bool:
-    """Return whether ``letter`` still has its original body, so that it can be requeued."""
-    return BODY not in str(letter.headers.get(CUT_HEADER)).split(", ")
+def has_body(envelope: Envelope) -> bool:
+    """Return whether a dead letter still has its original body, so that it can be requeued."""
+    return BODY not in str(envelope.headers.get(CUT_HEADER)).split(", ")
 
 
 def _fit_headers(headers: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,7 @@
-"""A repr that is bounded in length and depth for any value. Used for argsrepr, error messages and logs.
+"""A repr that is bounded in length and depth. Used for argsrepr, error messages and logs.
+
+Strings, built-in containers and exceptions are cut off as they are written. Any other object's repr is built in full
+and then truncated.
 
 Unlike in Celery's saferepr, strings keep Python's escapes: a newline in a task's arguments must not start a new line in
 the log.
@@ -6,10 +9,7 @@ the log.
 
 from __future__ import annotations
 
-import itertools
-from collections import deque
 from collections.abc import Iterable
-from dataclasses import fields, is_dataclass
 from typing import Any
 
 MAX_REPR_CHARS = 1024  # same as Celery's argsrepr
@@ -17,7 +17,7 @@ MAX_TEXT_CHARS = 10_000  # for an exception's message
 MAX_REPR_LEVELS = 3  # levels of nested containers, same as Celery's task_repr_maxlevels
 
 _EXCEPTION_REPR: Any = BaseException.__repr__
-_EXCEPTION_ARGS: Any = BaseException.args
+_EXCEPTION_ARGS: Any = BaseException.args  # a subclass may override args with a property
 _OFTEN_EMPTY = frozenset({tuple, list, dict})
 _SCALARS = frozenset({type(None), bool, float, complex})
 
@@ -52,11 +52,6 @@ def bounded_text(text: str, max_chars: int) -> str:
     return text if len(text) <= max_chars else text[: max(0, max_chars - 3)] + "..."
 
 
-def arguments_of(exc: BaseException) -> tuple[Any, ...]:
-    """Return the real ``args`` of ``exc``, even if its class overrides them with a property."""
-    return tuple(_EXCEPTION_ARGS.__get__(exc))
-
-
 def shorten(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
     """Return ``text``. If it is too long, replace its middle with a note of how much was omitted."""
     if len(text) <= max_chars:
@@ -67,13 +62,13 @@ def shorten(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
 
 
 class _ReprWriter:
-    """Collects output up to ``left`` characters, and after that only one ``...`` and closing brackets."""
+    """Collects output up to ``remaining`` characters, and after that only one ``...`` and closing brackets."""
 
-    __slots__ = ("cut", "left", "pieces")
+    __slots__ = ("cut", "pieces", "remaining")
 
-    def __init__(self, left: int) -> None:
+    def __init__(self, remaining: int) -> None:
         self.cut = False
-        self.left = left
+        self.remaining = remaining
         self.pieces: list[str] = []
 
     def write(self, value: Any, levels: int) -> None:
@@ -83,30 +78,15 @@ class _ReprWriter:
         elif kind is int:
             self._put(_int_repr(value))
         elif isinstance(value, (str, bytes, bytearray)):
-            self._put(repr(value[: self.left + 1]))  # slice first, to avoid the repr of a huge value
+            self._put(repr(value[: self.remaining + 1]))  # slice first, to avoid the repr of a huge value
         elif isinstance(value, dict):
             self._dict(value, levels)
         elif isinstance(value, (list, tuple, set, frozenset)):
             self._sequence(value, levels)
         elif isinstance(value, BaseException) and kind.__repr__ is _EXCEPTION_REPR:
-            self._call(kind.__name__, [("", arg) for arg in arguments_of(value)], levels)
-        elif isinstance(value, deque):
-            self._call(kind.__name__, [("", [*itertools.islice(value, self.left)])], levels)
-        elif is_dataclass(value) and _has_generated_repr(kind):
-            named = [(f"{each.name}=", getattr(value, each.name, None)) for each in fields(value) if each.repr]
-            self._call(kind.__qualname__, named, levels)
+            self._items(f"{kind.__name__}(", _EXCEPTION_ARGS.__get__(value), ")", levels)
         else:
             self._put(_object_repr(value))
-
-    def _call(self, name: str, arguments: Iterable[tuple[str, Any]], levels: int) -> None:
-        """Write ``name(arguments)``, in place of an object's own repr, which would include all of a large argument."""
-        self._put(f"{name}(")
-        for number, (keyword, argument) in enumerate(arguments):
-            if not self._separate(number):
-                break
-            self._put(keyword)
-            self.write(argument, levels)
-        self.pieces.append(")")
 
     def _dict(self, value: dict[Any, Any], levels: int) -> None:
         if levels <= 0:
@@ -125,17 +105,20 @@ class _ReprWriter:
         opening, closing = _brackets(value)
         if levels <= 0:
             self._put(f"{opening}...{closing}")
-            return
+        else:
+            self._items(opening, value, closing, levels - 1)
+
+    def _items(self, opening: str, items: Iterable[Any], closing: str, levels: int) -> None:
         self._put(opening)
-        for number, item in enumerate(value):
+        for number, item in enumerate(items):
             if not self._separate(number):
                 break
-            self.write(item, levels - 1)
+            self.write(item, levels)
         self.pieces.append(closing)
 
     def _separate(self, number: int) -> bool:
         """Write the separator before item ``number``. Return False if there is no space left for the item."""
-        if self.left <= 0:
+        if self.remaining <= 0:
             self._cut(", ..." if number else "...")
             return False
         if number:
@@ -143,12 +126,12 @@ class _ReprWriter:
         return True
 
     def _put(self, text: str) -> None:
-        if len(text) > self.left:
-            self.pieces.append(text[: self.left])
+        if len(text) > self.remaining:
+            self.pieces.append(text[: self.remaining])
             self._cut("...")
         else:
             self.pieces.append(text)
-        self.left = max(0, self.left - len(text))
+        self.remaining = max(0, self.remaining - len(text))
 
     def _cut(self, mark: str) -> None:
         if not self.cut:
@@ -164,12 +147,6 @@ def _brackets(value: Iterable[Any]) -> tuple[str, str]:
     if not value:
         return f"{type(value).__name__}(", ")"
     return ("{", "}") if type(value) is set else (f"{type(value).__name__}({{", "})")
-
-
-def _has_generated_repr(kind: Any) -> bool:
-    """Return whether this dataclass uses the repr that ``dataclass`` generated."""
-    generated = getattr(kind.__repr__, "__wrapped__", None)
-    return generated is not None and generated.__code__.co_filename == "<string>"
 
 
 def _int_repr(value: int) -> str:

@@ -48,16 +48,6 @@ class TaskNumbers:
         return self.numbers[WAIT : WAIT + SIZE]
 
     @property
-    def run_sum(self) -> float:
-        """The total run time, in seconds."""
-        return self.numbers[RUN_SUM]
-
-    @property
-    def wait_sum(self) -> float:
-        """The total wait time, in seconds."""
-        return self.numbers[WAIT_SUM]
-
-    @property
     def outcomes(self) -> Mapping[str, int]:
         """The number of runs for each outcome, starting with ``succeeded``."""
         counts = self.numbers[OUTCOME:]
@@ -65,13 +55,13 @@ class TaskNumbers:
         return dict(zip(("succeeded", *OUTCOMES), map(int, (succeeded, *counts)), strict=True))
 
 
-def sum_metrics(many: Iterable[Sequence[float]]) -> Sequence[float]:
+def sum_metrics(tasks: Iterable[Sequence[float]]) -> Sequence[float]:
     """Return the element-wise sum of several tasks' metrics."""
-    return [sum(each) for each in zip([0] * LENGTH, *many, strict=True)]
+    return [sum(each) for each in zip([0] * LENGTH, *tasks, strict=True)]
 
 
-def quantiles(histogram: Sequence[float], shares: Iterable[float]) -> list[float] | None:
-    """Return the time at each quantile in ``shares`` (0 < share <= 1), or None if the histogram is empty.
+def quantiles(histogram: Sequence[float], fractions: Iterable[float]) -> list[float] | None:
+    """Return the time at each quantile in ``fractions`` (0 < fraction <= 1), or None if the histogram is empty.
 
     Times are interpolated linearly within a bucket.
     """
@@ -79,15 +69,15 @@ def quantiles(histogram: Sequence[float], shares: Iterable[float]) -> list[float
     if below[-1] <= 0:
         return None
     times = []
-    for share in shares:
-        rank = share * below[-1]
+    for fraction in fractions:
+        rank = fraction * below[-1]
         bucket = bisect_left(below, rank) - 1
         low, high = _EDGES[bucket], _EDGES[bucket + 1]
         times.append(low + (high - low) * (rank - below[bucket]) / histogram[bucket])
     return times
 
 
-def quantile(histogram: Sequence[float], share: float) -> float | None:
+def quantile(histogram: Sequence[float], fraction: float) -> float | None:
     """Like ``quantiles``, for a single quantile."""
-    times = quantiles(histogram, (share,))
+    times = quantiles(histogram, (fraction,))
     return None if times is None else times[0]

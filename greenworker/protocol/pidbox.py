@@ -22,9 +22,7 @@ NAMESPACE = "celery"  # Celery's ``control_exchange``
 REPLY_EXCHANGE = f"reply.{NAMESPACE}.pidbox"
 MAX_BODY_BYTES = 4 * 1024 * 1024  # twice the size of the 50,000 revoked ids that nodes exchange
 TRANSIENT = 1
-NOOP_COMMAND = (
-    b'{"method": "ping", "arguments": {}, "destination": [""]}'  # the body of a command that no node executes
-)
+NOOP_COMMAND = b'{"method": "ping", "arguments": {}, "destination": [""]}'  # a command that no node executes
 
 
 @record
@@ -69,9 +67,9 @@ def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
     )
 
 
-def encode_reply(node: str, answer: Any, command: Command, clock: int) -> Envelope:
-    """Encode the reply to ``command``. Raise EncodeError if ``answer`` is not JSON-serializable."""
-    body, content_type, encoding = encode({node: answer}, "json")
+def encode_reply(node: str, result: Any, command: Command, clock: int) -> Envelope:
+    """Encode the reply to ``command``. Raise EncodeError if ``result`` is not JSON-serializable."""
+    body, content_type, encoding = encode({node: result}, "json")
     headers = {"ticket": command.ticket, "clock": clock}
     return Envelope(body, content_type, encoding, headers, {"delivery_mode": TRANSIENT})
 

@@ -48,11 +48,11 @@ def fast_decoder(plain: Decode) -> Decode:
     """Return a decoder that tries msgspec first and falls back to ``plain``, or ``plain`` if msgspec is missing."""
     if msgspec is None:
         return plain
-    quick = msgspec.json.Decoder().decode
+    fast = msgspec.json.Decoder().decode
 
     def decode(text: str) -> Any:
         try:
-            return quick(text)
+            return fast(text)
         except MSGSPEC_ERRORS:
             return plain(text)
 
