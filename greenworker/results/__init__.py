@@ -1,1 +1,1 @@
-"""Code that all result stores share. The stores themselves are in the subpackages of ``broker``."""
+"""Code that all result stores share. The stores themselves are in ``broker``."""

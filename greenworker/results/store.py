@@ -99,6 +99,8 @@ class BufferedResults:
     Subclasses open and read the store, and implement ``BatchSink`` for the writer.
     """
 
+    enabled = True
+
     def __init__(self, location: str, options: ResultsOptions) -> None:
         """``location`` names the store in logs and errors, and must not contain secrets."""
         self.options = options
@@ -106,8 +108,6 @@ class BufferedResults:
         _, self.content_type, self.content_encoding = encode(None, options.serializer)
         spill = Spill(options.spill_folder, options.spill_bytes)
         self.writer = ResultsWriter(self, location, options.serializer, options.buffer_limit, spill)
-
-    enabled = True
 
     @property
     def full(self) -> bool:

@@ -4,8 +4,8 @@ Rules:
 
 * An accepted record is never dropped. While the store is unavailable, the writer keeps retrying.
 * ``put`` does not wait for the store, so it blocks neither the event loop nor a slot. Documents are buffered in memory,
-  then in the spill file. When both are full, ``full`` applies backpressure: the consumer takes no new tasks
-  (consumer/queues.py). Tasks that it already holds may still finish, and their results are buffered beyond the limit;
+  then in the spill file. When both are full, ``full`` applies backpressure: the consumer takes no new tasks.
+  Tasks that it already holds may still finish, and their results are buffered beyond the limit;
   the prefetch bounds their number. Only a task that stores many custom states blocks, since nothing else bounds those.
 * ``stored`` is called only once the record is in the store, so a late ack is never premature.
 * A record that the store rejects does not block the others. A failed batch returns to the front of the queue, and the
@@ -62,10 +62,10 @@ class BatchSink(Protocol):
 class ResultsWriter:
     """Accepts records from any greenlet or thread. ``full`` is written here and read by the consumer's loop."""
 
-    def __init__(self, backend: BatchSink, location: str, serializer: str, buffer_limit: int, spill: Spill) -> None:
+    def __init__(self, sink: BatchSink, location: str, serializer: str, buffer_limit: int, spill: Spill) -> None:
         """``location`` names the store in logs, without secrets. ``buffer_limit`` counts records in memory."""
         self.full = False
-        self._backend = backend
+        self._sink = sink
         self._location = location
         self._serializer = serializer
         self._buffer_limit = buffer_limit
@@ -215,7 +215,7 @@ class ResultsWriter:
 
     def _maintain(self) -> float:
         try:
-            return min(self._backend.maintain(), IDLE_LIMIT)
+            return min(self._sink.maintain(), IDLE_LIMIT)
         except Exception:  # the thread must survive, because all acks depend on it
             logger.exception("Maintenance of %s failed", self._location)
             return IDLE_LIMIT
@@ -224,7 +224,7 @@ class ResultsWriter:
         """Write a batch and call ``stored`` for the finished records. Return the records to retry."""
         readable = [record for record in batch if record.unreadable is None]
         try:
-            failed = dict(self._backend.write(readable)) if readable else {}
+            failed = dict(self._sink.write(readable)) if readable else {}
         except Exception as exc:  # a driver may raise anything while the store is unavailable
             self._log_failure(batch, exc)
             return list(batch)

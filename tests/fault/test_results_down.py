@@ -207,7 +207,7 @@ def test_a_result_that_is_refused_is_acked_as_a_failure(
         huge = scene.call("shop.give_many", 2_000_000)
         small = scene.call("shop.give_many", 2)
         assert small.get(timeout=10) == "éé"
-        with pytest.raises(Exception, match="accepts at most"):
+        with pytest.raises(Exception, match=r"too large|invalid bulk length"):
             huge.get(timeout=10)
         assert huge.state == "FAILURE"
         assert huge.id in worker.output

@@ -10,8 +10,8 @@ import pytest
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.redis.consumer.lease import DEAD, STALE
 from greenworker.broker.redis.consumer.prefetch import BATCH
-from greenworker.broker.redis.consumer.restore import DEAD, STALE
 from greenworker.broker.redis.keys import SESSIONS, UNACKED, UNACKED_INDEX, queue_key
 from tests.support.redis_scenes import Consumer, Keys, consuming, open_publisher, outgoing, publish
 

@@ -131,21 +131,14 @@ def huge_between_two(results: RedisResults) -> ResultMeta:
 
 
 def test_a_record_that_is_too_large_becomes_a_small_failure(own: RedisServer, make: Make) -> None:
+    """Redis hangs up on the whole pipeline, which looks like an outage."""
     own.options["proto-max-bulk-len"] = "1mb"
     own.restart()
     results = make(own.url())
     found = huge_between_two(results)
-    assert isinstance(found.result, UnstorableResultError) and "accepts at most" in str(found.result)
+    assert isinstance(found.result, UnstorableResultError)
     other = results.get("two")
     assert other is not None and other.status == SUCCESS
-
-
-def test_a_record_that_redis_itself_finds_too_large_becomes_a_failure_too(own: RedisServer, make: Make) -> None:
-    """Where an ACL forbids to ask for the limit: it hangs up on the whole pipeline, and looks as if it were away."""
-    client = redis.Redis.from_url(own.url())
-    client.config_set("proto-max-bulk-len", 1024 * 1024)
-    client.execute_command("ACL", "SETUSER", "default", "-config")
-    huge_between_two(make(own.url()))
 
 
 def test_a_redis_without_memory_is_waited_for(own: RedisServer, make: Make, caplog: pytest.LogCaptureFixture) -> None:

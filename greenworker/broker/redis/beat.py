@@ -29,7 +29,8 @@ from greenworker.broker.redis.connection import (
     open_redis_connection,
 )
 from greenworker.broker.redis.keys import OWN_PREFIX
-from greenworker.broker.redis.publisher import route_messages
+from greenworker.broker.redis.message import pack
+from greenworker.broker.redis.routing import Router, list_ttl
 from greenworker.broker.redis.scripts import Argument, Script
 from greenworker.errors import BrokerError, PublishError
 
@@ -101,20 +102,20 @@ class RedisBeatStore:
         self._is_leader = False  # whether the last ``lead`` found that we hold the lease
 
     def lead(self) -> bool:
-        holder = self._ask(LEAD([self._lease_key], self._node, self._lease_ms)).decode()
+        holder = self._execute(LEAD([self._lease_key], self._node, self._lease_ms)).decode()
         was_leader, self._is_leader = self._is_leader, holder in ("", self._node)
         if was_leader and not holder:
             raise LeaseExpiredError
         return self._is_leader
 
     def progress(self) -> dict[str, Progress]:
-        reply = self._ask(("HGETALL", self._progress_key))
+        reply = self._execute(("HGETALL", self._progress_key))
         pairs = zip(reply[::2], reply[1::2], strict=True)
         return {name.decode(): Progress.parse(text.decode()) for name, text in pairs}
 
     def begin(self, progress: Mapping[str, Progress]) -> bool:
         pairs = [text for name, each in progress.items() for text in (name, str(each))]
-        return bool(self._ask(BEGIN([self._lease_key, self._progress_key], self._node, *pairs)))
+        return bool(self._execute(BEGIN([self._lease_key, self._progress_key], self._node, *pairs)))
 
     def send(self, ticks: Sequence[Tick]) -> bool:
         messages = [message for tick in ticks for message in tick.messages]
@@ -122,9 +123,13 @@ class RedisBeatStore:
         lists: list[str] = []
         arguments: list[Argument] = []
         try:
-            for each in route_messages(self._connection(), messages, self._timeout):
-                lists += each.lists
-                arguments += [each.text, each.expires, len(each.lists), each.channel]
+            conn = self._connection()
+            router = Router(conn, self._timeout)
+            for message in messages:
+                targets, channel = router.route(message)
+                lists += targets
+                text = pack(message.envelope, message.exchange, message.routing_key)
+                arguments += [text, list_ttl(message), len(targets), channel and conn.layout.prefix + channel]
         except CONNECTION_ERRORS as exc:
             raise self._connection_lost(exc) from exc
         except PublishError as exc:
@@ -132,7 +137,7 @@ class RedisBeatStore:
             raise
         keys = [self._lease_key, self._progress_key, *lists]
         try:
-            return bool(self._ask(SEND(keys, self._node, len(ticks), *progress, *arguments)))
+            return bool(self._execute(SEND(keys, self._node, len(ticks), *progress, *arguments)))
         except _PermanentError as exc:
             raise not_published(str(exc), messages) from exc
 
@@ -154,7 +159,7 @@ class RedisBeatStore:
             self._conn = open_first(self._urls, self._connecting, deadline, open_redis_connection)
         return self._conn
 
-    def _ask(self, command: Command) -> Any:
+    def _execute(self, command: Command) -> Any:
         try:
             return self._connection().execute(command, self._timeout)
         except CONNECTION_ERRORS as exc:

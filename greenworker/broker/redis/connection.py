@@ -143,6 +143,15 @@ class RedisConnection:
         """Send one command and return its reply. Like ``call``, but raise an error reply as ResponseError."""
         return check_replies(self.call([command], timeout))[0]
 
+    def call_checked(self, commands: Sequence[Command], timeout: float, context: str) -> Sequence[Any]:
+        """Like ``call``, but raise BrokerError for any failure or error reply. ``context`` prefixes its message."""
+        try:
+            return check_replies(self.call(commands, timeout))
+        except ResponseError as exc:
+            raise BrokerError(f"{context}: Redis refused a command: {describe_error(exc)}") from exc
+        except CONNECTION_ERRORS as exc:
+            raise BrokerError(f"{context}: lost the connection to Redis: {exc}") from exc
+
     @property
     def database(self) -> int:
         """The number of the Redis database that this connection uses."""

@@ -16,6 +16,7 @@ from greenworker.broker.redis.connection import (
     CONNECTION_ERRORS,
     Command,
     RedisConnection,
+    check_replies,
     describe_error,
     is_from_replica,
     open_redis_connection,
@@ -89,12 +90,16 @@ class RedisConnectionPool:
         except CONNECTION_ERRORS as exc:
             raise self._unavailable(f"{self._name}: Redis is not responding: {exc}") from exc
 
+    def call_checked(self, commands: Sequence[Command], timeout: float) -> Sequence[Any]:
+        """Like ``call``, but raise ``refused`` for an error reply."""
+        try:
+            return check_replies(self.call(commands, timeout))
+        except ResponseError as exc:
+            raise self._refused(f"{self._name}: Redis refused a command: {describe_error(exc)}") from None
+
     def execute(self, command: Command, timeout: float) -> Any:
-        """Send one command and return its reply. Raise ``refused`` for an error reply."""
-        [reply] = self.call([command], timeout)
-        if isinstance(reply, ResponseError):
-            raise self._refused(f"{self._name}: Redis refused a command: {describe_error(reply)}")
-        return reply
+        """Send one command and return its reply. Raises like ``call_checked``."""
+        return self.call_checked([command], timeout)[0]
 
     def _open_reserved(self, timeout: float) -> RedisConnection:
         """Open a connection for the pool slot that ``acquire`` reserved. Release the slot if that fails."""

@@ -71,12 +71,12 @@ class RedisDriver(Driver):
         return QueueSpec(name, declare=False, arguments={"x-expires": int(expires * 1_000)})
 
     def purger(self, options: PublisherOptions) -> Purger:
-        from greenworker.broker.redis.purger import RedisPurger
+        from greenworker.broker.redis.admin import RedisPurger
 
         return RedisPurger(self.urls, self.connecting, options.timeout)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
-        from greenworker.broker.redis.dead_queue import RedisDeadQueue
+        from greenworker.broker.redis.admin import RedisDeadQueue
 
         return RedisDeadQueue(self.urls, name, self.connecting, options.timeout)
 

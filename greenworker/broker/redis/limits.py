@@ -20,11 +20,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from redis.exceptions import ResponseError
-
 from greenworker.base import units
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import describe_error
 from greenworker.broker.redis.connection_pool import RedisConnectionPool
 from greenworker.broker.redis.keys import OWN_PREFIX
 from greenworker.broker.redis.scripts import Script, ScriptCall
@@ -93,8 +90,8 @@ if not redis.call('ZSCORE', KEYS[1], holder) and redis.call('ZCARD', KEYS[1]) >=
   local revoked = redis.call('ZSCORE', KEYS[5], other) and 1 or 0
   local work = redis.call('HMGET', KEYS[3], 'holder', 'state', 'queue', 'told', 'from')
   if work[1] ~= other then return {other, found or '', '', '', 0, 0, revoked} end
-  local emptied = (redis.call('ZSCORE', KEYS[4], work[3]) or 0) - work[4]
-  return {other, found or '', work[2], work[3], now - work[5], emptied >= 0 and 1 or 0, revoked}
+  local purged = (redis.call('ZSCORE', KEYS[4], work[3]) or 0) - work[4]
+  return {other, found or '', work[2], work[3], now - work[5], purged >= 0 and 1 or 0, revoked}
 end
 redis.call('ZADD', KEYS[1], now + ARGV[3], holder)
 redis.call('PEXPIRE', KEYS[1], math.max(redis.call('PTTL', KEYS[1]), ARGV[3]))
@@ -316,13 +313,9 @@ class RedisLimits:
 
         return "" if first.decode() == name else hashlib.sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]
 
-    def _call(self, calls: Sequence[ScriptCall]) -> list[Any]:
+    def _call(self, calls: Sequence[ScriptCall]) -> Sequence[Any]:
         """Run the scripts and return their replies. They are all idempotent, since a failed call is resent."""
-        replies = self._pool.call(calls, CALL_TIMEOUT)
-        for reply in replies:
-            if isinstance(reply, ResponseError):
-                raise LimitStoreError(f"limits: Redis refused a command: {describe_error(reply)}")
-        return replies
+        return self._pool.call_checked(calls, CALL_TIMEOUT)
 
 
 def _location_arguments(claim: PermitClaim) -> tuple[str, str]:
@@ -334,9 +327,9 @@ def _parse_result(reply: Sequence[Any]) -> ClaimResult:
     holder, mark, *others = reply
     if not others:
         return ClaimResult(holder.decode(), mark.decode())
-    state, queue, age, emptied, revoked = others
-    work = TaskLocation(state.decode(), queue.decode(), age / 1000) if state else None
-    return ClaimResult(holder.decode(), mark.decode(), work, bool(emptied), bool(revoked))
+    state, queue, age, purged, revoked = others
+    location = TaskLocation(state.decode(), queue.decode(), age / 1000) if state else None
+    return ClaimResult(holder.decode(), mark.decode(), location, bool(purged), bool(revoked))
 
 
 def _milliseconds(seconds: float) -> int:

@@ -27,7 +27,6 @@ from uuid import uuid4
 from redis.exceptions import ResponseError
 
 from greenworker.base.clock import backoff
-from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not_confirmed, not_published
 from greenworker.broker.delivery import Delivery, Settlement
@@ -44,18 +43,9 @@ from greenworker.broker.redis.connection import (
     open_redis_connection,
 )
 from greenworker.broker.redis.consumer.source import RedisSource
-from greenworker.broker.redis.keys import (
-    PARKED,
-    UNACKED,
-    UNACKED_INDEX,
-    bindings_key,
-    fanout_channel,
-    published_key,
-    queue_key,
-    queue_keys,
-)
-from greenworker.broker.redis.message import pack, priority_of
-from greenworker.broker.redis.routing import FANOUT, bind_calls, matching_queues
+from greenworker.broker.redis.keys import PARKED, UNACKED, UNACKED_INDEX, published_key, queue_keys
+from greenworker.broker.redis.message import pack
+from greenworker.broker.redis.routing import Router, list_ttl
 from greenworker.broker.redis.scripts import PUBLISH, Argument
 from greenworker.broker.round_trips import PublishBatcher
 from greenworker.errors import BrokerError, PublishError
@@ -325,22 +315,18 @@ def _settle(entry: _BatchEntry, done: bool) -> None:
 
 def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     """Send a batch once. Returns like ``_deliver``. Raises CONNECTION_ERRORS, ResponseError or PublishError."""
-    router = _Router(producer.conn, timeout)
+    router = Router(producer.conn, timeout)
     lists: list[str] = []
     arguments: list[Argument] = []
     broadcasts: list[Command] = []
     for entry in batch.entries:
         message = entry.outgoing
-        priority = priority_of(message.envelope.properties)
-        if _is_fanout(message):
-            channel = fanout_channel(producer.conn.database, message.exchange, message.routing_key)
+        targets, channel = router.route(message)
+        if channel:
             broadcasts.append(("PUBLISH", channel, entry.text))
-            targets = []
-        else:
-            targets = [queue_key(queue, priority, producer.conn.layout) for queue in router.queues(message)]
         lists += targets
         held, tag = _replaced(entry)
-        arguments += [held, tag, int(message.delay * 1000), _expires(message), entry.text, len(targets)]
+        arguments += [held, tag, int(message.delay * 1000), list_ttl(message), entry.text, len(targets)]
     keys = [batch.receipt, PARKED, UNACKED, UNACKED_INDEX, *lists]
     expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + RECEIPT_TTL
     clean_up: list[Command] = [] if producer.confirmed_receipt is None else [("DEL", producer.confirmed_receipt)]
@@ -355,9 +341,8 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     except CONNECTION_ERRORS:
         batch.in_doubt = True
         raise
-    producer.confirmed_receipt = (
-        batch.receipt if batch.attempts == 1 else None
-    )  # a late earlier attempt must still find it
+    # After a retry, keep the receipt: an earlier attempt may still arrive, and must find it.
+    producer.confirmed_receipt = batch.receipt if batch.attempts == 1 else None
     return [digit == ord("1") for digit in replies[0]]
 
 
@@ -369,76 +354,3 @@ def _replaced(entry: _BatchEntry) -> tuple[str, str]:
     if entry.text and delivery.settled is Settlement.ACK:
         return "", ""  # already acked when its task started
     return delivery.channel.held_key, str(delivery.tag)
-
-
-def _is_fanout(message: Outgoing) -> bool:
-    if not message.exchange:
-        return False
-    return FANOUT in (message.exchange_type, message.queue.exchange_type if message.queue is not None else "")
-
-
-def _expires(message: Outgoing) -> int:
-    """Return the TTL of the message's list in milliseconds, from the queue's ``x-expires``, or 0 for none."""
-    arguments = message.queue.arguments if message.queue is not None else {}
-    return int(arguments.get("x-expires") or 0)
-
-
-class _Router:
-    """Routes the messages of one batch, looking up each exchange and routing key only once."""
-
-    def __init__(self, conn: RedisConnection, timeout: float) -> None:
-        self._conn = conn
-        self._timeout = timeout
-        self._cache: dict[tuple[str, str, str | None], list[str]] = {}
-
-    def queues(self, message: Outgoing) -> list[str]:
-        """Return the queues that ``message`` is routed to. Raise PublishError if it is mandatory and unroutable."""
-        if not message.exchange:
-            return [message.routing_key]
-        target = (message.exchange, message.routing_key, message.queue.name if message.queue else None)
-        if target not in self._cache:
-            self._cache[target] = self._look_up(message)
-        return self._cache[target]
-
-    def _look_up(self, message: Outgoing) -> list[str]:
-        for call in bind_calls(message.queue, self._conn.layout) if message.queue is not None else ():
-            self._conn.execute(call, self._timeout)
-        bindings = self._conn.execute(("SMEMBERS", bindings_key(message.exchange)), self._timeout)
-        queues = matching_queues(bindings, message.routing_key, self._conn.layout)
-        if not queues and message.mandatory:
-            raise PublishError(
-                f"not published: no queue is bound to exchange {message.exchange!r}, "
-                f"routing key {message.routing_key!r}: declare or bind one"
-            )
-        return queues
-
-
-# --- for callers that publish with their own script
-
-
-@record
-class RoutedMessage:
-    """An encoded message and its destination: ``lists``, or the ``channel`` of a fanout exchange ("": none).
-
-    ``expires`` is the TTL of the lists in milliseconds, or 0 for none.
-    """
-
-    text: bytes
-    lists: Sequence[str]
-    expires: int
-    channel: str
-
-
-def route_messages(conn: RedisConnection, messages: Sequence[Outgoing], timeout: float) -> list[RoutedMessage]:
-    """Encode and route ``messages``. Raises PublishError if one is unroutable, EncodeError, or CONNECTION_ERRORS."""
-    router = _Router(conn, timeout)
-    return [_route(message, conn, router) for message in messages]
-
-
-def _route(message: Outgoing, conn: RedisConnection, router: _Router) -> RoutedMessage:
-    if _is_fanout(message):
-        channel = conn.layout.prefix + fanout_channel(conn.database, message.exchange, message.routing_key)
-        return RoutedMessage(_pack(message), (), 0, channel)
-    priority = priority_of(message.envelope.properties)
-    lists = [queue_key(queue, priority, conn.layout) for queue in router.queues(message)]
-    return RoutedMessage(_pack(message), lists, _expires(message), "")

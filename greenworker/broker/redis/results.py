@@ -34,7 +34,6 @@ logger = logging.getLogger(__name__)
 KEY_PREFIX = "celery-task-meta-"
 CALL_TIMEOUT = 10.0  # seconds to wait for a reply
 POLL_INTERVAL = 5.0  # seconds between polls for a result, in case its pub/sub message was lost
-MAX_VALUE_BYTES = 512 * 1024 * 1024  # Redis' default limit on the size of a value
 SUSPECT_BYTES = 1024 * 1024  # a larger record may be why Redis, or a proxy in front of it, closes the connection
 SUSPECT_TRIES = 3
 
@@ -79,7 +78,6 @@ class RedisResults(BufferedResults):
         )
         self._channels = RedisChannels(self._pool.open)
         # Used only by the writer's thread:
-        self._max_value_bytes: int | None = None  # the server's limit; None until it is queried
         self._warned_cannot_publish = False  # whether the missing permission to publish was logged
         self._suspect: tuple[Record | None, int] = None, 0  # a record, and how often Redis disconnected on it
 
@@ -129,22 +127,15 @@ class RedisResults(BufferedResults):
     # --- writing, in the writer's thread
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
-        limit = self._value_limit()
-        failed: dict[Record, Exception] = {
-            record: RefusedRecordError(f"Redis accepts at most {limit} bytes")
-            for record in batch
-            if record.size > limit
-        }
-        small = [record for record in batch if record not in failed]
         try:
-            replies = self._pool.call([self._store(record) for record in small], CALL_TIMEOUT) if small else []
+            replies = self._pool.call([self._store(record) for record in batch], CALL_TIMEOUT)
         except ResultsAwayError as exc:
-            self._max_value_bytes = None  # the next server may have a different limit
-            if len(small) != 1 or not self._is_culprit(small[0]):
+            if len(batch) != 1 or not self._is_too_large(batch[0]):
                 raise
-            failed[small[0]] = RefusedRecordError(f"Redis closes the connection when it is written: {exc}")
-            return failed
-        for record, reply in zip(small, replies, strict=True):
+            reason = "Redis closes the connection when it is written, so it is probably too large (proto-max-bulk-len)"
+            return {batch[0]: RefusedRecordError(f"{reason}: {exc}")}
+        failed: dict[Record, Exception] = {}
+        for record, reply in zip(batch, replies, strict=True):
             if isinstance(reply, ResponseError):
                 failed[record] = _write_error(reply)
             elif isinstance(reply, bytes) and not self._warned_cannot_publish:
@@ -161,29 +152,16 @@ class RedisResults(BufferedResults):
     def _store(self, record: Record) -> ScriptCall:
         return STORE((KEY_PREFIX + record.task_id,), record.body, self._expires)
 
-    def _is_culprit(self, record: Record) -> bool:
+    def _is_too_large(self, record: Record) -> bool:
         """Return whether Redis has repeatedly disconnected on this large record while it is otherwise responsive."""
         self._pool.execute(("PING",), CALL_TIMEOUT)
         before, tries = self._suspect
         self._suspect = record, (tries + 1 if before is record else 1)
         return record.size > SUSPECT_BYTES and self._suspect[1] >= SUSPECT_TRIES
 
-    def _value_limit(self) -> int:
-        """Return the largest value size that Redis accepts. Larger ones make it disconnect, like an outage would."""
-        if self._max_value_bytes is None:
-            limits = []
-            for name in ("proto-max-bulk-len", "client-query-buffer-limit"):
-                [reply] = self._pool.call([("CONFIG", "GET", name)], CALL_TIMEOUT)
-                if isinstance(reply, list) and len(reply) == 2:  # otherwise an ACL forbids CONFIG
-                    limits.append(int(reply[1]))
-            self._max_value_bytes = min([MAX_VALUE_BYTES, *limits])
-        return self._max_value_bytes
-
 
 def _write_error(reply: ResponseError) -> Exception:
     text = describe_error(reply)
-    return (
-        RefusedRecordError(text)
-        if _RECORD_ERRORS.search(str(reply))
-        else ResultsError(f"Redis refused a command: {text}")
-    )
+    if _RECORD_ERRORS.search(str(reply)):
+        return RefusedRecordError(text)
+    return ResultsError(f"Redis refused a command: {text}")

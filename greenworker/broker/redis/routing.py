@@ -13,8 +13,19 @@ from collections.abc import Iterable
 from kombu.transport.virtual.exchange import TopicExchange
 
 from greenworker.broker.delivery import Binding, QueueSpec
-from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout, bindings_key, permanent_bindings_key
+from greenworker.broker.publisher import Outgoing
+from greenworker.broker.redis.connection import RedisConnection
+from greenworker.broker.redis.keys import (
+    DEFAULT_LAYOUT,
+    Layout,
+    bindings_key,
+    fanout_channel,
+    permanent_bindings_key,
+    queue_key,
+)
+from greenworker.broker.redis.message import priority_of
 from greenworker.broker.redis.scripts import BIND, ScriptCall
+from greenworker.errors import PublishError
 
 FANOUT = "fanout"
 
@@ -51,3 +62,48 @@ def matching_queues(bindings: Iterable[bytes], routing_key: str, layout: Layout 
 @functools.lru_cache(maxsize=1000)
 def _compiled(pattern: str) -> re.Pattern[str]:
     return re.compile(pattern)
+
+
+def list_ttl(message: Outgoing) -> int:
+    """Return the TTL of the message's list in milliseconds, from the queue's ``x-expires``, or 0 for none."""
+    arguments = message.queue.arguments if message.queue is not None else {}
+    return int(arguments.get("x-expires") or 0)
+
+
+class Router:
+    """Routes the messages of one batch, looking up each exchange and routing key only once."""
+
+    def __init__(self, conn: RedisConnection, timeout: float) -> None:
+        self._conn = conn
+        self._timeout = timeout
+        self._cache: dict[tuple[str, str, str | None], list[str]] = {}
+
+    def route(self, message: Outgoing) -> tuple[list[str], str]:
+        """Return the keys of the lists that ``message`` goes to, and its channel if it is broadcast instead ("": not).
+
+        Raise PublishError if it is mandatory and unroutable. Also raises CONNECTION_ERRORS and ResponseError.
+        """
+        spec = message.queue
+        if not message.exchange:
+            queues = [message.routing_key]
+        elif FANOUT in (message.exchange_type, spec.exchange_type if spec else ""):
+            return [], fanout_channel(self._conn.database, message.exchange, message.routing_key)
+        else:
+            target = (message.exchange, message.routing_key, spec.name if spec else None)
+            if target not in self._cache:
+                self._cache[target] = self._look_up(message)
+            queues = self._cache[target]
+        priority = priority_of(message.envelope.properties)
+        return [queue_key(queue, priority, self._conn.layout) for queue in queues], ""
+
+    def _look_up(self, message: Outgoing) -> list[str]:
+        for call in bind_calls(message.queue, self._conn.layout) if message.queue is not None else ():
+            self._conn.execute(call, self._timeout)
+        bindings = self._conn.execute(("SMEMBERS", bindings_key(message.exchange)), self._timeout)
+        queues = matching_queues(bindings, message.routing_key, self._conn.layout)
+        if not queues and message.mandatory:
+            raise PublishError(
+                f"not published: no queue is bound to exchange {message.exchange!r}, "
+                f"routing key {message.routing_key!r}: declare or bind one"
+            )
+        return queues

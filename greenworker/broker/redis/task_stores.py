@@ -11,23 +11,16 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from redis.exceptions import ResponseError
-
 from greenworker.broker.connection import ConnectionOptions, open_first
-from greenworker.broker.redis.connection import (
-    CONNECTION_ERRORS,
-    Command,
-    RedisConnection,
-    check_replies,
-    describe_error,
-    open_redis_connection,
-)
+from greenworker.broker.redis.connection import Command, RedisConnection, open_redis_connection
 from greenworker.broker.redis.connection_pool import RedisConnectionPool
 from greenworker.broker.redis.keys import OWN_PREFIX, start_key
 from greenworker.broker.task_stores import MAX_REVOKES, REVOKED, START_RECORD_TTL, RevokedTasks, StartRecord
 from greenworker.errors import BrokerError
 
 CHUNK = 1_000  # members per command
+CONNECTIONS = 2  # for start records
+TIMEOUT = 2.0  # the longest that a task waits for its start to be recorded, in seconds
 
 
 class RedisRevokes:
@@ -56,17 +49,9 @@ class RedisRevokes:
         deadline = time.monotonic() + timeout
         conn: RedisConnection = open_first(self._urls, self._connecting, deadline, open_redis_connection)
         try:
-            return check_replies(conn.call(commands, max(0.1, deadline - time.monotonic())))
-        except ResponseError as exc:
-            raise BrokerError(f"Redis refused a command: {describe_error(exc)}") from exc
-        except CONNECTION_ERRORS as exc:
-            raise BrokerError(f"Redis did not respond in time: {exc}") from exc
+            return conn.call_checked(commands, max(0.1, deadline - time.monotonic()), f"key {self._keys[0]}")
         finally:
             conn.drop()
-
-
-CONNECTIONS = 2
-TIMEOUT = 2.0  # the longest that a task waits for its start to be recorded, in seconds
 
 
 class RedisStarts:

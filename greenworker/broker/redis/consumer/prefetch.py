@@ -85,10 +85,10 @@ class Prefetcher:
         if self.stopped or not (self.more or poll):
             return None
         leaving = [self._unsettled[tag] for tag in settling if tag in self._unsettled]
-        room_bytes = self.prefetch_bytes - self._bytes
-        if room_bytes <= 0:
-            room_bytes += sum(len(message.raw) for message in leaving)
-            if room_bytes <= 0:
+        free_bytes = self.prefetch_bytes - self._bytes
+        if free_bytes <= 0:
+            free_bytes += sum(len(message.raw) for message in leaving)
+            if free_bytes <= 0:
                 return None
         capacities = self._capacities(Counter(message.queue for message in leaving))
         wanted = [
@@ -100,7 +100,7 @@ class Prefetcher:
             return None
         capacity = sum(each.limit for each in wanted) if self._strict else wanted[0].limit
         return session.take(
-            wanted, min(BATCH, capacity), strict=self._strict, capacity_bytes=min(BATCH_BYTES, room_bytes)
+            wanted, min(BATCH, capacity), strict=self._strict, capacity_bytes=min(BATCH_BYTES, free_bytes)
         )
 
     def record_take(self, take: TakeCall, result: TakeResult) -> None:
@@ -184,6 +184,7 @@ class Settled:
     acked: list[str] = field(default_factory=list)
     requeued: list[str] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
+    in_doubt: bool = False  # whether some of them were sent before, without a reply
 
 
 class Outbox:
@@ -191,7 +192,7 @@ class Outbox:
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[str, Settlement | None]] = deque()
-        self._in_doubt: set[str] = set()
+        self._in_doubt = False  # whether the next batch starts with resent settlements
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -202,7 +203,7 @@ class Outbox:
 
     def take(self) -> Settled:
         """Remove and return the next batch."""
-        batch = Settled()
+        batch, self._in_doubt = Settled(in_doubt=self._in_doubt), False
         lists = {Settlement.ACK: batch.acked, Settlement.REQUEUE: batch.requeued, None: batch.replaced}
         for _ in range(min(len(self._waiting), OUTBOX_CHUNK)):
             tag, settlement = self._waiting.popleft()
@@ -212,22 +213,13 @@ class Outbox:
     def resend(self, batch: Settled, unsettled: Container[str]) -> None:
         """Return ``batch`` to the front of the outbox, because Redis did not confirm it.
 
-        Only tags that are still ``unsettled`` are resent, and they are in doubt from now on.
+        Only tags that are still ``unsettled`` are resent.
         """
         kinds = ((batch.acked, Settlement.ACK), (batch.requeued, Settlement.REQUEUE), (batch.replaced, None))
         again = [(tag, settlement) for tags, settlement in kinds for tag in tags if tag in unsettled]
-        self._in_doubt.update(tag for tag, _ in again)
+        self._in_doubt = bool(again)
         self._waiting.extendleft(reversed(again))
-
-    def count_certain(self, tags: Iterable[str]) -> int:
-        """Count the ``tags`` that are not in doubt. Redis must still have those, unless the lease has expired."""
-        return sum(tag not in self._in_doubt for tag in tags)
-
-    def confirm(self, tags: Iterable[str]) -> None:
-        """Record that Redis has confirmed the settlement of ``tags``, so they are no longer in doubt."""
-        self._in_doubt.difference_update(tags)
 
     def clear(self) -> None:
         """Forget all settlements, because the session has ended."""
         self._waiting.clear()
-        self._in_doubt.clear()

@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import logging
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
@@ -24,12 +26,16 @@ from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_from_replica
 from greenworker.broker.redis.consumer.connections import ConsumerConnection, PipelineStep, RefusalBackoff
-from greenworker.broker.redis.consumer.lease import Lease, SessionExpiredError, renew_session, session_lost_error
+from greenworker.broker.redis.consumer.lease import (
+    Lease,
+    Restorer,
+    SessionExpiredError,
+    renew_session,
+    session_lost_error,
+)
 from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
-from greenworker.broker.redis.consumer.restore import Restorer
-from greenworker.broker.redis.consumer.server_checks import warn_of_eviction, warn_of_unread_lists
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
-from greenworker.broker.redis.keys import Layout
+from greenworker.broker.redis.keys import Layout, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
 from greenworker.broker.redis.scripts import SESSION_EXPIRED
@@ -37,12 +43,15 @@ from greenworker.broker.source import SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.backends import is_patched
 from greenworker.green.base import LoopWaiter
+from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
 
 REPLY_TIMEOUT = 10.0  # seconds; a shutdown may have to wait this long for a reply, and again for a new connection
 CLOSE_TIMEOUT = 2.0  # seconds that ``close`` waits for each reply
 FAILOVER_TIMEOUT = 5.0  # seconds to keep reconnecting before failing over to the next broker, if there is one
+
+MAX_SCANS, SCAN_COUNT = 20, 1_000  # limits of the search for unconsumed lists: SCAN calls, and keys per call
 
 
 class RedisSource:
@@ -144,8 +153,8 @@ class RedisSource:
         self._prefetcher.prefetch = max(1, prefetch)
         self._consume(queues)
         with self._handling_errors():
-            warn_of_eviction(self._connection.execute, self.url)
-            warn_of_unread_lists(self._connection.execute, [queue.name for queue in queues], self._session.layout)
+            _warn_of_eviction(self._connection, self.url)
+            _warn_of_unread_lists(self._connection, [queue.name for queue in queues], self._session.layout)
 
     def add_queue(self, queue: QueueSpec, *, retry: bool = False) -> None:
         self._consume([queue])
@@ -309,7 +318,7 @@ class RedisSource:
     def _settle_and_take(self, settled: Settled, meanwhile: Callable[[], object]) -> None:
         """Renew the lease if it is due, send the settlements in ``settled``, and take new messages."""
         self._requeue(settled.requeued)
-        self._forget(settled.replaced)
+        self._prefetcher.settled(settled.replaced)
         steps: list[PipelineStep] = []
         statuses: list[LeaseStatus] = []  # this and ``held`` each get one reply if the lease is due
         held: list[int] = []
@@ -321,7 +330,7 @@ class RedisSource:
             steps.append((("ZCARD", self._session.held), held.append))
         steps += [(call, None) for call in self._session.touch_if_due(known)]
         if settled.acked:
-            steps.append((self._session.ack(settled.acked), functools.partial(self._on_acked, settled.acked)))
+            steps.append((self._session.ack(settled.acked), functools.partial(self._on_acked, settled)))
         take = self._prefetcher.plan(self._session, settled.acked, poll=due)
         if take is not None:
             polled = due and not self._prefetcher.more
@@ -359,21 +368,16 @@ class RedisSource:
     def _requeue(self, tags: Sequence[str]) -> None:
         if tags:
             self._restorer.requeue(tags)
-            self._forget(tags)
+            self._prefetcher.settled(tags)
             self._prefetcher.more = True  # our own changes cause no wakeup
 
-    def _on_acked(self, tags: Sequence[str], existed: int) -> None:
-        stale = self._outbox.count_certain(tags) - existed
-        if stale > 0:
+    def _on_acked(self, settled: Settled, existed: int) -> None:
+        stale = len(settled.acked) - existed
+        if stale > 0 and not settled.in_doubt:
             logger.warning(
                 "%d message(s) acked after the lease had expired: other workers may have run them too", stale
             )
-        self._forget(tags)
-
-    def _forget(self, tags: Sequence[str]) -> None:
-        """Record that these messages are settled, which frees their prefetch capacity."""
-        self._prefetcher.settled(tags)
-        self._outbox.confirm(tags)
+        self._prefetcher.settled(settled.acked)
 
     # --- reconnection and failure
 
@@ -425,3 +429,64 @@ class RedisSource:
             self._connection.disconnect(describe_error(exc))
         else:
             self._refusal.begin(exc)
+
+
+# --- checks of the server at startup
+
+
+def _warn_of_eviction(conn: ConsumerConnection, url: str) -> None:
+    """Warn if Redis may evict queues when it runs out of memory."""
+    try:
+        info = conn.execute(("INFO", "memory")).decode()
+    except ResponseError:  # INFO is not among the permissions that greenworker requires
+        return
+    values = dict(re.findall(r"^(maxmemory|maxmemory_policy):(\S+)", info, re.MULTILINE))
+    policy = values.get("maxmemory_policy", "")
+    if policy.startswith("allkeys") and values.get("maxmemory", "0") != "0":
+        logger.warning(
+            "%s evicts any key when its memory is full, including queues with all their tasks: set its "
+            "maxmemory-policy to noeviction instead of %s",
+            mask_url(url),
+            policy,
+        )
+
+
+def _warn_of_unread_lists(conn: ConsumerConnection, queues: Sequence[str], layout: Layout) -> None:
+    """Warn about tasks for ``queues`` in lists that this worker does not read, because clients use another key layout.
+
+    In a large database, only some of the keys are checked.
+    """
+    consumed = {layout.prefix + key for queue in queues for key in queue_keys(queue, layout)}
+    names = "|".join(map(re.escape, queues))
+    pattern = re.compile(rf"(?P<prefix>.*?)(?P<queue>{names})(?:(?P<sep>\D+)(?P<step>\d))?", re.DOTALL)
+    cursor, warned = b"0", set[tuple[str, str, str]]()
+    for _ in range(MAX_SCANS):
+        try:
+            cursor, keys = conn.execute(("SCAN", cursor, "COUNT", SCAN_COUNT, "TYPE", "list"))
+        except ResponseError:  # Redis < 6, or no permission
+            return
+        for key in (raw.decode(errors="replace") for raw in keys):
+            match = None if key in consumed else pattern.fullmatch(key)
+            if match is None or not _is_for(match["queue"], conn, key, layout):
+                continue
+            prefix, queue, sep, step = match["prefix"], match["queue"], match["sep"], match["step"]
+            if (prefix, queue, sep or "") not in warned:
+                warned.add((prefix, queue, sep or ""))
+                logger.warning(
+                    "Tasks for queue %s are in the list %r, which this worker does not read. To consume them, "
+                    "use the same transport options as the clients that sent them: [broker] global_keyprefix = %s%s",
+                    queue,
+                    key,
+                    prefix,
+                    f", sep = {sep!r}, and priority_steps with {step}" if sep else "",
+                )
+        if cursor == b"0":
+            return
+
+
+def _is_for(queue: str, conn: ConsumerConnection, key: str, layout: Layout) -> bool:
+    """Return whether the first message in the list ``key`` was sent to ``queue``, not a similarly named one."""
+    if not key.startswith(layout.prefix):  # belongs to another user of the database
+        return False
+    raw = conn.execute(("LINDEX", key.removeprefix(layout.prefix), 0)) or b""
+    return re.search(rb'"routing_key": ?' + re.escape(json.dumps(queue).encode()), raw) is not None

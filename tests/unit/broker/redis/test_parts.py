@@ -19,8 +19,8 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.redis import publisher as publisher_module
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.connection import describe_error, error_code
+from greenworker.broker.redis.consumer.connections import _prefixes
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession
-from greenworker.broker.redis.consumer.wakeup import _prefixes
 from greenworker.broker.redis.keys import (
     PRIORITY_STEPS,
     SEPARATOR,

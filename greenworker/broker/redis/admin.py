@@ -1,0 +1,120 @@
+"""Administration on Redis: purging queues, and browsing and requeuing dead letters."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from greenworker.broker.connection import ConnectionOptions, open_first
+from greenworker.broker.dead_letters import DeadLetter
+from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.publisher import Outgoing
+from greenworker.broker.redis.connection import Command, RedisConnection, open_redis_connection
+from greenworker.broker.redis.keys import PARKED, queue_key, queue_keys
+from greenworker.broker.redis.message import pack, priority_of, unpack
+from greenworker.broker.redis.scripts import CLEAR, MOVE
+
+CHUNK = 100  # dead letters per read
+SCAN_COUNT = 100  # parked messages per ZSCAN; small, because each match is transferred in full
+_GLOB = re.compile(r"([*?\[\]\\^])")
+
+
+class RedisPurger:
+    """Implements broker/purger.Purger. Redis does not distinguish a missing queue from an empty one.
+
+    The parked messages of all queues are in one set, which is scanned for those of the purged queue.
+    """
+
+    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, timeout: float) -> None:
+        self._timeout = timeout
+        self._conn: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
+
+    def count(self, queues: Sequence[str]) -> list[int | None]:
+        size = len(self._conn.layout.steps)
+        lengths = self._call([("LLEN", key) for queue in queues for key in queue_keys(queue, self._conn.layout)])
+        return [sum(lengths[at : at + size]) for at in range(0, len(lengths), size)]
+
+    def purge(self, queues: Sequence[str]) -> list[int]:
+        return [int(count) for count in self._call([CLEAR(queue_keys(queue, self._conn.layout)) for queue in queues])]
+
+    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+        return Counter({queue.name: deleted for queue in queues if (deleted := self._purge_parked(queue.name))})
+
+    def close(self) -> None:
+        self._conn.drop()
+
+    def _purge_parked(self, queue: str) -> int:
+        layout = self._conn.layout
+        prefixes = tuple(f"{layout.prefix}{key}\0".encode() for key in queue_keys(queue, layout))
+        pattern = _GLOB.sub(r"\\\1", f"{layout.prefix}{queue}") + "*"  # also matches queues with longer names
+        deleted, cursor = 0, b"0"
+        while True:
+            [(cursor, found)] = self._call([("ZSCAN", PARKED, cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)])
+            ours = [message for message in found[::2] if message.startswith(prefixes)]
+            if ours:
+                deleted += sum(self._call([("ZREM", PARKED, *ours)]))
+            if cursor == b"0":
+                return deleted
+
+    def _call(self, commands: Sequence[Command]) -> Sequence[Any]:
+        return self._conn.call_checked(commands, self._timeout, "purge incomplete")
+
+
+class RedisDeadQueue:
+    """Implements broker/dead_letters.DeadQueue. A dead letter's handle is the key of its list and its raw text.
+
+    Browsing does not modify the lists, and each message is moved by one atomic script.
+    """
+
+    def __init__(self, urls: Sequence[str], name: str, connecting: ConnectionOptions, timeout: float) -> None:
+        self._name = name
+        self._timeout = timeout
+        self._conn: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
+        self._offset = 0  # messages of the current list that were read and are still in it
+
+    def browse(self) -> Iterator[DeadLetter]:
+        for key in queue_keys(self._name, self._conn.layout):
+            [remaining] = self._call([("LLEN", key)])
+            self._offset = 0
+            while remaining > 0:
+                # Index from the oldest end, because new messages are pushed onto the other one.
+                [texts] = self._call([("LRANGE", key, -self._offset - min(CHUNK, remaining), -self._offset - 1)])
+                if not texts:
+                    break
+                self._offset += len(texts)
+                remaining -= len(texts)
+                for text in reversed(texts):
+                    yield DeadLetter(unpack(text, self._name).envelope, (key, text))
+
+    def release(self) -> None:
+        """Nothing to do: browsing removes no messages."""
+
+    def reacquire(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
+        return letters  # a message that is gone is detected when it is moved
+
+    def move(self, letters: Sequence[DeadLetter], successors: Sequence[Outgoing]) -> int:
+        calls: list[Command] = []
+        for letter, successor in zip(letters, successors, strict=True):
+            key, text = letter.handle
+            envelope, queue = successor.envelope, successor.routing_key
+            target = queue_key(queue, priority_of(envelope.properties), self._conn.layout)
+            calls.append(MOVE([key, target], text, pack(envelope, "", queue)))
+        return self._count_removed(self._call(calls))
+
+    def drop(self, letters: Sequence[DeadLetter]) -> int:
+        handles = [letter.handle for letter in letters]
+        return self._count_removed(self._call([("LREM", key, -1, text) for key, text in handles]))  # -1: oldest first
+
+    def close(self) -> None:
+        self._conn.drop()
+
+    def _count_removed(self, counts: Sequence[int]) -> int:
+        """Adjust the read offset for the messages that were removed, and return their number."""
+        self._offset -= sum(counts)
+        return sum(counts)
+
+    def _call(self, commands: Sequence[Command]) -> Sequence[Any]:
+        return self._conn.call_checked(commands, self._timeout, f"dead letters of {self._name}")
