@@ -14,15 +14,12 @@ from typing import Any, ClassVar
 
 from greenworker.app.services import connection_options
 from greenworker.base.records import record
-from greenworker.base.threads import yield_to_hub
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.drivers import open_any
 from greenworker.consumer.actor import Actor
 from greenworker.execution.request import Request, Stage
 
 logger = logging.getLogger(__name__)
-
-CHUNK = 100  # messages examined between yields
 
 
 @record
@@ -85,10 +82,8 @@ class Backlog(Actor):
         now = clock.monotonic()
         wall_clock_offset = clock.utcnow().timestamp() - now
         ages: dict[str, float | None] = dict.fromkeys(queues)
-        for number, request in enumerate(self._recent(), 1):
-            if number % CHUNK == 0:
-                yield_to_hub()  # each message is decoded again, at 20 us apiece
-            sent_at = request.delivery.envelope.properties.get("timestamp")
+        for request in self._recent():
+            sent_at = request.message.sent_at
             if isinstance(sent_at, (int, float)) and request.message.eta is None:
                 until = now if request.stage is Stage.WAITING else request.started_at
                 queue = request.delivery.queue

@@ -14,11 +14,10 @@ from __future__ import annotations
 
 import functools
 import gc
-import itertools
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -33,34 +32,75 @@ from greenworker.broker.drivers import open_any
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
-from greenworker.consumer.control_state import ControlState
 from greenworker.consumer.custom_consumers import CustomConsumers
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, needs_delays
 from greenworker.consumer.strategy import Intake
 from greenworker.control.cluster import Cluster
 from greenworker.control.node import Node
-from greenworker.errors import BrokerError, StateFolderError
+from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
 from greenworker.execution.ledger import REDELIVERY_TIMEOUT
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import STORE_TIMEOUT, SharedRevokes
+from greenworker.execution.state_table import StateTable
 from greenworker.pool.base import Pool
 from greenworker.protocol.control_state import PersistedCommand, latest_commands
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.checks import MAX_QUEUE_NAME_BYTES
 
 logger = logging.getLogger(__name__)
+MAX_COMMANDS = 1_000
 
-DROP_BATCH_SIZE = 1_000  # messages deleted per loop iteration
+
+class ControlState:
+    """The latest persisted control command for each subject (protocol/control_state). Thread-safe.
+
+    Through it, a node catches up on the commands that were issued while it was offline.
+    """
+
+    def __init__(self, changed_at: StateTable, apply_command: Callable[[PersistedCommand], None]) -> None:
+        """``changed_at`` maps each subject to the time it was last changed on this node, by any command.
+
+        ``apply_command`` raises GreenworkerError or ValueError for a command that does not apply to this node.
+        """
+        self._changed_at = changed_at
+        self._apply_command = apply_command
+        self._known: dict[str, PersistedCommand] = {}  # by subject, oldest first
+
+    @property
+    def known(self) -> list[PersistedCommand]:
+        """The latest command for each subject. Other nodes may ask, so this includes those that do not apply here."""
+        return [*self._known.values()]
+
+    def remember(self, command: PersistedCommand) -> None:
+        """Record a command so that it can be passed on to other nodes."""
+        last = self._known.get(command.subject)
+        if last is None or command.at > last.at:
+            self._known.pop(command.subject, None)
+            self._known[command.subject] = command
+        if len(self._known) > MAX_COMMANDS:
+            self._known.pop(next(iter(self._known)), None)
+
+    def apply(self, commands: Iterable[PersistedCommand]) -> None:
+        """Apply commands that this node may have missed, unless a later command has superseded them."""
+        for command in commands:
+            self.remember(command)
+            if command.at <= self._changed_at.entries.get(command.subject, ""):
+                continue
+            try:
+                self._apply_command(command)
+            except (GreenworkerError, ValueError, TypeError) as exc:
+                logger.debug("Skipping a control command that does not apply to this node: %s: %s", command, exc)
+            else:
+                self._changed_at.put({command.subject: command.at})
+                logger.info("Applied a control command issued while this node was offline: %s", command)
 
 
 class Consumer:
     """Consumes from the broker across reconnects and passes deliveries to the task strategies.
 
-    Set in the constructor: parts, blueprint, intake, prefetch, queues, control_state, shared_revokes, cluster, node,
-    listener. Written by steps in the loop's greenlet: source (ConnectionStep), loop (Evloop), intake.strategies
-    (Tasks). Written once by the Agent step: agents. Any greenlet or thread may set ``closing`` and ``stopping``; the
-    loop sets ``closed`` once it has closed.
+    Steps set ``source`` (ConnectionStep), ``loop`` (Evloop), ``intake.strategies`` (Tasks) and ``agents`` (Agent). Any
+    greenlet or thread may set ``closing`` and ``stopping``; the loop sets ``closed`` once it has closed.
     """
 
     def __init__(
@@ -91,10 +131,7 @@ class Consumer:
             listening=lambda: self.listener.listening,
         )
         self.node = make_node(self)
-        self.listener = Listener(
-            connect,
-            on_reconnect=self.sync_control_state,  # the listener may have missed a broadcast
-        )
+        self.listener = Listener(connect, on_reconnect=self.sync_control_state)  # it may have missed a broadcast
         self.custom_consumers = CustomConsumers(connect, parts.timer, self)
         self.loop: Callable[[], None] | None = None
         self.agents: Mapping[str, Any] = {}  # by name; see consumer/actor
@@ -192,14 +229,14 @@ class Consumer:
         else:
             self.wake()
 
-    def _apply_command(self, order: PersistedCommand) -> None:
+    def _apply_command(self, command: PersistedCommand) -> None:
         """Apply a persisted control command to this node (see ControlState)."""
-        arguments, limits = order.arguments, self.parts.task_limits
-        if order.command == "pause":
-            self.queues.pause(arguments["queue"], order.at)
-        elif order.command == "resume":
-            self.queues.resume(arguments["queue"], order.at)
-        elif order.command == "rate_limit":
+        arguments, limits = command.arguments, self.parts.task_limits
+        if command.command == "pause":
+            self.queues.pause(arguments["queue"], command.at)
+        elif command.command == "resume":
+            self.queues.resume(arguments["queue"], command.at)
+        elif command.command == "rate_limit":
             limits.set_rate(arguments["task_name"], arguments.get("rate_limit"))
         else:
             limits.set_time(arguments["task_name"], arguments.get("soft"), arguments.get("hard"))
@@ -229,8 +266,7 @@ class Consumer:
         The future returns their requests. Wait for it with a timeout, and never from the loop itself.
         """
         dropped: Future[list[Request]] = Future()
-        requests = self.parts.services.dispatcher.drop(queues)
-        self.call_soon(functools.partial(self._drop_batch, requests, [], dropped))
+        self.call_soon(functools.partial(self._drop_waiting, queues, dropped))
         return dropped
 
     def pause_queue(self, name: str) -> None:
@@ -382,18 +418,12 @@ class Consumer:
         else:
             added.set_result(None)
 
-    def _drop_batch(self, remaining: Iterator[Request], deleted: list[Request], dropped: Future[list[Request]]) -> None:
-        """Drop one batch per loop iteration, because a worker may hold a million requests."""
-        count = len(deleted)
+    def _drop_waiting(self, queues: Collection[str], dropped: Future[list[Request]]) -> None:
         try:
-            deleted += itertools.islice(remaining, DROP_BATCH_SIZE)
+            dropped.set_result(self.parts.services.dispatcher.drop(queues))
         except BaseException as exc:
             dropped.set_exception(exc)
             raise
-        if len(deleted) > count:
-            self.call_soon(functools.partial(self._drop_batch, remaining, deleted, dropped))
-        else:
-            dropped.set_result(deleted)
 
     def _requeue_waiting(self) -> None:
         if self.source is not None and self.queues.quiet and not self.closing.is_set():

@@ -24,11 +24,9 @@ from greenworker.errors import EXIT_UNAVAILABLE, GreenworkerError
 
 logger = logging.getLogger(__name__)
 
-# Seconds to wait for a reply. The ping is sent twice, because a node starting at the same time may not be listening
-# yet.
-PING_TIMEOUT = 0.25
+PING_TIMEOUT = 0.25  # seconds; sent twice, because a node starting at the same time may not be listening yet
 STATS_TIMEOUT = 1.0
-MAX_MEMORY_SAMPLES = 1_000  # memory samples kept
+MAX_MEMORY_SAMPLES = 1_000
 
 
 class ControlStep(ConsumerStep[Consumer]):

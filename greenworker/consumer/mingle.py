@@ -35,7 +35,7 @@ REPLY_TIMEOUT = 5.0  # seconds to keep listening, because late replies are still
 EXTRA_REPLY_TIMEOUT = 0.1
 CLOSING_INTERVAL = 0.05  # how often a waiting step checks for shutdown
 STOP_TIMEOUT = 0.2  # seconds; a thread that is still connecting after this is abandoned
-HANG_UP_INTERVAL = 0.01
+INTERRUPT_INTERVAL = 0.01
 
 
 class Mingle(ConsumerStep[Consumer]):
@@ -70,9 +70,9 @@ class Mingle(ConsumerStep[Consumer]):
             return
         consumer.listener.stop()
         deadline = time.monotonic() + STOP_TIMEOUT
-        while not self._thread.stop(HANG_UP_INTERVAL) and time.monotonic() < deadline:
+        while not self._thread.stop(INTERRUPT_INTERVAL) and time.monotonic() < deadline:
             connection = self._connection
-            if connection is not None:  # repeat the hang-up, because the thread may not be blocked yet
+            if connection is not None:  # interrupt it repeatedly, because the thread may not be blocked yet
                 connection_driver_class(connection).listening(connection).interrupt()
 
     def _begin(self, others: int | None) -> None:

@@ -53,7 +53,7 @@ class WorkerParts:
     # State that operators change by remote control
     revocations: Revocations
     paused_queues: StateTable
-    changed_at: StateTable  # see consumer/control_state
+    changed_at: StateTable  # see ControlState in consumer/consumer
     task_limits: TaskLimits
 
     # Other nodes and clients

@@ -78,7 +78,7 @@ class ConsumedQueues:
         self._known = known
         self._results_full = results_full
         self._paused = paused
-        self._changed_at = changed_at or StateTable("told")
+        self._changed_at = changed_at or StateTable("changed_at")
         self._strict_order = strict_order
         self._lock = threading.Lock()  # held while replacing _names and _unpaused
         self._names = tuple(known)
@@ -233,19 +233,19 @@ class Prefetch:
             source.set_prefetch(target)
 
 
-def headroom_for(deferred: int, room: int, limit: int) -> int:
-    """Return the headroom for ``deferred`` requests: grow ``room`` if it is full, shrink it if it is mostly empty.
+def headroom_for(deferred: int, headroom: int, limit: int) -> int:
+    """Return the headroom for ``deferred`` requests: grow it if it is used up, shrink it if it is mostly unused.
 
     The result may slightly exceed ``limit``, so that messages beyond the limit still arrive and can be parked on the
     broker.
     """
     if deferred == 0:
         return 0
-    while room <= deferred and room < limit + MIN_HEADROOM:
-        room = min(max(MIN_HEADROOM, room * HEADROOM_FACTOR), limit + MIN_HEADROOM)
-    while room > MIN_HEADROOM and deferred * HEADROOM_FACTOR * 2 < room:
-        room = max(MIN_HEADROOM, room // HEADROOM_FACTOR)
-    return room
+    while headroom <= deferred and headroom < limit + MIN_HEADROOM:
+        headroom = min(max(MIN_HEADROOM, headroom * HEADROOM_FACTOR), limit + MIN_HEADROOM)
+    while headroom > MIN_HEADROOM and deferred * HEADROOM_FACTOR * 2 < headroom:
+        headroom = max(MIN_HEADROOM, headroom // HEADROOM_FACTOR)
+    return headroom
 
 
 def needs_delays(broker_url: str, queues: Iterable[QueueSpec]) -> bool:

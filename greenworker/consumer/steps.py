@@ -1,28 +1,107 @@
 """The consumer's steps in boot order. They restart with each connection.
 
-Steps that only delegate are defined here. Each of the others has its own file.
+The control, mingle, heart and agent steps have their own files.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from greenworker.app.services import connection_options
+from greenworker.base.clock import LogThrottle, backoff
 from greenworker.bootsteps import ConsumerStep
-from greenworker.broker.connection import ConnectionLostError
+from greenworker.broker.connection import ConnectionLostError, LoginRefusedError
+from greenworker.broker.drivers import make_source
 from greenworker.broker.listener import Subscription
+from greenworker.broker.source import Source, SourceOptions
 from greenworker.consumer.actor import Agent
-from greenworker.consumer.connection import ConnectionStep
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ControlStep
-from greenworker.consumer.evloop import Evloop
 from greenworker.consumer.handlers import make_strategy
 from greenworker.consumer.heart import Heart
 from greenworker.consumer.mingle import Mingle
 from greenworker.consumer.queues import bind_delays, needs_delays
+from greenworker.errors import BrokerError, StateFolderError
+from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
+MAX_WAIT = 5.0  # seconds per wait; only a safety net, because the socket or ``wake`` interrupts it
+
+
+class ClosedWhileConnectingError(BrokerError):
+    """The worker was stopped before it could connect."""
+
+
+class ConnectionStep(ConsumerStep[Consumer]):
+    """Connects to the first reachable broker and sets ``consumer.source``."""
+
+    name: ClassVar[str] = "connection"
+
+    def start(self, consumer: Consumer) -> None:
+        consumer.source = self._connect(consumer)
+
+    def stop(self, consumer: Consumer) -> None:
+        if consumer.source is not None:
+            consumer.source.close()
+
+    def info(self, consumer: Consumer) -> Mapping[str, object]:
+        broker = consumer.parts.settings.broker
+        return {"broker": [mask_url(url) for url in broker.url], "blocked": consumer.parts.app.publisher.blocked}
+
+    def _connect(self, consumer: Consumer) -> Source:
+        """Try each broker URL until one connects.
+
+        On the first start, raise errors that a retry cannot fix: a refused login or an unusable file.
+        """
+        broker = consumer.parts.settings.broker
+        delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
+        first = consumer.blueprint.restart_count == 0
+        reminder = LogThrottle(consumer.parts.services.clock)
+        logged: dict[str, str] = {}  # URL -> last error logged
+        while True:
+            delay = next(delays)
+            remind = reminder.is_due()
+            for url in broker.url:
+                if consumer.closing.is_set():
+                    raise ClosedWhileConnectingError("stopped while connecting")
+                try:
+                    return self._open(consumer, url)
+                except (BrokerError, StateFolderError) as exc:
+                    permanent = isinstance(exc, StateFolderError) or (
+                        isinstance(exc, LoginRefusedError) and len(broker.url) == 1
+                    )
+                    if first and permanent:
+                        raise
+                    if remind or logged.get(url) != str(exc):
+                        logger.error("Cannot connect to %s (retrying in %.1f s)", exc, delay)
+                    logged[url] = str(exc)
+            consumer.closing.wait(delay)
+
+    @staticmethod
+    def _open(consumer: Consumer, url: str) -> Source:
+        parts, settings = consumer.parts, consumer.parts.settings
+        return make_source(
+            url,
+            connection_options(settings),
+            consumer.intake.on_delivery,
+            parts.make_waiter(),
+            SourceOptions(
+                strict_order=settings.worker.queue_order == "strict",
+                prefetch_bytes=consumer.prefetch.begin_bytes(),
+                has_failover=len(settings.broker.url) > 1,
+                waits_for_queues=consumer.blueprint.restart_count > 0,
+                on_deliveries_requeued=consumer.forget_deliveries,
+                on_reconnect=consumer.on_source_reconnected,
+                synchronous=settings.broker.synchronous,
+                file_group=settings.broker.file_group,
+                project=parts.app.project,
+                lease_timeout=settings.broker.lease_timeout,
+                visibility_timeout=settings.broker.visibility_timeout,
+            ),
+        )
 
 
 class Revokes(ConsumerStep[Consumer]):
@@ -75,10 +154,8 @@ class Tasks(ConsumerStep[Consumer]):
         if consumer.source is not None:
             try:
                 consumer.source.stop()
-            except ConnectionLostError as exc:
-                logger.debug(
-                    "Connection already lost when canceling the consumers: %s", exc
-                )  # the loop notices on its next iteration
+            except ConnectionLostError as exc:  # the loop notices on its next iteration
+                logger.debug("Connection already lost when canceling the consumers: %s", exc)
 
     def info(self, consumer: Consumer) -> Mapping[str, Any]:
         return {
@@ -128,6 +205,44 @@ class Gossip(ConsumerStep[Consumer]):
 
     def info(self, consumer: Consumer) -> Mapping[str, Any]:
         return {"nodes": consumer.cluster.members.names}
+
+
+class Evloop(ConsumerStep[Consumer]):
+    """Installs the receive loop, which runs once all steps have started.
+
+    There is a single implementation. It blocks in the source's waiter, which is based on gevent, eventlet, threads or
+    kombu's Hub (``worker/hub``). As in Celery, it is reported as ``asynloop`` with the Hub and ``synloop`` without.
+    """
+
+    name: ClassVar[str] = "evloop"
+    requires: ClassVar[tuple[str, ...]] = ("tasks",)
+    last: ClassVar[bool] = True
+
+    def start(self, consumer: Consumer) -> None:
+        consumer.loop = functools.partial(receive, consumer)
+
+    def stop(self, consumer: Consumer) -> None:
+        consumer.loop = None
+
+    def info(self, consumer: Consumer) -> Mapping[str, Any]:
+        return {"loop": "synloop" if consumer.parts.hub is None else "asynloop"}
+
+
+def receive(consumer: Consumer) -> None:
+    """Pump the source until the consumer is stopped. Raises ConnectionLostError."""
+    source, parts = consumer.source, consumer.parts
+    pool, results, dispatcher, ledger = parts.pool, parts.results, parts.services.dispatcher, parts.services.ledger
+    assert source is not None
+    seen: object = None
+    while not consumer.stopping.is_set():
+        # The inputs to the prefetch and the set of consumed queues. They are unchanged in most iterations.
+        state = pool.size, dispatcher.deferred, ledger.moving, results.full, not dispatcher.started
+        if consumer.called or state != seen:
+            seen = state
+            consumer.run_calls()
+        busy = pool.run_waiting()
+        source.pump(0.0 if busy else MAX_WAIT)
+    source.flush()
 
 
 # ControlStep precedes Tasks because a node must not consume if another node has its name. Revokes comes between the two

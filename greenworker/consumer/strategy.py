@@ -116,14 +116,14 @@ class Intake:
             services.dispatcher.run_in_slot(
                 delivery, functools.partial(services.settler.dead_letter, delivery, kind, exc.reason)
             )
-        for refused in services.middleware.new.on_refused:
-            refused(delivery, None, exc)
+        for hook in services.middleware.new.on_refused:
+            hook(delivery, None, exc)
 
     def _refuse_unregistered(self, message: TaskMessage, delivery: Delivery) -> None:
         """Store a FAILURE result for an unregistered task and dead-letter its message. Runs in a pool slot."""
         unknown = NotRegistered(self._registry.unknown(message.task))
-        for refused in self._services.middleware.new.on_refused:
-            refused(delivery, message, unknown)
+        for hook in self._services.middleware.new.on_refused:
+            hook(delivery, message, unknown)
         self._services.settler.refuse(message, delivery, unknown)
 
 
@@ -152,9 +152,9 @@ class DefaultStrategy:
         request = self._request_class(message, self._task, delivery, services.clock.monotonic(), self._acks_late)
         services.ledger.add(request)
         try:
-            companions = services.middleware.returned if request.returned else services.middleware.new
-            for received in companions.on_received:
-                received(request)
+            hooks = services.middleware.returned if request.returned else services.middleware.new
+            for hook in hooks.on_received:
+                hook(request)
             if delivery.redelivered and _delivery_count(delivery) >= MAX_RETURNS:
                 services.dispatcher.republish(request)
             else:

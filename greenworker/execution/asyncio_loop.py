@@ -215,80 +215,53 @@ def _launch(loop: asyncio.AbstractEventLoop, call: CoroutineCall) -> None:
 
 
 class EventLoop:
-    """Owns the event loop and its thread, which start with the first coroutine.
+    """A running event loop and its thread. Once stopped, it cannot be restarted."""
 
-    ``run`` may be called from any greenlet of the hub that created this, or from any thread in pools that are not
-    green.
-    """
-
-    def __init__(self, library: Backend, timer: Timer | None, block_after: float, around: Around | None = None) -> None:
-        """With a ``timer``, log any task that blocks the loop for ``block_after`` seconds.
+    def __init__(self, backend: Backend, timer: Timer | None, block_after: float, around: Around | None) -> None:
+        """Start the loop. With a ``timer``, log any task that blocks it for ``block_after`` seconds.
 
         That applies only to pools that are not green. In green pools, watchdog/blocking.py watches the hub.
         """
-        self._timer = timer
-        self._block_after = block_after
         self._around = around
-        self._run = _run_in_greenlet if library.green else _run_in_thread
-        self._green = library.green
+        self._run = _run_in_greenlet if backend.green else _run_in_thread
+        started = threading.Event()
+        created: list[asyncio.AbstractEventLoop] = []
+        self._thread = threading.Thread(
+            target=_serve, args=(created, started, backend.green), name="greenworker-asyncio", daemon=True
+        )
+        contextvars.Context().run(self._thread.start)
+        if not started.wait(START_TIMEOUT) or not created:
+            raise RuntimeError(f"the event loop for async tasks did not start within {START_TIMEOUT:g} s")
+        self._loop = created[0]
         self._watch: Ticker | None = None
-        self._lock = threading.Lock()  # held while starting and stopping
-        self._loop: Any = None
-        self._thread: threading.Thread | None = None
+        if timer is not None and not backend.green:
+            watch = CoroutineWatch(self._loop, self._thread.ident or 0, block_after)
+            self._watch = Ticker(timer, PING_INTERVAL, watch.check)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the loop has stopped or died."""
+        return self._loop.is_closed()
 
     def run(self, body: Coroutine[Any, Any, Any]) -> Any:
         """Run ``body`` with the caller's contextvars. Return its result or raise its exception.
 
         Other tasks run meanwhile. See the module's rules for exceptions raised in the caller while it waits.
         """
-        try:
-            loop = self._ensure_loop()
-        except BaseException:  # includes a time limit that expires while the loop starts
-            body.close()
-            raise
-        return self._run(loop, body, self._around)
+        return self._run(self._loop, body, self._around)
 
     def stop(self) -> None:
-        """Cancel all coroutines, and stop the loop and its thread. Idempotent, and safe before the first ``run``."""
-        with self._lock:
-            loop, thread = self._loop, self._thread
-            self._loop = self._thread = None
-            self._stop_watch()
-        if loop is None or thread is None:
-            return
-        with contextlib.suppress(RuntimeError):  # the loop has died
-            loop.call_soon_threadsafe(loop.stop)
-        thread.join(STOP_TIMEOUT)
-        if thread.is_alive():
-            logger.warning("The event loop of async tasks did not stop within %g s; abandoning it", STOP_TIMEOUT)
-
-    def _ensure_loop(self) -> Any:
-        with self._lock:
-            if self._loop is None or self._loop.is_closed():
-                self._start()
-            return self._loop
-
-    def _start(self) -> None:
-        started = threading.Event()
-        created: list[Any] = []
-        thread = threading.Thread(
-            target=_serve, args=(created, started, self._green), name="greenworker-asyncio", daemon=True
-        )
-        contextvars.Context().run(thread.start)
-        if not started.wait(START_TIMEOUT) or not created:
-            raise RuntimeError(f"the event loop for async tasks did not start within {START_TIMEOUT:g} s")
-        self._loop, self._thread = created[0], thread
-        self._stop_watch()  # the watch of a previous loop that died
-        if self._timer is not None and not self._green:
-            watch = CoroutineWatch(self._loop, thread.ident or 0, self._block_after)
-            self._watch = Ticker(self._timer, PING_INTERVAL, watch.check)
-
-    def _stop_watch(self) -> None:
+        """Cancel all coroutines, and stop the loop and its thread."""
         if self._watch is not None:
             self._watch.stop()
+        with contextlib.suppress(RuntimeError):  # the loop has died
+            self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(STOP_TIMEOUT)
+        if self._thread.is_alive():
+            logger.warning("The event loop of async tasks did not stop within %g s; abandoning it", STOP_TIMEOUT)
 
 
-def _serve(created: list[Any], started: threading.Event, green: bool) -> None:
+def _serve(created: list[asyncio.AbstractEventLoop], started: threading.Event, green: bool) -> None:
     """Create a loop, append it to ``created``, set ``started``, and run the loop in the calling thread."""
     try:
         try:

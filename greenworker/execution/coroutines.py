@@ -20,18 +20,14 @@ class CoroutineRunner:
     """Runs coroutines for any greenlet of the hub that created it, or for any thread in pools that are not green."""
 
     def __init__(
-        self,
-        library: Backend,
-        timer: Timer | None = None,
-        block_after: float = 1.0,
-        around: Around | None = None,
+        self, backend: Backend, timer: Timer | None = None, block_after: float = 1.0, around: Around | None = None
     ) -> None:
         """``timer`` and ``block_after`` (seconds) are used to log a coroutine that blocks the loop.
 
         See asyncio_loop.py for ``around``.
         """
         self._around = around
-        self._library = library
+        self._backend = backend
         self._timer = timer
         self._block_after = block_after
         self._lock = threading.Lock()
@@ -40,8 +36,8 @@ class CoroutineRunner:
     def run(self, body: Coroutine[Any, Any, Any]) -> Any:
         """Run ``body``. Return its result or raise its exception; see ``EventLoop.run``."""
         try:
-            loop = self._loop or self._make_loop()
-        except BaseException:  # such as a time limit that expires right now
+            loop = self._ensure_loop()
+        except BaseException:  # such as a time limit that expires while the loop starts
             body.close()
             raise
         return loop.run(body)
@@ -49,13 +45,16 @@ class CoroutineRunner:
     def stop(self) -> None:
         """Stop the event loop. Idempotent, and safe before the first ``run``."""
         with self._lock:
-            loop = self._loop
+            loop, self._loop = self._loop, None
         if loop is not None:
             loop.stop()
 
-    def _make_loop(self) -> EventLoop:
-        from greenworker.execution.asyncio_loop import EventLoop
-
+    def _ensure_loop(self) -> EventLoop:
         with self._lock:
-            self._loop = self._loop or EventLoop(self._library, self._timer, self._block_after, self._around)
+            if self._loop is None or self._loop.closed:
+                from greenworker.execution.asyncio_loop import EventLoop
+
+                if self._loop is not None:
+                    self._loop.stop()  # it died, but is still being watched
+                self._loop = EventLoop(self._backend, self._timer, self._block_after, self._around)
             return self._loop

@@ -125,19 +125,20 @@ class Dispatcher:
         for request in self._cancel_pending(lambda request: True):
             self._requeue(request)
 
-    def drop(self, queues: Collection[str]) -> Iterator[Request]:
-        """Delete and yield the requests from ``queues`` that have not started, one per step of the iterator."""
-        names = set()
+    def drop(self, queues: Collection[str]) -> list[Request]:
+        """Delete and return the requests from ``queues`` that have not started."""
+        dropped = []
         for request in self._cancel_pending(lambda request: request.delivery.queue in queues):
-            names.add(request.name)
+            dropped.append(request)
             request.move(Move.SETTLE)
             request.settle(Settlement.ACK)
             self._ledger.finish(request, self._clock.monotonic())  # it must not run even if the ack is lost
             self._notify_release(request)
-            yield request
         self._rates.forget_parked()
+        names = {request.name for request in dropped}
         # Requests for the same tasks from other queues can now start earlier.
         self._readmit(lambda request: request.name in names)
+        return dropped
 
     def _cancel_pending(self, matches: Callable[[Request], bool]) -> Iterator[Request]:
         """Cancel and yield queued or deferred requests that match. The caller must settle each."""

@@ -38,14 +38,14 @@ class EarlyAcks:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         key: str,
         timer: Timer,
         call_soon: Callable[[Callable[[], None]], None],
         source: Callable[[], Source | None],
     ) -> None:
-        """``folder`` and ``key`` locate the in-flight file."""
-        self._folder = folder
+        """``directory`` and ``key`` locate the in-flight file."""
+        self._directory = directory
         self._key = key
         self._timer = timer
         self._call_soon = call_soon
@@ -151,12 +151,12 @@ class EarlyAcks:
                 logging.DEBUG if self._warned else logging.WARNING,
                 "Task %s cannot be recorded in %s, so a crash would lose it without a trace: %s. Check [worker] "
                 "state_directory, or use acks_late",
-                *(request, self._folder, exc),
+                *(request, self._directory, exc),
             )
             self._warned = True
 
     def _open(self) -> InflightFile:
-        self._file = self._file or InflightFile.create(self._folder, self._key)
+        self._file = self._file or InflightFile.create(self._directory, self._key)
         return self._file
 
     def _forget_session(self) -> None:

@@ -50,7 +50,7 @@ from greenworker.protocol.tracebacks import traceback_text
 
 logger = logging.getLogger(__name__)
 
-FAULT_DELAY = 5.0  # seconds before a message that could not be settled is requeued
+REQUEUE_DELAY = 5.0  # seconds before a message that could not be settled is requeued
 
 RETURNED_NONE = Succeeded(None)  # most tasks return None, so this outcome is shared
 
@@ -137,16 +137,15 @@ class TaskExecutor:
                     level, "Task %s finished after it was settled; discarding %s", request, type(outcome).__name__
                 )
         except BaseException:
-            # A bug of ours, or a timeout that the task left running. Keep the slot, and return the message to the
-            # broker.
+            # A bug in the worker, or a timeout that the task left running. Keep the slot and requeue the message.
             logger.exception(
                 "Task %s could not be settled; its message returns to queue %s in %g s",
                 request,
                 request.delivery.queue,
-                FAULT_DELAY,
+                REQUEUE_DELAY,
             )
             # Wait first: an immediate requeue would keep the worker busy with this one message.
-            self._timer.call_later(FAULT_DELAY, functools.partial(self._requeue, request))
+            self._timer.call_later(REQUEUE_DELAY, functools.partial(self._requeue, request))
         finally:
             if not deferred:
                 for on_release in hooks.on_release:

@@ -77,14 +77,14 @@ class InflightFile:
         self._closing = False
 
     @classmethod
-    def create(cls, folder: Path, key: str) -> InflightFile:
+    def create(cls, directory: Path, key: str) -> InflightFile:
         """Create a file for this process, which gets its final name once it is locked. Raise OSError on failure."""
-        return cls(folder / f"{key}.{boot_id()}.{uuid4().hex[:12]}.unlocked.new", os.O_CREAT | os.O_EXCL)
+        return cls(directory / f"{key}.{boot_id()}.{uuid4().hex[:12]}.unlocked.new", os.O_CREAT | os.O_EXCL)
 
     @classmethod
-    def orphans(cls, folder: Path, key: str) -> Iterator[InflightFile]:
+    def orphans(cls, directory: Path, key: str) -> Iterator[InflightFile]:
         """Lock and yield the files that dead processes created with the same ``key``."""
-        for path in sorted(folder.glob(f"{key}.*.inflight")):
+        for path in sorted(directory.glob(f"{key}.*.inflight")):
             if path.name.endswith(_OWN_SUFFIX):
                 continue
             try:

@@ -13,7 +13,7 @@ the reconnect, another worker has received it. The entry is then dropped, since 
 
 Reused ids. "dead retry", for example, sends a message with the id of a finished task. It may arrive marked as
 redelivered, because another worker had it first or because RabbitMQ was killed. Its different send time identifies it
-as new work. (Celery's clients do not write that time, so only the id counts for their messages.)
+as new work. (Celery's clients do not set that time, so their messages are compared by id alone.)
 
 Redis and SQLite replace and ack a message atomically. That is not remembered: if such a message is redelivered, the
 broker has lost the whole step, including the retry or link, so the task has to run again.
@@ -39,7 +39,7 @@ from greenworker.execution.request import Identity, Request, Stage
 FORGOTTEN_ACKS = 32_768
 REDELIVERY_TIMEOUT = 600.0  # seconds; a broker may need three heartbeats to notice that the old connection is dead
 UNPROVEN_AGE = 120.0  # seconds; enough for heartbeats of up to 40 s
-HELD_BACK = "x-death"  # the header that RabbitMQ adds in its delay queues
+DELAYED_HEADER = "x-death"  # the header that RabbitMQ adds in its delay queues
 _UNKNOWN = object()
 
 
@@ -53,11 +53,7 @@ class Ledger:
     the next request.
     """
 
-    def __init__(
-        self,
-        unproven_limit: int = FORGOTTEN_ACKS,
-        unproven_age: float = UNPROVEN_AGE,
-    ) -> None:
+    def __init__(self, unproven_limit: int = FORGOTTEN_ACKS, unproven_age: float = UNPROVEN_AGE) -> None:
         self.worked = False
         self.on_work: Callable[[], None] | None = None
         self._unproven_age = unproven_age
@@ -91,7 +87,7 @@ class Ledger:
             message = request.message
             self._expected.pop(hash(request.identity), None)
             headers = {"id": message.id, "retries": message.retries}
-            for each in (headers, {**headers, HELD_BACK: []}):
+            for each in (headers, {**headers, DELAYED_HEADER: []}):
                 self._expected.pop(_hash_of_move(request.delivery, each), None)
         self.worked = True
         if self.on_work is not None:
@@ -173,9 +169,7 @@ class Ledger:
         self._notify_if_empty()
 
     def adopt_move(self, delivery: Delivery) -> bool:
-        """Leave a redelivery of a message that is being moved for ``end_move`` to settle. Return False if it is
-        none.
-        """
+        """If the message is being moved, leave its redelivery for ``end_move`` to settle. Otherwise return False."""
         if not self._moving:
             return False
         hashed = _hash_of_move(delivery, delivery.envelope.headers)
@@ -312,4 +306,4 @@ def _hash_of_move(delivery: Delivery, headers: Mapping[str, Any]) -> int:
     task_id = headers.get("id")
     if task_id is None:
         return 0
-    return hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key} {HELD_BACK in headers}")
+    return hash(f"{task_id} {headers.get('retries') or 0} {delivery.routing_key} {DELAYED_HEADER in headers}")

@@ -31,7 +31,7 @@ class TaskLimits:
         """``rate_changed`` is called with the name of a task whose rate limit has changed.
 
         ``changes`` persists the overrides: task name -> option -> value. For ``changed_at`` see
-        consumer/control_state.py.
+        ControlState in consumer/consumer.py.
         """
         self._tasks = tasks
         self._rates = rates

@@ -148,9 +148,9 @@ class LinkBuilder:
             self._store(request, meta)
 
 
-def children(following: Sequence[Link]) -> list[Any]:
-    """Return ``following`` in Celery's format for a task's children: ``((id, parent), children)`` for each."""
-    return [[[link.task_id, None], None] for link in following]
+def children(sent: Sequence[Link]) -> list[Any]:
+    """Return the links in Celery's format for a task's children: ``((id, parent), children)`` for each."""
+    return [[[link.task_id, None], None] for link in sent]
 
 
 def _do_nothing() -> None:

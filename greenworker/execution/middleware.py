@@ -129,9 +129,9 @@ class MiddlewareStack:
 
     def refresh(self) -> None:
         """Rebuild the hook lists from the middleware that is currently enabled."""
-        in_force = [each for each in self._ordered if each.enabled]
-        self.returned = _collect_hooks(in_force)
-        self.new = _collect_hooks([each for each in in_force if not each.redeliveries_only])
+        enabled = [each for each in self._ordered if each.enabled]
+        self.returned = _collect_hooks(enabled)
+        self.new = _collect_hooks([each for each in enabled if not each.redeliveries_only])
 
 
 def _collect_hooks(middleware: Sequence[Middleware]) -> HookLists:

@@ -2,9 +2,9 @@
 
 ``Settler.settle`` and ``Settler._complete`` hold the whole sequence, top to bottom:
 
-1. Decide. Run the ``settling`` hooks, look up the outcome in ``RULES`` and build the task's links.
+1. Decide. Run the ``on_outcome`` hooks, look up the outcome in ``RULES`` and build the task's links.
 2. Store the result.
-3. Notify middleware (the ``settled`` hooks), which sends the task's event.
+3. Notify middleware (the ``after_store`` hooks), which sends the task's event.
 4. Publish the links, the retry or the dead letter.
 5. Settle the message: ack, requeue or discard it.
 6. Release the request from the ledger.
@@ -37,7 +37,7 @@ from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
 from greenworker.errors import EncodeError, NotRegistered, ResultsError, StateFolderError, TaskLostError
-from greenworker.execution.ledger import HELD_BACK, Ledger
+from greenworker.execution.ledger import DELAYED_HEADER, Ledger
 from greenworker.execution.links import Link, LinkBuilder, children
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import (
@@ -430,7 +430,7 @@ class Settler:
         if delivery.settled is not ACK:
             return
         envelope = delivery.envelope
-        if replacement.outgoing.delay and HELD_BACK in envelope.headers:
+        if replacement.outgoing.delay and DELAYED_HEADER in envelope.headers:
             return  # parked before: when it is due, it cannot be told apart from this delivery
         self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
 

@@ -59,7 +59,7 @@ MAX_CLAIMS = 20  # permits claimed per check
 FULL_TTL = 1.0  # seconds for which a key is assumed to stay full
 NAME_CACHE_SIZE = 10_000  # header values whose side queue name is cached
 SWEEP_BATCH = 20  # side queues whose permits are claimed in one call
-CHORES_TIME = 0.05  # seconds per loop iteration for low-priority work
+BACKGROUND_BUDGET = 0.05  # seconds per loop iteration for low-priority work
 
 
 class SideConsumer(Protocol):
@@ -91,9 +91,7 @@ class FullKey:
 
 
 class FullKeys:
-    """A cache of full keys. The loop and slots share it without a lock: it uses single dict operations and may be
-    stale.
-    """
+    """A cache of full keys, which may be stale. It uses single dict operations, so it needs no lock."""
 
     def __init__(self) -> None:
         self._keys: dict[str, FullKey] = {}  # by side queue name
@@ -171,7 +169,7 @@ class MaxRunningLimiter(Middleware):
 
         ``consumer`` returns the consumer, which is created later. ``resume`` resubmits a request to the pool.
         """
-        self._calls = calls
+        self._client = calls
         self._settler = settler
         self._consumer = consumer
         self._queues = queues
@@ -185,7 +183,7 @@ class MaxRunningLimiter(Middleware):
         self._reserved: deque[Permit] = deque()  # permits for the messages being fetched from a side queue
         self._checks_due: set[str] = set()  # side queues with a check scheduled
         self._unacked: deque[tuple[Delivery, SideQueue]] = deque()  # of tasks that have released their permit
-        self._chores: deque[Callable[[], None]] = deque()  # run by the loop; any thread may append
+        self._background: deque[Callable[[], None]] = deque()  # run by the loop; any thread may append
         self._full = FullKeys()
         self._sweep_all_at = 0.0  # monotonic; the next sweep of all side queues
         self._sweep_offset = 0  # offset of that sweep in the list of side queues
@@ -223,7 +221,7 @@ class MaxRunningLimiter(Middleware):
         if full is None:
             claim = self._claim(side, puts_aside=True)
             try:
-                answer = self._calls.wait(self._calls.acquire(claim))
+                answer = self._client.wait(self._client.acquire(claim))
             except LimitStoreError as exc:
                 # Do not requeue it: the broker may drop a message that is redelivered too often.
                 logger.debug("Task %s is waiting for the limit store: %s", request, exc)
@@ -261,35 +259,35 @@ class MaxRunningLimiter(Middleware):
         self._settler.move_request(request, outgoing, functools.partial(self._check_soon, full.side))
 
     def on_release(self, request: Request) -> None:
-        """Hand on the request's permit, if it has one."""
+        """Hand over the request's permit, if it has one."""
         permit = self._permits.pop(request, None)
         if permit is None:
             return
         if request.delivery.settled is None and request.delivery.routing_key == permit.side.name:
             self._unacked.append((request.delivery, permit.side))
-        if not self._calls.holds(permit.claim):  # the lease was lost, and another worker hands the permit on
+        if not self._client.holds(permit.claim):  # the lease was lost, and another worker hands the permit over
             return
         if permit.mark == NO_MARK:
             self._release(permit)
         else:
-            self._hand_on([permit])
+            self._hand_over([permit])
 
     # --- permits ------------------------------------------------------------------------------------------------
 
     def _claim(self, side: SideQueue, *, puts_aside: bool = False) -> PermitClaim:
         limit, shared = self._limits[side.task]
         name = side.name if shared else f"{side.name}@{self._family}"
-        lease = self._calls.lease_timeout * LEASE
+        lease = self._client.lease_timeout * LEASE
         return PermitClaim(name, uuid4().hex, lease, limit.count, side.entry, puts_aside)
 
     def _granted(self, side: SideQueue, claim: PermitClaim, answer: ClaimResult) -> Permit | None:
         """Return the permit that ``answer`` grants, or None if none was free."""
         if answer.holder != claim.holder:
             return None
-        self._calls.start_renewing(claim)
+        self._client.start_renewing(claim)
         return Permit(claim, side, answer.mark)
 
-    def _hand_on(self, permits: Sequence[Permit], *, swept: bool = False) -> None:
+    def _hand_over(self, permits: Sequence[Permit], *, swept: bool = False) -> None:
         """Schedule ``_fetch_for`` in the loop, with low priority if the permits were claimed in a sweep. Thread-safe.
 
         If this worker is shutting down or disconnected, release the permits instead, so that other workers run the
@@ -297,7 +295,9 @@ class MaxRunningLimiter(Middleware):
         """
         if self._consumer().consumes(permits[0].side.origin):
             if swept:
-                self._call_later(functools.partial(self._fetch_for, permits, permits[0].side.idle > self._forget_after))
+                self._call_in_background(
+                    functools.partial(self._fetch_for, permits, permits[0].side.idle > self._forget_after)
+                )
             else:
                 self._call_soon(functools.partial(self._fetch_for, permits))
         else:
@@ -325,8 +325,8 @@ class MaxRunningLimiter(Middleware):
             self._check_soon(side)  # there may be more messages, and more permits
 
     def _release(self, permit: Permit, *, forget: bool = False) -> None:
-        self._calls.stop_renewing(permit.claim)
-        answer = self._calls.release(permit.claim, permit.mark)
+        self._client.stop_renewing(permit.claim)
+        answer = self._client.release(permit.claim, permit.mark)
         answer.add_done_callback(functools.partial(self._released, permit, forget))
 
     def _released(self, permit: Permit, forget: bool, answer: Future[str | None]) -> None:
@@ -340,28 +340,28 @@ class MaxRunningLimiter(Middleware):
             return
         mark = answer.result()
         if mark is not None:  # refused: messages were set aside since the last fetch
-            self._calls.start_renewing(permit.claim)
-            self._hand_on([dataclasses.replace(permit, mark=mark)])
-        elif forget and self._calls.store.forget(permit.side, permit.mark):
-            self._call_later(functools.partial(self._consumer().discard, self._spec(permit.side)))
+            self._client.start_renewing(permit.claim)
+            self._hand_over([dataclasses.replace(permit, mark=mark)])
+        elif forget and self._client.store.forget(permit.side, permit.mark):
+            self._call_in_background(functools.partial(self._consumer().discard, self._spec(permit.side)))
 
-    def _call_later(self, chore: Callable[[], None]) -> None:
+    def _call_in_background(self, job: Callable[[], None]) -> None:
         """Queue low-priority work for the loop, such as one of the thousands of fetches after a sweep."""
-        self._chores.append(chore)
-        if len(self._chores) == 1:
-            self._call_soon(self._do_chores)
+        self._background.append(job)
+        if len(self._background) == 1:
+            self._call_soon(self._run_background)
 
-    def _do_chores(self) -> None:
-        """Run chores for CHORES_TIME and leave the rest for the next iteration: RabbitMQ may take 30 ms for each."""
-        until = self._clock.monotonic() + CHORES_TIME
+    def _run_background(self) -> None:
+        """Run low-priority jobs for BACKGROUND_BUDGET per loop iteration: RabbitMQ may take 30 ms for each."""
+        until = self._clock.monotonic() + BACKGROUND_BUDGET
         try:
-            while self._chores:
-                self._chores.popleft()()
+            while self._background:
+                self._background.popleft()()
                 if self._clock.monotonic() >= until:
                     break
         finally:  # even if the connection is lost
-            if self._chores:
-                self._call_soon(self._do_chores)
+            if self._background:
+                self._call_soon(self._run_background)
 
     # --- side queues --------------------------------------------------------------------------------------------
 
@@ -374,29 +374,29 @@ class MaxRunningLimiter(Middleware):
         if side.name not in self._checks_due:
             self._checks_due.add(side.name)
             check = functools.partial(self._check, side)
-            self._timer.call_later(CHECK_DELAY, functools.partial(self._calls.call, check))
+            self._timer.call_later(CHECK_DELAY, functools.partial(self._client.call, check))
 
     def _check(self, side: SideQueue) -> None:
         self._checks_due.discard(side.name)
-        self._calls.store.mark_side_queue(side)
+        self._client.store.mark_side_queue(side)
         if not self._offer([side] * min(MAX_CLAIMS, self._limits[side.task][0].count)):
             self._mark_full(side)
 
     def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
-        """Claim a permit for each of ``sides``, and hand on those granted. Return whether there were any."""
+        """Claim a permit for each of ``sides``, and hand over those granted. Return whether there were any."""
         claims = [self._claim(side) for side in sides]
         permits: defaultdict[str, list[Permit]] = defaultdict(list)
-        for side, claim, answer in zip(sides, claims, self._calls.store.acquire(claims), strict=True):
+        for side, claim, answer in zip(sides, claims, self._client.store.acquire(claims), strict=True):
             permit = self._granted(side, claim, answer)
             if permit is not None:
                 permits[side.name].append(permit)
-        for of_one_side in permits.values():
-            self._hand_on(of_one_side, swept=swept)
+        for side_permits in permits.values():
+            self._hand_over(side_permits, swept=swept)
         return bool(permits)
 
     def start(self) -> None:
         """Start sweeping for waiting messages. LimitClient must have been started."""
-        self._calls.call(self.sweep)
+        self._client.call(self.sweep)
 
     def sweep(self) -> None:
         """Check for waiting messages that this worker could run. Runs every second, in the thread of LimitClient.
@@ -406,23 +406,21 @@ class MaxRunningLimiter(Middleware):
         """
         if not self._limits:
             return
-        self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._calls.call, self.sweep))
+        self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._client.call, self.sweep))
         now = self._clock.monotonic()
         self._full.forget(now - FULL_TTL)
         all_due = now >= self._sweep_all_at
         unacked_from = self._unacked_from()
         if all_due:
-            for side in unacked_from:
-                self._calls.store.mark_side_queue(
-                    side
-                )  # keep it from being deleted: the messages may be requeued there
-            sides = self._calls.store.side_queues(ANY_AGE, self._sweep_offset)
+            for side in unacked_from:  # keep them from being deleted: the messages may be requeued there
+                self._client.store.mark_side_queue(side)
+            sides = self._client.store.side_queues(ANY_AGE, self._sweep_offset)
             self._sweep_offset = self._sweep_offset + SIDE_QUEUE_PAGE_SIZE if len(sides) == SIDE_QUEUE_PAGE_SIZE else 0
         else:
-            sides = self._calls.store.side_queues(2 * SWEEP_INTERVAL)
+            sides = self._client.store.side_queues(2 * SWEEP_INTERVAL)
         ours = [side for side in sides if side.task in self._limits and self._consumer().consumes(side.origin)]
         if all_due and (ours or not sides):  # otherwise there may be no connection yet; try again in a second
-            self._sweep_all_at = now + self._calls.lease_timeout / 6
+            self._sweep_all_at = now + self._client.lease_timeout / 6
         for start in range(0, len(ours), SWEEP_BATCH):
             self._offer(ours[start : start + SWEEP_BATCH], swept=True)
 

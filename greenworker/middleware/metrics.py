@@ -1,7 +1,8 @@
 """Middleware that measures wait times, run times and outcomes for the supervisor's metrics.
 
 It runs for every task, so the common case is a few operations on one list of numbers, with no lock and no allocation.
-With thread slots, concurrent updates may occasionally be lost, which is acceptable for statistics.
+With thread slots, concurrent updates may occasionally be lost, which is acceptable for statistics. The
+supervisor limits the number of series.
 """
 
 from __future__ import annotations
@@ -25,20 +26,9 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import Request
 from greenworker.protocol.display import bounded_text, safe_str, shorten
-from greenworker.protocol.metrics import (
-    BOUNDS,
-    LENGTH,
-    MAX_SERIES,
-    OTHER,
-    OUTCOME,
-    OUTCOMES,
-    RUN_SUM,
-    UNFINISHED,
-    WAIT,
-    WAIT_SUM,
-)
+from greenworker.protocol.metrics import BOUNDS, LENGTH, OUTCOME, OUTCOMES, RUN_SUM, UNFINISHED, WAIT, WAIT_SUM
 
-MAX_NAME_LENGTH = 200  # characters
+MAX_NAME_LENGTH = 200  # characters of an exception's class name
 _LABELS: Mapping[type[Outcome], str] = {
     Failed: "failed",
     TimedOut: "failed",
@@ -55,8 +45,6 @@ class TaskMetrics(Middleware):
 
     def __init__(self, *, texts: bool) -> None:
         self._texts = texts
-        self._names: set[str] = set()  # task names that have their own series
-        self._pairs: set[tuple[str, str]] = set()  # (exception, task) pairs that have their own series
         self._tasks: dict[str, list[float]] = {}  # see protocol/metrics
         self._failures: dict[tuple[str, str], list[Any]] = {}  # count, time of the latest, its message
 
@@ -64,7 +52,7 @@ class TaskMetrics(Middleware):
         message = request.message
         numbers = self._tasks.get(message.task)
         if numbers is None:
-            numbers = self._series_for(message.task)
+            numbers = self._tasks.setdefault(message.task, [0] * LENGTH)
         if type(outcome) is not Succeeded and not self._count_outcome(numbers, request, outcome):
             return
         runtime, waited = request.runtime, request.started_at - request.received_at
@@ -81,14 +69,6 @@ class TaskMetrics(Middleware):
         failures, self._failures = self._failures, {}
         return {"tasks": tasks, "failures": [[*pair, *found] for pair, found in failures.items()]}
 
-    def _series_for(self, task: str) -> list[float]:
-        name = bounded_text(task, MAX_NAME_LENGTH)
-        if name not in self._names:
-            if len(self._names) >= MAX_SERIES:
-                name = OTHER
-            self._names.add(name)
-        return self._tasks.setdefault(name, [0] * LENGTH)
-
     def _count_outcome(self, numbers: list[float], request: Request, outcome: Outcome) -> bool:
         """Count an outcome other than success. Return whether the body ran to completion."""
         label = _LABELS[type(outcome)]
@@ -98,11 +78,7 @@ class TaskMetrics(Middleware):
         return label not in UNFINISHED
 
     def _count_failure(self, task: str, error: BaseException) -> None:
-        pair = bounded_text(type(error).__name__, MAX_NAME_LENGTH), bounded_text(task, MAX_NAME_LENGTH)
-        if pair not in self._pairs:
-            if len(self._pairs) >= MAX_SERIES:
-                pair = OTHER, OTHER
-            self._pairs.add(pair)
+        pair = bounded_text(type(error).__name__, MAX_NAME_LENGTH), task
         found = self._failures.setdefault(pair, [0, 0.0, None])
         found[0] += 1
         found[1] = time.time()

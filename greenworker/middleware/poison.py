@@ -37,10 +37,10 @@ from greenworker.execution.request import Request
 logger = logging.getLogger(__name__)
 
 SUSPECT_AFTER = 2  # deaths
-FEW = 10  # up to this many suspects run one by one from the start
-WATCH_TIME = 10.0  # seconds for which a suspect with two deaths runs without other suspects
+MAX_SERIAL_SUSPECTS = 10  # up to this many suspects run one by one from the start
+ISOLATION_TIME = 10.0  # seconds for which a suspect with two deaths runs without other suspects
 VERDICT_INTERVAL = 1.0  # seconds between checks that the tasks which ran alongside presumed poison have finished
-VERDICT_LOOKS = 10  # after this many checks it is dead-lettered, even if some are still running
+VERDICT_CHECKS = 10  # after this many checks it is dead-lettered, even if some are still running
 
 
 @dataclass(slots=True, eq=False)
@@ -184,7 +184,7 @@ class PoisonDetector(Middleware):
         self._write(history, StartRecord(history.deaths - 1, False, history.died_in or this_process()))
         with self._lock:
             self._presumed.append(history)
-        self._confirm_later(history, VERDICT_LOOKS)
+        self._confirm_later(history, VERDICT_CHECKS)
 
     def _confirm_later(self, history: CrashHistory, checks: int) -> None:
         self._timer.call_later(VERDICT_INTERVAL, functools.partial(self._confirm, history, checks - 1))
@@ -223,7 +223,7 @@ class PoisonDetector(Middleware):
             if self._isolated or not ready:
                 return
             ready.sort(key=lambda history: -history.deaths)  # stable: ties stay in order of arrival
-            many = ready[0].deaths == SUSPECT_AFTER and len(ready) > FEW
+            many = ready[0].deaths == SUSPECT_AFTER and len(ready) > MAX_SERIAL_SUSPECTS
             self._isolated = ready[: math.isqrt(len(ready)) if many else 1]
             size = len(self._isolated)
             self._suspects = [history for history in self._suspects if history not in self._isolated]
@@ -232,7 +232,7 @@ class PoisonDetector(Middleware):
             batch = list(self._isolated)
             if self._isolation_timer is not None:
                 self._isolation_timer.cancel()
-            isolation_time = WATCH_TIME * 2 ** min(batch[0].deaths - SUSPECT_AFTER, 20)
+            isolation_time = ISOLATION_TIME * 2 ** min(batch[0].deaths - SUSPECT_AFTER, 20)
             self._isolation_timer = self._timer.call_later(
                 isolation_time, functools.partial(self._end_isolation, batch)
             )

@@ -41,7 +41,7 @@ Release = Callable[[], object]
 class AsyncRelease:
     """A release that must be awaited. ``around`` returns a context manager for the coroutine to run in.
 
-    Calling the object runs ``run_in_slot``, which by default does nothing.
+    Calling the object runs ``in_slot``, which by default does nothing.
     """
 
     def __init__(self, around: Callable[[], AbstractAsyncContextManager[None]], in_slot: Release = int) -> None:

@@ -78,8 +78,8 @@ class RemovedLimits:
         queue = driver_for(settings).dead_queue(side.name, publisher_options(settings))
         waiting = queue.browse()
         try:
-            while letters := list(itertools.islice(waiting, CHUNK)):
-                count += queue.move(letters, [Outgoing(each.envelope, origin.name, queue=origin) for each in letters])
+            while batch := list(itertools.islice(waiting, CHUNK)):
+                count += queue.move(batch, [Outgoing(each.envelope, origin.name, queue=origin) for each in batch])
         finally:
             queue.close()
             if count:

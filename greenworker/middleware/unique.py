@@ -35,22 +35,21 @@ LEASE = 0.9
 class UniqueLocks(Middleware):
     """Renews and releases the locks of requests. Blocks on the store only in their slots."""
 
-    def __init__(self, calls: LimitClient, clock: Clock) -> None:
-        self._calls = calls
+    def __init__(self, client: LimitClient, clock: Clock) -> None:
+        self._client = client
         self._clock = clock
 
     def on_received(self, request: Request) -> None:
         claim = lock_claim(request.message, self._clock)
         if claim is not None:
-            self._calls.acquire(replace(claim, location=TaskLocation(TAKEN, request.delivery.queue)))
+            self._client.acquire(replace(claim, location=TaskLocation(TAKEN, request.delivery.queue)))
 
     def on_moved(self, outgoing: Outgoing) -> None:
         claim = claim_in(outgoing.envelope)
         if claim is not None:
-            work = TaskLocation(
-                TAKEN, queue_of(outgoing), -outgoing.delay
-            )  # it may not reach that queue for a long time
-            self._calls.acquire(replace(claim, lease=claim.lease + outgoing.delay, location=work))
+            # TAKEN, because it may not reach that queue for a long time.
+            location = TaskLocation(TAKEN, queue_of(outgoing), -outgoing.delay)
+            self._client.acquire(replace(claim, lease=claim.lease + outgoing.delay, location=location))
 
     def before_run(self, request: Request) -> None:
         claim = lock_claim(request.message, self._clock)
@@ -58,12 +57,12 @@ class UniqueLocks(Middleware):
             return
         running = self._running_claim(request, claim)
         try:
-            answer = self._calls.wait(self._calls.acquire(running))
+            answer = self._client.wait(self._client.acquire(running))
         except LimitStoreError as exc:  # the sender's lock still holds
             logger.warning("Task %s: its lock is not renewed while it runs: %s", request, exc)
             return
         if answer.holder == claim.holder:
-            self._calls.start_renewing(running)
+            self._client.start_renewing(running)
         else:
             logger.info("Task %s lost its lock before it started: %s is a duplicate", request, answer.holder)
 
@@ -73,14 +72,14 @@ class UniqueLocks(Middleware):
         claim = lock_claim(request.message, self._clock, delay)
         if claim is None:
             return
-        self._calls.stop_renewing(self._running_claim(request, claim))
+        self._client.stop_renewing(self._running_claim(request, claim))
         after = self._next_claim(request, outcome, delay) if isinstance(outcome, Retried) else claim
         if not outcome.runs_again or after.name != claim.name:
-            self._wait(request, self._calls.release(claim))
+            self._wait(request, self._client.release(claim))
         if not outcome.runs_again:
             return
         state = TAKEN if isinstance(outcome, Retried) else WAITING  # a retry has not been published yet
-        waiting = self._calls.acquire(
+        waiting = self._client.acquire(
             replace(after, location=TaskLocation(state, _next_queue(request, outcome), -delay))
         )
         if not isinstance(outcome, Requeued):  # a shutdown must not block, least of all the loop
@@ -101,11 +100,11 @@ class UniqueLocks(Middleware):
             return
         claim = lock_claim(request.message, self._clock)
         if claim is not None:
-            self._calls.acquire(replace(claim, location=TaskLocation(WAITING, _own_queue(request))))
+            self._client.acquire(replace(claim, location=TaskLocation(WAITING, _own_queue(request))))
 
     def _wait(self, request: Request, answer: Future[Any]) -> None:
         try:
-            self._calls.wait(answer)
+            self._client.wait(answer)
         except LimitStoreError as exc:
             logger.warning("Task %s: its lock cannot be released, and will expire: %s", request, exc)
 
@@ -121,7 +120,7 @@ class UniqueLocks(Middleware):
         return 0.0 if due_at is None else max(0.0, (due_at - now).total_seconds())
 
     def _running_claim(self, request: Request, claim: PermitClaim) -> PermitClaim:
-        lease = self._calls.lease_timeout * LEASE
+        lease = self._client.lease_timeout * LEASE
         return replace(claim, lease=lease, location=TaskLocation(RUNNING, request.delivery.queue))
 
 

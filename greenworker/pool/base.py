@@ -7,7 +7,7 @@ or messages.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, Protocol
 
@@ -130,9 +130,6 @@ class Pool(Protocol):
     def shrink(self, n: int) -> None:
         """Remove ``n`` slots, but keep at least one. A busy slot finishes its job first."""
 
-    def runs(self) -> Sequence[Run]:
-        """Return the running jobs."""
-
     def abandon(self, run: Run) -> bool:
         """Replace the slot of a job that does not exit. The old slot exits with its job, whenever that is.
 
@@ -144,9 +141,6 @@ class Pool(Protocol):
 
     def close(self) -> None:
         """Stop accepting jobs. Those already waiting still run. Idempotent."""
-
-    def join(self, timeout: float) -> bool:
-        """Wait up to ``timeout`` seconds for all jobs to finish, and return whether they have."""
 
     def terminate(self, exc: BaseException) -> int:
         """Cancel all waiting jobs and raise ``exc`` in all running ones. Return how many were interrupted."""

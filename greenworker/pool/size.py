@@ -81,7 +81,7 @@ class PoolSize:
             wanted = self.wanted + direction * step
             if not step or not 1 <= wanted <= MAX_SLOTS:
                 raise ResizeError(
-                    f"expected a whole number that leaves from 1 to {MAX_SLOTS} slots, got {slots!r}; "
+                    f"expected an integer that leaves from 1 to {MAX_SLOTS} slots, got {slots!r}; "
                     f"the pool has {self.wanted}"
                 )
             if self.span is not None:
@@ -93,6 +93,9 @@ class PoolSize:
     def _apply(self) -> None:
         size = self.wanted if self.ceiling is None else min(self.wanted, self.ceiling)
         delta = size - self._pool.size
+        if delta > 0:
+            self._pool.grow(delta)
+        elif delta < 0:
+            self._pool.shrink(-delta)
         if delta:
-            self._pool.grow(delta) if delta > 0 else self._pool.shrink(-delta)
             self._on_change()

@@ -44,10 +44,10 @@ class JobRun:
     while it runs, and None before and after.
     """
 
-    __slots__ = ("_queue", "handle", "interrupted", "interruptible", "job", "state", "subject")
+    __slots__ = ("_owner", "handle", "interrupted", "interruptible", "job", "state", "subject")
 
     def __init__(self, owner: RunOwner, job: Job, subject: Any) -> None:
-        self._queue = owner
+        self._owner = owner
         self.job = job
         self.subject = subject
         self.state = WAITING
@@ -72,7 +72,7 @@ class JobRun:
         return None if handle is None else handle.frame()
 
     def cancel(self) -> bool:
-        return self._queue.cancel_run(self)
+        return self._owner.cancel_run(self)
 
     def _admit(self, exc: BaseException) -> bool:
         """Return whether to deliver ``exc``. Called at the moment of delivery, while the slot is switched out."""
@@ -149,6 +149,7 @@ class SlotPool:
         self._stop_parked(len(self._slots) - self._size)
 
     def runs(self) -> list[JobRun]:
+        """Return the running jobs."""
         runs = [slot.run for slot in self._slots]
         return [run for run in runs if run is not None and run.state is RUNNING]
 
@@ -180,6 +181,7 @@ class SlotPool:
         self._stop_parked(len(self._parked))
 
     def join(self, timeout: float) -> bool:
+        """Wait up to ``timeout`` seconds for all jobs to finish, and return whether they have."""
         drained = self._watch_drain()
         return drained is None or drained.wait(timeout)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
@@ -108,10 +107,6 @@ class SoloPool:
     def shrink(self, n: int) -> None:
         """Do nothing: there is always one slot."""
 
-    def runs(self) -> list[JobRun]:
-        current = self._current
-        return [] if current is None else [current]
-
     def abandon(self, run: Run) -> bool:
         return False
 
@@ -129,13 +124,6 @@ class SoloPool:
 
     def close(self) -> None:
         self._open = False
-
-    def join(self, timeout: float) -> bool:
-        """Run the waiting jobs in the calling thread, since the loop no longer does."""
-        deadline = time.monotonic() + timeout
-        while self._queue and time.monotonic() < deadline:
-            self.run_waiting()
-        return not self._queue and self._current is None
 
     def terminate(self, exc: BaseException) -> int:
         self._cancel_queued()

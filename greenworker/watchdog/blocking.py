@@ -56,7 +56,7 @@ SIGNAL_INTERVAL = 0.1  # seconds; a signal that arrives just before a system cal
 MAX_PAUSE = 2 * IDLE_INTERVAL  # seconds between checks while there are no beats
 LONG_BLOCK = 0.25  # seconds; during a longer block, heartbeats are sent to the broker at this interval
 MAX_BLOCK = 300.0  # seconds; after that the process counts as hung, and other workers get its messages
-BUSY_CPU_SHARE = 0.1  # share of a CPU that shows the loop's thread was computing, not suspended; some get no more
+BUSY_CPU_SHARE = 0.1  # above this the loop's thread was computing, not suspended; low, to allow for CPU quotas
 STOP_TIMEOUT = 1.0
 STALLED_AFTER = 10.0  # seconds without a check
 NO_TASK = "(no task)"  # the worker's own code, or a greenlet spawned by the app or a task
@@ -83,13 +83,13 @@ class BlockPolicy:
 class BlockRecord:
     """A period in which one task, or other code, blocked the loop.
 
-    ``id`` is the task's id, or empty if ``task`` is NO_TASK. ``place`` is the line in the task's body, plus the
+    ``id`` is the task's id, or empty if ``task`` is NO_TASK. ``location`` is the line in the task's body, plus the
     innermost line if that differs.
     """
 
     task: str
     id: str
-    place: str
+    location: str
     at: datetime
     seconds: float
 
@@ -100,7 +100,7 @@ class OngoingBlock:
 
     task: str
     id: str
-    place: str
+    location: str
     began: float
     seen: float
     logged: bool = False
@@ -118,11 +118,11 @@ class BlockWatch:
     native thread writes these three, ``_unlogged`` and ``_held``. The caller of ``stop`` writes ``_stopping``.
     """
 
-    def __init__(self, library: Backend, lag: Lag, clock: Clock, policy: BlockPolicy) -> None:
+    def __init__(self, backend: Backend, lag: Lag, clock: Clock, policy: BlockPolicy) -> None:
         self.longest: dict[str, BlockRecord] = {}
         self.count, self.seconds = 0, 0.0
         self._policy = policy
-        self._library = library
+        self._backend = backend
         self._lag = lag
         self._clock = clock
         self._unlogged: deque[BlockRecord] = deque(maxlen=100)  # logged by ``log_finished``
@@ -130,29 +130,29 @@ class BlockWatch:
         self._free_at = 0.0  # when the last block was seen to end; this and the next two are monotonic
         self._signal_at = self._keep_alive_at = 0.0
         self._held: deque[float] = deque(maxlen=1)  # for how long C code held the GIL
-        self._poll = library.original("select", "poll")
-        self._wakeup = library.original("_thread", "allocate_lock")()  # released to wake the native thread
+        self._poll = backend.original("select", "poll")
+        self._wakeup = backend.original("_thread", "allocate_lock")()  # released to wake the native thread
         self._wakeup.acquire()
         self._wake_at = 0.0  # monotonic; when the native thread should wake up
-        self._interpreter = GilWatch(policy.block_after)
+        self._gil_watch = GilWatch(policy.block_after)
         self._stopping = False
         self._running = False
 
     def start(self) -> None:
         """Start watching the loop of the calling thread. Idempotent."""
         if not self._running:
-            loop_thread = self._library.original("_thread", "get_ident")()
+            loop_thread = self._backend.original("_thread", "get_ident")()
             try:
-                self._interpreter.start(self._library.original("_thread", "get_native_id")())
+                self._gil_watch.start(self._backend.original("_thread", "get_native_id")())
             except OSError as exc:
                 logger.warning("Cannot create a timer, so C code that holds the GIL will not be reported: %s", exc)
             self._running, self._stopping = True, False
-            self._library.original("_thread", "start_new_thread")(self._serve, (loop_thread,))
+            self._backend.original("_thread", "start_new_thread")(self._serve, (loop_thread,))
 
     def wake(self) -> None:
         """Wake the native thread. Call this in the loop's thread when an idle worker gets work."""
         self._wake_at = time.monotonic()
-        self._interpreter.expect(self._wake_at)  # done here, because the native thread may not get the GIL again
+        self._gil_watch.expect(self._wake_at)  # done here, because the native thread may not get the GIL again
         if self._wakeup.locked():
             self._wakeup.release()
 
@@ -163,7 +163,7 @@ class BlockWatch:
         deadline = time.monotonic() + STOP_TIMEOUT
         while self._running and time.monotonic() < deadline:
             time.sleep(SAMPLE_INTERVAL)  # poll, because a native thread cannot wake a greenlet
-        self._interpreter.stop()
+        self._gil_watch.stop()
 
     @property
     def responsive(self) -> bool:
@@ -176,7 +176,7 @@ class BlockWatch:
             block = self._unlogged.popleft()
             logger.warning(
                 "Event loop was blocked for %.1f s while %s was at %s: it is CPU-bound, or makes a blocking call%s",
-                *(block.seconds, describe_task(block.task, block.id), block.place, blocking_hint(block.place)),
+                *(block.seconds, describe_task(block.task, block.id), block.location, blocking_hint(block.location)),
             )
         if self._held:
             self._policy.on_held(self._held.popleft())
@@ -184,7 +184,7 @@ class BlockWatch:
     # --- in the native thread -----------------------------------------------------------------------------------
 
     def _serve(self, loop_thread: int) -> None:
-        run_with_restart_native(self._library, "watchdog", lambda: self._watch(loop_thread))
+        run_with_restart_native(self._backend, "watchdog", lambda: self._watch(loop_thread))
         self._running = False
 
     def _watch(self, loop_thread: int) -> None:
@@ -212,14 +212,14 @@ class BlockWatch:
                     self._policy.on_sample(loop_thread, now, due)
                     pause = SAMPLE_INTERVAL
                 self._wake_at = now + pause
-                self._interpreter.expect(self._wake_at)
+                self._gil_watch.expect(self._wake_at)
                 used = time.clock_gettime(cpu_clock)
                 self._wakeup.acquire(timeout=pause)
         finally:
-            self._interpreter.expect(time.monotonic() + RESTART_DELAY)  # the wait before a restart is not a held GIL
+            self._gil_watch.expect(time.monotonic() + RESTART_DELAY)  # the wait before a restart is not a held GIL
 
     def _sample(self, loop_thread: int, now: float, *, long: bool) -> None:
-        task, id, started_at, place, limit_at, expired = self._inspect_stack(thread_stack(loop_thread), long=long)
+        task, id, started_at, location, limit_at, expired = self._inspect_stack(thread_stack(loop_thread), long=long)
         # A signal makes system calls fail with EINTR, so none is sent before a deadline. Once the shutdown timeout has
         # passed, one is sent for every sample, because each of many CPU-bound tasks needs its own.
         if expired or now >= max(self._signal_at, limit_at):
@@ -227,7 +227,7 @@ class BlockWatch:
             signal.pthread_kill(loop_thread, SIGNAL)
         ongoing = self._ongoing
         if ongoing is not None and (ongoing.task, ongoing.id) == (task, id):
-            ongoing.seen, ongoing.place = now, place
+            ongoing.seen, ongoing.location = now, location
             self._log_ongoing(ongoing)
             return
         since = max(self._lag.due, self._free_at) if ongoing is None else ongoing.seen
@@ -235,7 +235,7 @@ class BlockWatch:
         if task:
             # A task that started after the last beat has blocked the loop since its start.
             began = started_at if since - BEAT_INTERVAL < started_at < now else since
-            self._ongoing = OngoingBlock(task, id, place, began, now)
+            self._ongoing = OngoingBlock(task, id, location, began, now)
 
     def _inspect_stack(self, stack: Sequence[FrameType], *, long: bool) -> tuple[str, str, float, str, float, bool]:
         """Return details of the task on ``stack``.
@@ -248,9 +248,9 @@ class BlockWatch:
             request, executor = body
             limits = request.limits
             limit_at = NEVER if limits is None else limits.due_at
-            place, expired = blocking_location(stack[: executor + 1]), long and self._policy.expire(request)
-            return request.task.name, request.id, request.started_at, place, limit_at, expired
-        if not stack or str(stack[0].f_globals.get("__name__")).partition(".")[0] == self._library.name:
+            location, expired = blocking_location(stack[: executor + 1]), long and self._policy.expire(request)
+            return request.task.name, request.id, request.started_at, location, limit_at, expired
+        if not stack or str(stack[0].f_globals.get("__name__")).partition(".")[0] == self._backend.name:
             return "", "", 0.0, "", NEVER, False
         return NO_TASK, "", 0.0, format_frame(stack[0]), NEVER, long and self._policy.expire(None)
 
@@ -261,7 +261,7 @@ class BlockWatch:
             ongoing.logged = True
             log_without_locks(
                 *(self._poll, logger, logging.WARNING, "Event loop blocked for %.1f s: %s is at %s"),
-                *(seconds, ongoing.description, ongoing.place),
+                *(seconds, ongoing.description, ongoing.location),
                 extra={"task_name": ongoing.task, "task_id": ongoing.id},
             )
 
@@ -278,7 +278,7 @@ class BlockWatch:
         if before is not None and seconds <= before.seconds:
             return
         at = self._clock.utcnow() - timedelta(seconds=now - ongoing.began)
-        block = BlockRecord(ongoing.task, ongoing.id, ongoing.place, at, seconds)
+        block = BlockRecord(ongoing.task, ongoing.id, ongoing.location, at, seconds)
         self.longest[ongoing.task] = block
         if seconds >= max(self._policy.block_after, 2 * before.seconds if before is not None else 0.0):
             self._unlogged.append(block)
@@ -327,20 +327,20 @@ class GilWatch:
     ``ctypes`` because Python's only such timer, ``signal.setitimer``, is shared with other code.
     """
 
-    def __init__(self, name_after: float) -> None:
-        """Write the stack of the loop's thread once the GIL has been held for ``name_after`` seconds."""
-        self._report_after = name_after
-        self._library: Any = None
+    def __init__(self, report_after: float) -> None:
+        """Write the stack of the loop's thread once the GIL has been held for ``report_after`` seconds."""
+        self._report_after = report_after
+        self._libc: Any = None
         self._timer: ctypes.c_void_p | None = None
 
     def start(self, thread: int) -> None:
         """Create the timer for the loop's thread, given by its native id. Raise OSError on failure."""
         # Never unregistered: without a handler, a signal that is still pending would kill the process.
         faulthandler.register(HELD_SIGNAL, file=STANDARD_ERROR, all_threads=False)
-        self._library = _library_with_timers()
+        self._libc = _load_libc()
         event = SignalEvent(signal=HELD_SIGNAL, notify=SIGEV_THREAD_ID, thread=thread)
         timer = ctypes.c_void_p()
-        _check(self._library.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer)))
+        _check(self._libc.timer_create(time.CLOCK_MONOTONIC, ctypes.byref(event), ctypes.byref(timer)))
         self._timer = timer
 
     def expect(self, back_at: float) -> None:
@@ -348,19 +348,19 @@ class GilWatch:
         if self._timer is not None:
             seconds, fraction = divmod(back_at + self._report_after, 1.0)
             setting = TimerSetting(seconds=int(seconds), nanoseconds=int(fraction * 1e9))
-            _check(self._library.timer_settime(self._timer, TIMER_ABSTIME, ctypes.byref(setting), None))
+            _check(self._libc.timer_settime(self._timer, TIMER_ABSTIME, ctypes.byref(setting), None))
 
     def stop(self) -> None:
         """Delete the timer, if there is one."""
         timer, self._timer = self._timer, None
         if timer is not None:
-            _check(self._library.timer_delete(timer))
+            _check(self._libc.timer_delete(timer))
 
 
-def _library_with_timers() -> ctypes.PyDLL:
+def _load_libc() -> ctypes.PyDLL:
     """Return the C library that has the timer functions. Before glibc 2.34 they were in librt."""
-    library = ctypes.PyDLL(None, use_errno=True)  # PyDLL: these calls never block, so they may keep the GIL
-    return library if hasattr(library, "timer_create") else ctypes.PyDLL("librt.so.1", use_errno=True)
+    libc = ctypes.PyDLL(None, use_errno=True)  # PyDLL: these calls never block, so they may keep the GIL
+    return libc if hasattr(libc, "timer_create") else ctypes.PyDLL("librt.so.1", use_errno=True)
 
 
 def _check(returned: int) -> None:

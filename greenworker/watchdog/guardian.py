@@ -51,20 +51,20 @@ class Guardian:
     code is known. Any thread may set the deadline, under ``_lock``, but only to an earlier time.
     """
 
-    def __init__(self, library: Backend, timeout_for: TimeoutFor) -> None:
+    def __init__(self, backend: Backend, timeout_for: TimeoutFor) -> None:
         """``timeout_for`` returns the seconds within which a signal must stop the process, or None if it need not.
 
         It is called in the native thread.
         """
         self.exit_code = EXIT_PUT_BACK
-        self._library = library
+        self._backend = backend
         self._timeout_for = timeout_for
-        self._lock = library.original("_thread", "allocate_lock")()
-        self._start_thread = library.original("_thread", "start_new_thread")
-        self._thread_ident = library.original("_thread", "get_ident")
-        self._poll = library.original("select", "poll")
-        self._read = library.original("os", "read")
-        self._write = library.original("os", "write")
+        self._lock = backend.original("_thread", "allocate_lock")()
+        self._start_thread = backend.original("_thread", "start_new_thread")
+        self._thread_ident = backend.original("_thread", "get_ident")
+        self._poll = backend.original("select", "poll")
+        self._read = backend.original("os", "read")
+        self._write = backend.original("os", "write")
         self._deadline: float | None = None
         self._usr1_at: float | None = None  # monotonic; arrival of a SIGUSR1 that the listener has not handled yet
         self._write_fd = -1
@@ -74,15 +74,15 @@ class Guardian:
         """Whether a deadline is set, which means that the process has been asked to exit."""
         return self._deadline is not None
 
-    def start(self, pass_on: int) -> int:
+    def start(self, forward_fd: int) -> int:
         """Start listening, and return the descriptor for ``signal.set_wakeup_fd``.
 
-        The guardian forwards signal numbers to the descriptor ``inject``, and closes it when it stops.
+        The guardian forwards signal numbers to the descriptor ``forward_fd``, and closes it when it stops.
         """
         read_fd, self._write_fd = os.pipe()
         os.set_blocking(self._write_fd, False)
-        os.set_blocking(pass_on, False)
-        self._start_thread(self._serve, (read_fd, pass_on, self._thread_ident()))
+        os.set_blocking(forward_fd, False)
+        self._start_thread(self._serve, (read_fd, forward_fd, self._thread_ident()))
         return self._write_fd
 
     def exit_within(self, seconds: float) -> None:
@@ -113,12 +113,12 @@ class Guardian:
 
     # --- in the native thread -----------------------------------------------------------------------------------
 
-    def _serve(self, read_fd: int, pass_on: int, main_thread: int) -> None:
-        run_with_restart_native(self._library, "guardian", lambda: self._listen(read_fd, pass_on, main_thread))
+    def _serve(self, read_fd: int, forward_fd: int, main_thread: int) -> None:
+        run_with_restart_native(self._backend, "guardian", lambda: self._listen(read_fd, forward_fd, main_thread))
         os.close(read_fd)
-        os.close(pass_on)
+        os.close(forward_fd)
 
-    def _listen(self, read_fd: int, pass_on: int, main_thread: int) -> None:
+    def _listen(self, read_fd: int, forward_fd: int, main_thread: int) -> None:
         poll = self._poll()
         poll.register(read_fd)
         while True:
@@ -132,7 +132,7 @@ class Guardian:
             numbers = self._read(read_fd, 64)
             if not numbers:
                 return  # stopped
-            self._forward(numbers.replace(NO_SIGNAL, b""), pass_on)
+            self._forward(numbers.replace(NO_SIGNAL, b""), forward_fd)
 
     def _check_usr1(self, usr1_at: float, main_thread: int) -> float:
         """Log the main thread's stack if it keeps the signal listener from answering a SIGUSR1.
@@ -152,7 +152,7 @@ class Guardian:
         )
         return MAX_WAIT
 
-    def _forward(self, numbers: bytes, pass_on: int) -> None:
+    def _forward(self, numbers: bytes, forward_fd: int) -> None:
         for number in numbers:
             if number not in _NAMED:
                 continue  # a real-time signal that the app uses
@@ -162,7 +162,7 @@ class Guardian:
             if seconds is not None:
                 self._bring_forward(time.monotonic() + seconds)
         try:
-            self._write(pass_on, numbers)
+            self._write(forward_fd, numbers)
         except OSError:
             pass  # the reader is too slow or gone; the deadline still applies
 

@@ -44,18 +44,18 @@ TICKS = os.sysconf("SC_CLK_TCK")
 class HangWatch:
     """The state of the current hang. Only the native thread uses it."""
 
-    def __init__(self, library: Backend, limit: float, occupant: Blocker, blame: Callable[[str], None]) -> None:
-        """``limit`` is how many seconds the loop may hang. The handler of SIGNAL fills in ``occupant``.
+    def __init__(self, backend: Backend, limit: float, blocker: Blocker, blame: Callable[[str], None]) -> None:
+        """``limit`` is how many seconds the loop may hang. The handler of SIGNAL fills in ``blocker``.
 
         ``blame`` records that this process exits because of the task with the given id. It is called in a separate
         native thread, which may block, and may take locks that no other thread holds.
         """
         self._limit = limit
-        self._occupant = occupant
+        self._blocker = blocker
         self._blame = blame
-        self._poll = library.original("select", "poll")
-        self._sleep = library.original("time", "sleep")
-        self._start_thread = library.original("_thread", "start_new_thread")
+        self._poll = backend.original("select", "poll")
+        self._sleep = backend.original("time", "sleep")
+        self._start_thread = backend.original("_thread", "start_new_thread")
         self._due = 0.0  # see ``check``; this and the following times are monotonic
         self._checked_at = self._check_at = self._started_at = self._idle_since = self._log_at = 0.0
         self._used = 0.0  # CPU seconds used up to the last check
@@ -71,7 +71,7 @@ class HangWatch:
             self._started_at = self._idle_since = now
             self._check_at, self._log_at = now + CHECK_INTERVAL, now + FIRST_LOG_DELAY
             self._used = _cpu_seconds()
-            self._occupant.reset()
+            self._blocker.reset()
             return
         if now < self._check_at:
             return
@@ -82,7 +82,7 @@ class HangWatch:
         stack = thread_stack(thread)
         found = find_request(stack)
         if found is not None:
-            self._occupant.run = TaskRun.of(found[0])
+            self._blocker.run = TaskRun.of(found[0])
             stack = stack[: found[1]]
         else:
             self._identify_blocker(thread, now)
@@ -94,30 +94,33 @@ class HangWatch:
 
     def _identify_blocker(self, thread: int, now: float) -> None:
         """Send SIGNAL, whose handler finds out which task spawned the running greenlet."""
-        run = self._occupant.run
+        run = self._blocker.run
         limit = None if run is None else run.time_limit
-        if limit is not None and now - self._idle_since > limit and self._occupant.unwanted != run:
-            self._occupant.unwanted = run
-            self._log(logging.ERROR, "%s has blocked the event loop for longer than its time_limit, and is stopped")
+        if limit is not None and now - self._idle_since > limit and self._blocker.to_suspend != run:
+            self._blocker.to_suspend = run
+            text = "%s has blocked the event loop for longer than its time_limit, and is stopped"
+            self._log(logging.ERROR, text, self._culprit())
         signal.pthread_kill(thread, SIGNAL)
 
     def _log_hang(self, stack: Sequence[FrameType], seconds: float) -> None:
         location = next(map(format_frame, stack), "an unknown location")
-        text = (
-            "%s has blocked the event loop for {:.0f} s, at {}{}. Set a time_limit to stop such a task. "
-            "After {:g} s without CPU activity, the process exits"
+        self._log(
+            logging.WARNING,
+            "%s has blocked the event loop for %.0f s, at %s%s. Set a time_limit to stop such a task. "
+            "After %g s without CPU activity, the process exits",
+            *(self._culprit(), seconds, location, blocking_hint(location), self._limit),
         )
-        self._log(logging.WARNING, text.format(seconds, location, blocking_hint(location), self._limit))
 
     def _exit_process(self, stack: Sequence[FrameType], seconds: float) -> None:
-        run = self._occupant.run
-        text = (
-            "Event loop hung for {:.0f} s because of %s, which is in a blocking call that does not yield. Exiting with "
-            "code {} to be restarted; this worker's messages return to their queues. Set a time_limit for that task, "
-            "or run it in a worker with the pool 'threads'. It is at:\n{}"
-        )
+        run = self._blocker.run
         try:
-            self._log(logging.CRITICAL, text.format(seconds, EXIT_PUT_BACK, format_stack(stack).replace("%", "%%")))
+            self._log(
+                logging.CRITICAL,
+                "Event loop hung for %.0f s because of %s, which is in a blocking call that does not yield. Exiting "
+                "with code %d to be restarted; this worker's messages return to their queues. Set a time_limit for "
+                "that task, or run it in a worker with the pool 'threads'. It is at:\n%s",
+                *(seconds, self._culprit(), EXIT_PUT_BACK, format_stack(stack)),
+            )
             if run is not None:
                 self._record_blame(run.id)
         finally:
@@ -137,12 +140,14 @@ class HangWatch:
         while not done and time.monotonic() < deadline:
             self._sleep(0.01)
 
-    def _log(self, level: int, text: str) -> None:
-        """Log ``text``, with the task substituted for its %s."""
-        run = self._occupant.run
-        who = describe_task("", "") if run is None else describe_task(run.name, run.id)
+    def _culprit(self) -> str:
+        run = self._blocker.run
+        return describe_task("", "") if run is None else describe_task(run.name, run.id)
+
+    def _log(self, level: int, text: str, *args: object) -> None:
+        run = self._blocker.run
         extra = None if run is None else {"task_name": run.name, "task_id": run.id}
-        log_without_locks(self._poll, logger, level, text, who, extra=extra)
+        log_without_locks(self._poll, logger, level, text, *args, extra=extra)
 
 
 def _cpu_seconds() -> float:

@@ -29,12 +29,12 @@ NO_LOOP = "not known: only the gevent and eventlet pools have an event loop to w
 class LoopWatch:
     """Watches the hub of the thread that starts it. Does nothing if the pool is not green."""
 
-    def __init__(self, library: Backend, ledger: Ledger, timer: Timer, clock: Clock, block_policy: BlockPolicy) -> None:
-        self._green = library.green
+    def __init__(self, backend: Backend, ledger: Ledger, timer: Timer, clock: Clock, block_policy: BlockPolicy) -> None:
+        self._green = backend.green
         self._ledger = ledger
         self._clock = clock
         self.lag = Lag(timer, clock, self._on_beat, self._was_busy, self._on_idle)
-        self.blocks = BlockWatch(library, self.lag, clock, block_policy)
+        self.blocks = BlockWatch(backend, self.lag, clock, block_policy)
 
     def start(self) -> None:
         """Start watching. Idempotent."""
@@ -74,16 +74,16 @@ class LoopWatch:
                     "id": block.id,
                     "seconds": round(block.seconds, 3),
                     "at": block.at.isoformat(timespec="milliseconds"),
-                    "place": block.place,
+                    "place": block.location,
                 }
                 for block in blocks
             ],
         }
 
-    def running(self, at_most: int = 100) -> list[dict[str, Any]]:
+    def running(self, limit: int = 100) -> list[dict[str, Any]]:
         """Return the id, name, queue and age in seconds of the running tasks, oldest first."""
         now = self._clock.monotonic()
-        oldest = heapq.nsmallest(at_most, self._ledger.at(Stage.RUNNING), key=lambda request: request.started_at)
+        oldest = heapq.nsmallest(limit, self._ledger.at(Stage.RUNNING), key=lambda request: request.started_at)
         return [
             {
                 "id": request.id,

@@ -28,6 +28,7 @@ from greenworker.app.context import CURRENT
 from greenworker.errors import StopTask
 from greenworker.execution import executor as executing
 from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.interruption import STUCK_INTERVAL
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import get_local
@@ -35,7 +36,6 @@ from greenworker.pool.base import Run
 
 SIGNAL = signal.SIGURG  # rarely used by other code, and ignored by default
 YIELD_TIME = 0.05  # seconds for which other greenlets may run
-STUCK_INTERVAL = 3_600.0  # seconds per sleep of a permanently suspended greenlet
 
 # Named by strings because they import asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
 LOOP_ISOLATION = "greenworker.green.aio.loops"
@@ -60,7 +60,7 @@ class TaskRun(NamedTuple):
 class Blocker:
     """The task whose code blocks the loop: ``run``, or None if it is unknown.
 
-    hangs.py sets ``unwanted`` to permanently suspend the blocking greenlet that this task spawned. ``expired`` means
+    hangs.py sets ``to_suspend`` to permanently suspend the blocking greenlet that this task spawned. ``expired`` means
     that the shutdown timeout has passed for all running tasks; the watchdog thread writes it.
     """
 
@@ -71,23 +71,23 @@ class Blocker:
     def reset(self) -> None:
         """Reset after the loop has run."""
         self.run: TaskRun | None = None
-        self.unwanted: TaskRun | None = None
+        self.to_suspend: TaskRun | None = None
 
 
 @contextlib.contextmanager
-def preemption(ending: Callable[[], bool], occupant: Blocker | None = None) -> Iterator[None]:
+def preemption(ending: Callable[[], bool], blocker: Blocker | None = None) -> Iterator[None]:
     """Install the handler of SIGNAL for the duration of the block, which must be entered in the main thread.
 
     ``ending`` returns whether the worker is about to exit. If the blocking greenlet is not a task's own, the task that
-    spawned it is recorded in ``occupant``.
+    spawned it is recorded in ``blocker``.
     """
 
     def interrupt(signum: int, frame: FrameType | None) -> None:
         stack = [each for each, _ in traceback.walk_stack(frame)]
         found = find_request(stack)
         if found is None:
-            if occupant is not None:
-                _interrupt_spawned(stack, occupant)
+            if blocker is not None:
+                _interrupt_spawned(stack, blocker)
             return
         request, executor = found
         locking = any(map(_is_locking, stack[:executor]))
@@ -119,7 +119,7 @@ def _yield_to_others(request: Request, run: Run) -> None:
         run.interruptible = True
 
 
-def _interrupt_spawned(stack: Sequence[FrameType], occupant: Blocker) -> None:
+def _interrupt_spawned(stack: Sequence[FrameType], blocker: Blocker) -> None:
     """Handle SIGNAL in a greenlet that is not a task's own, or in the loop.
 
     The greenlet may be working for any task, as the threads of a shared executor do. A shutdown therefore suspends it
@@ -128,16 +128,14 @@ def _interrupt_spawned(stack: Sequence[FrameType], occupant: Blocker) -> None:
     request = CURRENT.get()  # inherited from the task
     if not isinstance(request, Request) or any(map(_is_worker_code, stack)):
         return
-    occupant.run = run = TaskRun.of(request)
-    if occupant.unwanted == run or occupant.expired:
+    blocker.run = run = TaskRun.of(request)
+    if blocker.to_suspend == run or blocker.expired:
         while True:
             time.sleep(STUCK_INTERVAL)
 
 
 def find_request(stack: Iterable[FrameType]) -> tuple[Request, int] | None:
-    """Return the request whose task is on ``stack`` (innermost first) and the index of the executor's frame, or
-    None.
-    """
+    """Return the request running on ``stack`` (innermost first) and the index of the executor's frame, or None."""
     # By code object, not by name: database cursors have an ``execute`` too, and their locals must not be read.
     executors: list[type[TaskExecutor]] = [TaskExecutor, *TaskExecutor.__subclasses__()]
     codes = {id(executor.execute.__code__) for executor in executors}

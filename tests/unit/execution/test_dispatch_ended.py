@@ -9,7 +9,7 @@ import pytest
 from greenworker.broker.delivery import Settlement
 from greenworker.broker.sqlite.task_stores import SqliteStarts
 from greenworker.broker.task_stores import StartRecord, this_process
-from greenworker.execution.executor import FAULT_DELAY
+from greenworker.execution.executor import REQUEUE_DELAY
 from greenworker.execution.outcome import Outcome, Requeued, Revoked, Succeeded, TimedOut
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.running import CannotTerminateError
@@ -163,7 +163,7 @@ def test_fault_of_our_own_gives_the_message_back(bench: DispatcherBench, caplog:
     bench.outcome = broken
     bench.pool.run_one()
     assert bench.source.settled == [], "not at once: it would come back at once, and again"
-    bench.advance(FAULT_DELAY)
+    bench.advance(REQUEUE_DELAY)
     assert bench.source.settled == [(1, Settlement.REQUEUE)]
     assert len(bench.ledger) == 0
     assert "a bug in settlement" in caplog.text

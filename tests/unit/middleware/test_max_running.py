@@ -18,7 +18,13 @@ from greenworker.execution.request import Request, Stage
 from greenworker.limits.client import LimitClient
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.store import ANY_AGE, SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
-from greenworker.middleware.max_running import CHORES_TIME, STORE_RETRY_DELAY, FullKey, FullKeys, MaxRunningLimiter
+from greenworker.middleware.max_running import (
+    BACKGROUND_BUDGET,
+    STORE_RETRY_DELAY,
+    FullKey,
+    FullKeys,
+    MaxRunningLimiter,
+)
 from greenworker.protocol.message import Envelope
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock, FakeTimer
@@ -142,7 +148,7 @@ def test_a_sweep_leaves_the_loop_to_others(calls: LimitClient) -> None:
         calls.store.mark_side_queue(SideQueue("celery", SIDE.task, str(number)))
     places = make_places(calls, consumer, clock=clock, call_soon=turns.append)
     places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
-    consumer.on_fetch = lambda: clock.advance(CHORES_TIME / 5)
+    consumer.on_fetch = lambda: clock.advance(BACKGROUND_BUDGET / 5)
     places.sweep()
     counts = []
     while turns:

@@ -11,7 +11,13 @@ from greenworker.broker.task_stores import StartRecord, is_alive, this_process
 from greenworker.errors import BrokerError
 from greenworker.execution.outcome import Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
-from greenworker.middleware.poison import FEW, VERDICT_INTERVAL, VERDICT_LOOKS, WATCH_TIME, PoisonDetector
+from greenworker.middleware.poison import (
+    ISOLATION_TIME,
+    MAX_SERIAL_SUSPECTS,
+    VERDICT_CHECKS,
+    VERDICT_INTERVAL,
+    PoisonDetector,
+)
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution import make_app, make_request
 
@@ -116,7 +122,7 @@ def bury_the_causes(tasks: int, *causes: str) -> tuple[int, set[str]]:
     return deaths, buried
 
 
-@pytest.mark.parametrize(("tasks", "most_deaths"), [(1, 3), (2, 3), (FEW, 3), (1_000, 4)])
+@pytest.mark.parametrize(("tasks", "most_deaths"), [(1, 3), (2, 3), (MAX_SERIAL_SUSPECTS, 3), (1_000, 4)])
 def test_the_cause_alone_is_buried(tasks: int, most_deaths: int) -> None:
     for cause in {"id-0", f"id-{tasks // 2}", f"id-{tasks - 1}"}:
         deaths, buried = bury_the_causes(tasks, cause)
@@ -154,7 +160,7 @@ def test_nobody_is_buried_for_a_second_cause_that_comes_later() -> None:
 
     fourth = Process(log)
     deadly, endless = fourth.take("deadly"), fourth.take("endless")
-    for _ in range(VERDICT_LOOKS):
+    for _ in range(VERDICT_CHECKS):
         assert fourth.running == [endless]
         fourth.wait(VERDICT_INTERVAL)
     assert isinstance(deadly.stopping, Rejected) and deadly.stopping.crashes == 3
@@ -171,7 +177,7 @@ def test_a_suspect_that_takes_long_does_not_keep_the_others_waiting_nor_is_it_bl
     process.submit_resumed()
     assert process.runs("id-0") and not process.runs("id-1")
     assert log.starts["id-0:0"] == StartRecord(2, True, this_process())
-    process.wait(WATCH_TIME)
+    process.wait(ISOLATION_TIME)
     assert process.runs("id-0") and process.runs("id-1") and not process.runs("id-2")
     assert not log.starts["id-0:0"].alone and not log.starts["id-1:0"].alone
     log.die()
@@ -180,9 +186,9 @@ def test_a_suspect_that_takes_long_does_not_keep_the_others_waiting_nor_is_it_bl
     again.submit_resumed()
     assert request.stopping is None and again.runs("id-0"), "it may run again: it was not alone"
     again.take("id-2")
-    again.wait(WATCH_TIME)
+    again.wait(ISOLATION_TIME)
     assert not again.runs("id-2"), "after another death it is watched for longer"
-    again.wait(WATCH_TIME)
+    again.wait(ISOLATION_TIME)
     assert again.runs("id-2")
 
 

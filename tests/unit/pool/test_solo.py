@@ -60,11 +60,11 @@ def test_a_job_cannot_start_another_one_inside_itself(pool: Pool) -> None:
         pool.submit(lambda run: order.append("inner"))
         assert pool.run_waiting() is False
         assert pool.busy == 1
-        assert pool.runs() == [run]
         order.append("outer")
 
     pool.submit(outer)
-    assert pool.join(5.0)
+    while pool.run_waiting():
+        pass
     assert order == ["outer", "inner"]
 
 
@@ -78,7 +78,8 @@ def test_jobs_have_contexts_of_their_own_and_whatever_they_raise_is_survived(poo
         raise SystemExit(1)
 
     runs = [pool.submit(job) for _ in range(2)]
-    assert pool.join(5.0)
+    while pool.run_waiting():
+        pass
     assert seen == ["clean", "clean"]
     assert [run.state for run in runs] == [RunState.ENDED] * 2
 

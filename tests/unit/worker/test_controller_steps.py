@@ -16,11 +16,9 @@ import pytest
 
 from greenworker.app.app import App
 from greenworker.bootsteps import Step
-from greenworker.consumer.connection import ConnectionStep
 from greenworker.consumer.consumer import Consumer as BrokerConsumer
-from greenworker.consumer.evloop import Evloop
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
-from greenworker.consumer.steps import Revokes, Tasks
+from greenworker.consumer.steps import ConnectionStep, Evloop, Revokes, Tasks
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
 from greenworker.pool.base import PoolClosedError
 from greenworker.settings import load_settings
