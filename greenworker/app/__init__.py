@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from greenworker.app.app import App
+from greenworker.app.app import App, shared_task
 from greenworker.app.context import TaskContext, current_context
 from greenworker.app.result import AsyncResult, EagerResult
-from greenworker.app.shared_tasks import shared_task
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task
 

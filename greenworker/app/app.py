@@ -1,7 +1,7 @@
 """App: the object that owns a project's tasks and sends them.
 
-This module defines tasks: from functions, from classes, on a schedule and by importing modules. Sending is in
-``client``.
+This module defines tasks: from functions, from classes, on a schedule, by importing modules, and for all Apps at once
+(``shared_task``). Sending is in ``client``.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.limits import limits_of
 from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.periodic import PeriodicTask, new_periodic_task
-from greenworker.app.process import app_again, join_process, set_current
+from greenworker.app.process import app_again, current_app, join_process, set_current, share
 from greenworker.app.registry import Registry, task_name
-from greenworker.app.remote.commands import AppCommands, Function
+from greenworker.app.remote.commands import Function, NodeCommands
 from greenworker.app.remote.generated import NAMES
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.send.bulk import Call, send_all
 from greenworker.app.send.routes import Router
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task as BaseTask
+from greenworker.app.task import check_same_function
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
 from greenworker.errors import AppError
@@ -121,7 +122,7 @@ class App(Client):
             settings=settings,
             clock=clock,
         )
-        self.node_commands = AppCommands(NAMES)
+        self.node_commands = NodeCommands(reserved=NAMES)
         self.periodic_tasks: list[PeriodicTask] = []  # in definition order
         self.steps = {"worker": StepList(), "consumer": StepList()}
         self._task_class = _task_class(task_cls)
@@ -379,10 +380,10 @@ class Discovery:
             if exc.name is None or not f"{name}.".startswith(f"{exc.name}."):
                 raise  # the module exists, but one of its imports is missing
             raise AppError(f"cannot discover tasks in {name!r} (include, autodiscover_tasks): {exc}") from exc
-        within = f"{name}.{self.module}"
+        submodule = f"{name}.{self.module}"
         is_package = hasattr(package, "__path__")
-        if self.module is not None and is_package and importlib.util.find_spec(within) is not None:
-            importlib.import_module(within)
+        if self.module is not None and is_package and importlib.util.find_spec(submodule) is not None:
+            importlib.import_module(submodule)
 
 
 def django_packages() -> list[str]:
@@ -398,3 +399,110 @@ def django_packages() -> list[str]:
 def _set_up_django() -> None:
     if not importlib.import_module("django.apps").apps.ready:  # a second setup() would only reconfigure logging
         importlib.import_module("django").setup()
+
+
+# --- shared tasks: tasks of reusable packages, which every App in the process has -----------------------------------
+
+
+class SharedTaskDefinition:
+    """A function and its options, from which every App creates its own task."""
+
+    def __init__(self, function: Callable[..., Any], options: dict[str, Any]) -> None:
+        self.function = function
+        self.options = options
+
+    def name(self, app: Client) -> str:
+        """Return the task's name in ``app``."""
+        given: str | None = self.options.get("name")
+        return given or task_name(app.name, self.function.__module__, self.function.__name__)
+
+    def register(self, app: App) -> BaseTask:
+        """Register the task with ``app``. Raises the same errors as ``app.task``."""
+        task: BaseTask = app.task(**self.options)(self.function)
+        return task
+
+
+class SharedTask:
+    """A proxy for the current App's task. Only a direct call works without an App."""
+
+    def __init__(self, definition: SharedTaskDefinition) -> None:
+        function = definition.function
+        vars(self).update(
+            _definition=definition,
+            __wrapped__=function,
+            **{name: getattr(function, name) for name in ("__name__", "__qualname__", "__module__", "__doc__")},
+        )
+
+    def __repr__(self) -> str:
+        return f"<shared task {self._definition.function.__module__}.{self._definition.function.__qualname__}>"
+
+    def __reduce__(self) -> str:
+        """Pickle by name, like the function."""
+        return str(self.__qualname__)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the function directly."""
+        if current_app() is None:  # a throwaway App is enough for one call
+            return self._definition.register(App("none", set_as_current=False))(*args, **kwargs)
+        return self._task()(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # Python looks these up even if there is no App yet
+            raise AttributeError(f"a shared task has no {name}")
+        return getattr(self._task(), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._task(), name, value)
+
+    def _task(self) -> Any:
+        app, definition = current_app(), self._definition
+        if app is None:
+            raise AppError(f"{self!r} cannot be sent: there is no App yet; import the module that creates it first")
+        task = app.tasks[definition.name(app)]
+        registered = getattr(task, "__wrapped__", definition.function)
+        if registered is not definition.function:
+            check_same_function(task.name, definition.function, registered)
+        return task
+
+
+@overload  # the first three overloads match TaskDecorator
+def shared_task(function: Callable[Arguments, Never], /) -> BaseTask[Arguments, Any]: ...
+
+
+@overload
+def shared_task(
+    function: Callable[Arguments, Coroutine[Any, Any, Returned_co]], /
+) -> BaseTask[Arguments, Returned_co, Coroutine[Any, Any, Returned_co]]: ...
+
+
+@overload
+def shared_task(function: Callable[Arguments, Returned_co], /) -> BaseTask[Arguments, Returned_co]: ...
+
+
+@overload
+def shared_task(
+    *, bind: Literal[True], base: type[BaseTask] | None = None, **options: Unpack[UnboundOptions]
+) -> BoundTaskDecorator: ...
+
+
+@overload
+def shared_task(*, base: type[BaseTask] | None = None, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+
+
+def shared_task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
+    """Decorator, ``@shared_task`` or ``@shared_task(bind=True, ...)``: register a function with every App.
+
+    This includes Apps that are created later. Returns a proxy for the current App's task.
+
+    Raises the same errors as ``app.task``. If there is no App yet, creating the first one raises them.
+    """
+    if function is not None:
+        return _share(function, options)
+    return lambda function: _share(function, options)
+
+
+def _share(function: Callable[..., Any], options: dict[str, Any]) -> BaseTask:
+    definition = SharedTaskDefinition(function, options)
+    # The key identifies the definition, so that a reloaded module replaces it.
+    share((options.get("name"), function.__module__, function.__qualname__), definition.register)
+    return cast(BaseTask, SharedTask(definition))

@@ -23,11 +23,10 @@ from greenworker.app.remote.control import Control
 from greenworker.app.remote.events import Events
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.send import outages
-from greenworker.app.send.messages import id_of, new_message, send_options, sender_name, serializer_of
+from greenworker.app.send.messages import MessageTemplates, id_of, new_message, send_options, sender_name, serializer_of
 from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
-from greenworker.app.send.routes import Router, queue_spec, route
+from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
-from greenworker.app.send.templates import MessageTemplates
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
 from greenworker.app.services import Resources, ThreadAccess, load_app_settings, with_code_values
 from greenworker.base.clock import Clock, SystemClock
@@ -46,10 +45,8 @@ from greenworker.settings.urls import is_rpc
 logger = logging.getLogger(__name__)
 
 FAR_ETA = 60.0  # seconds; nearer ETAs wait in the worker, whose timer is more precise than RabbitMQ's whole seconds
-MULTI_QUEUE_EXCHANGES = (
-    "fanout",
-    "headers",
-)  # these may route to several queues, but a parked message returns to only one
+# These may route to several queues, but a parked message returns to only one.
+MULTI_QUEUE_EXCHANGES = ("fanout", "headers")
 
 
 class Client(ABC):
@@ -79,8 +76,7 @@ class Client(ABC):
         self._clock = clock or SystemClock()
         self._resources = Resources(self._load)
         self._defining_file = defining_file(self)
-        # Cached, with the settings it was derived from
-        self._project: tuple[Settings | None, Project | None] = None, None
+        self._project: tuple[Settings | None, Project | None] = None, None  # cached with the settings it came from
         self._reply_to = str(uuid.uuid4())
         self._templates = MessageTemplates()
         self.stale_locks = StaleLocks(self)
@@ -110,11 +106,8 @@ class Client(ABC):
         """The identity that separates this App's tasks from other projects'; None if it shares no broker with them."""
         settings = self.settings
         if self._project[0] is not settings:
-            shares = self._defining_file is not None and has_shared_broker(settings)
-            self._project = (
-                settings,
-                Project(self._defining_file, self.tasks) if shares and self._defining_file else None,
-            )
+            file = self._defining_file
+            self._project = settings, Project(file, self.tasks) if file and has_shared_broker(settings) else None
         return self._project[1]
 
     def use_settings(self, settings: Settings) -> Settings:
@@ -146,7 +139,7 @@ class Client(ABC):
     @property
     def publisher(self) -> Publisher:
         """The publisher for the App's messages. Raises BrokerError or StateFolderError if it cannot be opened."""
-        return self._resources.reach(self._resources.publisher.get)
+        return self._resources.access(self._resources.publisher.get)
 
     @property
     def outage_timeout(self) -> float | None:
@@ -169,7 +162,7 @@ class Client(ABC):
     @property
     def results(self) -> ResultStore:
         """The result store. Raises ResultsError or StateFolderError if it cannot be opened."""
-        return self._resources.reach(self._resources.results.get)
+        return self._resources.access(self._resources.results.get)
 
     def use_results(self, results: ResultStore) -> None:
         """Use ``results`` as the result store. The caller (the worker) starts and stops it."""
@@ -178,7 +171,7 @@ class Client(ABC):
     @property
     def limits(self) -> LimitStore:
         """The store of shared limits. Raises AppError if neither the broker nor the result store can hold them."""
-        return self._resources.reach(self._resources.limits.get)
+        return self._resources.access(self._resources.limits.get)
 
     def use_limits(self, limits: LimitStore) -> None:
         """Use ``limits`` as the store of shared limits. The caller is responsible for closing it."""
@@ -196,7 +189,7 @@ class Client(ABC):
         thread.
         """
         resources = self._resources
-        resources.run_coroutine, resources.send_event, resources.reach = run_coroutine, tell_event, reach
+        resources.run_coroutine, resources.send_event, resources.access = run_coroutine, tell_event, reach
         resources.worker_thread = threading.get_ident()
 
     def run_coroutine(self, body: Coroutine[Any, Any, Any]) -> Any:
@@ -245,9 +238,9 @@ class Client(ABC):
         if self.settings.task.always_eager:
             return self._send_eagerly(name, args, kwargs, options)
         outgoing = self.prepare(name, args, kwargs, options)
-        others: dict[str, str] = {}
-        publish_locked(self, [outgoing], others, self.outage_timeout)
-        return self.result_of(outgoing, others)
+        duplicates: dict[str, str] = {}
+        publish_locked(self, [outgoing], duplicates, self.outage_timeout)
+        return self.result_of(outgoing, duplicates)
 
     def prepare(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
@@ -416,25 +409,16 @@ class Client(ABC):
         It is sent directly to the queue, because a fanout or topic exchange would deliver it to other queues too. It
         keeps the original serializer, and is compressed like the task's other messages.
         """
-        message = with_own_lock(message, self.tasks.find(message.task), self.project)
+        task = self.tasks.find(message.task)
+        message = with_own_lock(message, task, self.project)
         given = retry.signature
         serializer = given.get("serializer") or serializer_of(message.content_type)
-        compression = given.get("compression") or self._compression_of(message.task)
-        if given.get("queue") or given.get("exchange") or given.get("routing_key"):
-            return self.outgoing(
-                message,
-                queue=given.get("queue"),
-                exchange=given.get("exchange"),
-                routing_key=given.get("routing_key"),
-                serializer=serializer,
-                compression=compression,
-            )
+        compression = given.get("compression") or (None if task is None else task.compression)
+        destination = {key: given.get(key) for key in DESTINATION_KEYS}
+        if any(destination.values()):
+            return self.outgoing(message, **destination, serializer=serializer, compression=compression)
         envelope = self._encode(message, serializer, compression)
         return Outgoing(envelope, queue, "", self.queue_spec(queue), self._broker_delay(message))
-
-    def _compression_of(self, name: str) -> str | None:
-        task = self.tasks.find(name)
-        return None if task is None else task.compression
 
     def queue_spec(self, name: str) -> QueueSpec:
         """Return the declaration of the named queue, as ``[queue NAME]`` describes it."""

@@ -51,9 +51,9 @@ def _run_once(task: Task, context: TaskContext, message: TaskMessage) -> tuple[s
     state, value = PENDING, None  # reported by task_postrun if a hook or Ctrl-C aborts the run
     try:
         _call_hooks(hooks.before(task, message))
-        began = time.monotonic()
+        started = time.monotonic()
         state, value = _run_body(task, context)
-        _finish(task, context, message, state, value, runtime=time.monotonic() - began)
+        _finish(task, context, message, state, value, runtime=time.monotonic() - started)
     finally:
         task_postrun.send(task, **_signal_arguments(message), task=task, retval=value, state=state)
     return state, value
@@ -115,16 +115,16 @@ def _signal_arguments(message: TaskMessage) -> dict[str, Any]:
 
 
 def _send_links(app: Client, message: TaskMessage, value: Any) -> None:
-    for following in links.after_success(app, message, value):
-        following.signature.apply_async(following.args, **following.options)
+    for follow_up in links.after_success(app, message, value):
+        follow_up.signature.apply_async(follow_up.args, **follow_up.options)
 
 
 def _run_errbacks(app: Client, context: TaskContext, message: TaskMessage, exc: BaseException, traceback: str) -> None:
     to_send, to_call = links.after_failure(app, message)
     for errback in to_call:
         links.call(app, errback, context, exc, traceback)
-    for following in to_send:
-        following.signature.apply(following.args, **following.options)
+    for follow_up in to_send:
+        follow_up.signature.apply(follow_up.args, **follow_up.options)
 
 
 def _exception_info(exc: BaseException) -> ExceptionInfo:

@@ -37,10 +37,10 @@ class FollowUp:
 
 def after_success(app: Client, message: TaskMessage, value: Any) -> list[FollowUp]:
     """Return the links of ``message`` and the next task of its chain, for a task that returned ``value``."""
-    following = signatures(app, message, message.callbacks, "link")
+    follow_ups = signatures(app, message, message.callbacks, "link")
     if message.chain:
         *later, step = message.chain
-        following += signatures(app, message, [step], "chain", later)
+        follow_ups += signatures(app, message, [step], "chain", later)
     if message.chord:
         logger.error(
             "Task %s[%s] is part of a chord, but chords are not supported: its result is stored, but the chord's "
@@ -50,7 +50,7 @@ def after_success(app: Client, message: TaskMessage, value: Any) -> list[FollowU
             message.chord.get("task"),
         )
     lineage = _lineage(message)
-    return [FollowUp(each, (value,), lineage) for each in following]
+    return [FollowUp(each, (value,), lineage) for each in follow_ups]
 
 
 def after_failure(app: Client, message: TaskMessage) -> tuple[list[FollowUp], list[Signature]]:

@@ -142,9 +142,9 @@ def _only_app(module: ModuleType, name: str) -> Any:
     if apps:
         choices = " or ".join(f"{name}:{attribute}" for attribute in apps)
         raise AppError(f"app {name!r}: {module.__name__} has several Apps; name one: {choices}")
-    within = f"{module.__name__}.celery"
-    if hasattr(module, "__path__") and importlib.util.find_spec(within) is not None:
-        return _only_app(_import(within, name), name)
+    submodule = f"{module.__name__}.celery"
+    if hasattr(module, "__path__") and importlib.util.find_spec(submodule) is not None:
+        return _only_app(_import(submodule, name), name)
     advice = _module_with_app(module) or "write app = App('shop') in it"
     raise AppError(f"app {name!r}: {_describe_module(module)} has no App; {advice}")
 

@@ -165,8 +165,8 @@ class FromSettings(Generic[Value]):
 
     def __get__(self, task: HasOptions | None, owner: type[Any]) -> Value:
         if task is None:  # accessed on the class: return the value from the class body
-            of_class: Value = owner.class_options.get(self._name)
-            return of_class
+            class_value: Value = owner.class_options.get(self._name)
+            return class_value
         name = self._name
         value: Value = task.given[name] if name in task.given else task.app.task_defaults[name]
         return value
@@ -230,7 +230,7 @@ def exception_classes(where: str, given: Any) -> tuple[type[BaseException], ...]
 def check_priority(where: str, priority: int | None) -> None:
     """Raise ValueError for a priority that does not fit in a message."""
     if priority is not None and (type(priority) is not int or not 0 <= priority <= MAX_PRIORITY):
-        raise ValueError(f"{where}, priority: expected a whole number from 0 to {MAX_PRIORITY}, got {priority!r}")
+        raise ValueError(f"{where}, priority: expected an integer from 0 to {MAX_PRIORITY}, got {priority!r}")
 
 
 def check_number(where: str, value: Any, expected: str = "a number of seconds") -> None:

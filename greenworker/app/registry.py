@@ -79,23 +79,8 @@ class Registry(Generic[Task]):
         return [other for other in self._tasks if other.rpartition(".")[2] == function]
 
 
-def task_name(app_name: str | None, module: str | None, function: str) -> str:
-    """Return ``module.function``. For a function in the running script, ``app_name`` replaces ``__main__``.
-
-    Without an App name, the script's file name is used (``shop.py`` -> ``shop``), which is the module's name in a
-    worker that imports the file.
-    """
-    module = module or MAIN
-    if module == MAIN:
-        module = app_name or _script_name() or MAIN
+def task_name(app_name: str, module: str | None, function: str) -> str:
+    """Return ``module.function``. For a function in the running script, ``app_name`` replaces ``__main__``."""
+    if not module or module == MAIN:
+        module = app_name or MAIN
     return f"{module}.{function}"
-
-
-def _script_name() -> str | None:
-    """Return the name under which another process would import the running script."""
-    main = sys.modules.get(MAIN)
-    spec = getattr(main, "__spec__", None)
-    if spec is not None:  # python -m shop.tasks
-        return str(spec.name).removesuffix(f".{MAIN}")
-    file = getattr(main, "__file__", None)
-    return Path(file).stem if file else None

@@ -1,4 +1,4 @@
-"""Opens what an App needs (settings, publisher, result store, limit store), and holds it for the App."""
+"""An App's lazily opened resources (settings, publisher, result store, limit store), and their factories."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class Resources:
         self.limits: Lazy[LimitStore] = Lazy(lambda: open_limits(self.settings.get()))
         self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = _run_on_new_loop
         self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
-        self.reach: ThreadAccess = _access_directly
+        self.access: ThreadAccess = _access_directly
         self.worker_thread: int | None = None  # the thread or greenlet of the worker's own loop, if this is a worker
 
     def use_settings(self, settings: Settings) -> None:
@@ -211,6 +211,12 @@ def driver_for(settings: Settings) -> Driver:
     return make_driver(settings.broker.url, connection_options(settings))
 
 
+def connect(settings: Settings, **overrides: Any) -> Any:
+    """Open a kombu connection to the broker within ``connect_timeout``. ``overrides`` are ConnectionOptions fields."""
+    options = replace(connection_options(settings), **overrides)
+    return make_driver(settings.broker.url, options).connect(time.monotonic() + options.connect_timeout)
+
+
 def _servers(settings: Settings) -> Iterator[Driver]:
     """Yield the drivers that all workers can reach: the broker, and the result store if it is a server."""
     yield driver_for(settings)
@@ -249,8 +255,8 @@ def _publisher(settings: Settings, connections: int) -> Publisher:
 def start_log(settings: Settings) -> StartLog:
     """Return the store that counts the starts of redelivered tasks.
 
-    It is in Redis if that is the broker or result store, else in the embedded broker's folder, else in the state
-    folder.
+    It is in Redis if that is the broker or result store, else in the embedded broker's directory, else in the state
+    directory.
     """
     for server in _servers(settings):
         log = server.start_log()

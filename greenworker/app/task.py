@@ -10,15 +10,7 @@ import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from enum import Enum
-from typing import (
-    Any,
-    ClassVar,
-    Generic,
-    NoReturn,
-    Self,
-    Unpack,
-    cast,
-)
+from typing import Any, ClassVar, Generic, NoReturn, Self, Unpack, cast
 
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, current_context, direct_call
@@ -179,7 +171,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         return TaskContext(task=self.name, called_directly=True, caller=current)
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Called_co:
-        """SendCall the function directly, with ``self.request.called_directly`` set.
+        """Call the function directly, with ``self.request.called_directly`` set.
 
         When a worker runs a subclass's ``__call__`` and that calls this method, the function runs as part of the
         worker's run.
@@ -326,8 +318,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """
         headers = {**context.headers, **(options.get("headers") or {})}
         given = {**options, "headers": headers, "task_id": context.id, "retries": context.retries + 1}
-        made = apply_overrides(self.app, self, SendCall(self.name, args, kwargs, given))
-        return (made[-1].options.get("headers") if made else None) or headers
+        calls = apply_overrides(self.app, self, SendCall(self.name, args, kwargs, given))
+        return (calls[-1].options.get("headers") if calls else None) or headers
 
     def _send_retry(self, context: TaskContext, retry: Retry) -> None:
         if context.is_eager:

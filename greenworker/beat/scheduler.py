@@ -14,7 +14,7 @@ from greenworker.app.periodic import PeriodicTask
 from greenworker.app.send.messages import id_of
 from greenworker.app.send.publishers import signal_after, signal_before
 from greenworker.app.send.unique import HasStores, claim_in, publish_locked, release_lock
-from greenworker.app.services import driver_for
+from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock
 from greenworker.base.threads import LoopThread, Pacer
 from greenworker.beat.leases import MAX_LEASES, Leases, NodeProfile
@@ -40,12 +40,7 @@ def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
     Raises BrokerError if the broker does not support beat.
     """
     settings = app.settings
-    publishing = PublisherOptions(
-        timeout=settings.broker.publish_timeout,
-        connections=1,
-        synchronous=settings.broker.synchronous,
-        file_group=settings.broker.file_group,
-    )
+    publishing = replace(publisher_options(settings), connections=1)
     name = f"{app.name}#{lease + 1}" if lease else app.name  # lease 0 keeps the name that older versions use
     options = BeatOptions(name, settings.beat.lease_timeout, create)
     return driver_for(settings).beat_store(publishing, options)
@@ -207,9 +202,8 @@ class Scheduler:
         elif self._leases.sent_differently:
             missing = (
                 f"another node sends these periodic tasks of {name} with different arguments, options or schedules, "
-                f"so this node's versions are not sent: {_format_names(self._leases.sent_differently)}. "
-                "Unless one of the "
-                "two nodes is about to be replaced, rename the tasks or give each project its own app name"
+                f"so this node's versions are not sent: {_format_names(self._leases.sent_differently)}. Unless one "
+                "of the two nodes is about to be replaced, rename the tasks or give each project its own app name"
             )
         if missing and missing != self._missing:
             logger.warning("Beat: %s", missing)
@@ -256,7 +250,7 @@ class Scheduler:
             return ticks
         duplicates: dict[str, str] = {}
         try:
-            publish_locked(cast(HasStores, _LockOnlyApp(self._app)), unique, duplicates)
+            publish_locked(self._app, unique, duplicates, send=False)
         except AppError as exc:  # no lock store is available
             self._log_error("locks", f"Beat: unique periodic tasks may run concurrently with themselves: {exc}")
         except GreenworkerError as exc:
@@ -314,23 +308,6 @@ class Scheduler:
     def _recovered(self, key: str) -> None:
         if self._errors.pop(key, None) is not None:
             logger.warning("Beat: %s again", f"periodic task {key} is being sent" if key else "the broker is reachable")
-
-
-class _LockOnlyApp:
-    """A stand-in for an App that acquires the messages' unique locks but does not publish them."""
-
-    def __init__(self, app: App) -> None:
-        self.publisher = self
-        self.stale_locks = app.stale_locks
-        self._app = app
-
-    @property
-    def limits(self) -> LimitStore:
-        """The store that holds the locks."""
-        return self._app.limits
-
-    def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
-        """Do nothing: the lease's store sends the messages."""
 
 
 def _unique(ticks: Sequence[Tick]) -> list[Outgoing]:

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 STOP_TIMEOUT = 5.0
-ANSWER_TIMEOUT = 20.0  # seconds; longer than two calls can take, since one may already be in progress
+REPLY_TIMEOUT = 20.0  # seconds; longer than two calls can take, since one may already be in progress
 RENEWALS = 12  # per lease_timeout
 BATCH = 200  # claims per call
 
@@ -33,7 +33,7 @@ class _PermitRequest:
 
     claim: PermitClaim
     mark: str | None
-    answer: Future[Any]
+    future: Future[Any]
 
 
 class LimitClient:
@@ -84,19 +84,19 @@ class LimitClient:
         return claim in self._held
 
     @staticmethod
-    def wait(answer: Future[Result]) -> Result:
+    def wait(future: Future[Result]) -> Result:
         """Wait for a result. Raise LimitStoreError if none arrives."""
         try:
-            return answer.result(ANSWER_TIMEOUT)
+            return future.result(REPLY_TIMEOUT)
         except (TimeoutError, StateFolderError) as exc:
-            raise LimitStoreError(str(exc) or f"limits: no answer within {ANSWER_TIMEOUT:g} s") from exc
+            raise LimitStoreError(str(exc) or f"limits: no answer within {REPLY_TIMEOUT:g} s") from exc
 
     # --- the thread ---------------------------------------------------------------------------------------------
 
     def _submit(self, claim: PermitClaim, mark: str | None) -> Future[Any]:
         request = _PermitRequest(claim, mark, Future())
         self._thread.put(request)
-        return request.answer
+        return request.future
 
     def _maintain(self) -> float:
         if self._held:
@@ -128,15 +128,15 @@ class LimitClient:
 
     def _resolve(self, requests: Sequence[_PermitRequest], call: Callable[[], Sequence[Any]]) -> None:
         try:
-            answers = call()
+            results = call()
         except Exception as exc:  # any error must reach the waiting callers
             self._log_availability(exc)
             for request in requests:
-                request.answer.set_exception(exc)
+                request.future.set_exception(exc)
             return
         self._log_availability(None)
-        for request, answer in zip(requests, answers, strict=True):
-            request.answer.set_result(answer)
+        for request, result in zip(requests, results, strict=True):
+            request.future.set_result(result)
 
     def _run(self, job: Callable[[], None]) -> None:
         try:

@@ -20,7 +20,7 @@ POLL_INTERVAL = HORIZON / 5  # seconds between calls to the store while requests
 RETRY_DELAY = 1.0  # the same, after a failed call
 SMOOTHING = 0.95  # the weight of history in the pace estimate: roughly the last twenty replies count
 
-Start = Callable[[float], None]  # called with the seconds until the start
+OnStart = Callable[[float], None]  # called with the seconds until the start
 
 
 class RateLimits:
@@ -79,20 +79,20 @@ class RateLimits:
 class TokenBucket:
     """Allows ``rate`` evenly spaced starts per second. Each caller gets the next free start, possibly in the future.
 
-    ``sharers`` returns the number of workers that currently divide the rate. Used only by the loop.
+    ``worker_count`` returns the number of workers that currently divide the rate. Used only by the loop.
     """
 
-    def __init__(self, rate: float, clock: Clock, sharers: Callable[[], int] = lambda: 1) -> None:
+    def __init__(self, rate: float, clock: Clock, worker_count: Callable[[], int] = lambda: 1) -> None:
         self.rate = rate
         self._clock = clock
-        self._sharers = sharers
+        self._worker_count = worker_count
         self._next = clock.monotonic()
         self._next_parked = self._next
 
     @property
     def interval(self) -> float:
         """Seconds between starts."""
-        return max(1, self._sharers()) / self.rate
+        return max(1, self._worker_count()) / self.rate
 
     def reserve(self) -> float:
         """Reserve the next free start, and return the seconds until then (0 for now)."""
@@ -140,11 +140,11 @@ class SharedRate:
     ) -> None:
         self.rate = rate
         self._name = name
-        self._calls = calls
+        self._client = calls
         self._timer = timer
         self._clock = clock
         self._call_soon = call_soon
-        self._waiting: OrderedDict[object, Start] = OrderedDict()  # by ticket
+        self._waiting: OrderedDict[object, OnStart] = OrderedDict()  # by ticket
         self._polling = False
         self._next_poll: TimerEntry | None = None  # None if none is scheduled, or one is in progress
         self._seconds, self._starts = 1.0 / rate, 1.0  # recent waiting time, and the starts granted in it
@@ -178,7 +178,7 @@ class SharedRate:
         """See RateLimits.forget_parked."""
         self._next_parked = 0.0
 
-    def wait(self, start: Start) -> Callable[[], None]:
+    def wait(self, start: OnStart) -> Callable[[], None]:
         """Queue for a start, and call ``start`` when one is granted. Return a function that cancels the wait."""
         ticket = object()
         self._waiting[ticket] = start
@@ -198,26 +198,25 @@ class SharedRate:
         self._next_poll = None
         self._polling = bool(self._waiting)
         if self._polling:
-            self._calls.call(functools.partial(self._call, len(self._waiting)))
+            self._client.call(functools.partial(self._call, len(self._waiting)))
 
     def _call(self, wanted: int) -> None:
         """Call the store. Runs in the LimitClient thread."""
         starts: Starts | None = None
         try:
-            starts = self._calls.store.reserve_starts(self._name, self.rate, wanted)
+            starts = self._client.store.reserve_starts(self._name, self.rate, wanted)
         finally:
             self._call_soon(functools.partial(self._on_reply, starts, wanted))
 
     def _on_reply(self, starts: Starts | None, wanted: int) -> None:
         if starts is None:
             self._last_at = None
+            delay = RETRY_DELAY
         else:
             self._grant(starts)
             if starts.count == wanted:  # more may be available, for requests that arrived in the meantime
                 self._poll()
                 return
-        delay = RETRY_DELAY
-        if starts is not None:
             delay = max(POLL_INTERVAL, starts.delay + starts.count / self.rate - HORIZON)
         # Add jitter, or one worker could always poll right after another that has taken all the starts.
         self._next_poll = self._timer.call_later(

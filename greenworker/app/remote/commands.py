@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
 from greenworker.base.records import record
@@ -133,10 +134,7 @@ class NodeCommand:
             for metadata in get_args(each.annotation)[1:]:
                 if isinstance(metadata, Argument):
                     required = metadata.required or each.default is each.empty
-                    found[each.name] = (
-                        each,
-                        Argument(metadata.kind, metadata.help, required, metadata.default, metadata.gather),
-                    )
+                    found[each.name] = each, replace(metadata, required=required)
         return found
 
     @property
@@ -171,9 +169,13 @@ class NodeCommand:
 
 
 class NodeCommands:
-    """A registry of commands, filled at import time and read-only afterwards."""
+    """A registry of commands, filled at import time and read-only afterwards.
 
-    def __init__(self) -> None:
+    For an App's own commands, ``reserved`` holds the names of the built-in ones.
+    """
+
+    def __init__(self, reserved: Collection[str] = ()) -> None:
+        self._reserved = reserved
         self._commands: dict[str, NodeCommand] = {}
 
     def inspect(self, function: Decorated) -> Decorated:
@@ -188,33 +190,19 @@ class NodeCommands:
         """Decorator factory, for a command that sets ``timeout``, ``internal`` or ``answered`` (see NodeCommand)."""
 
         def add(function: Decorated) -> Decorated:
-            self._add(NodeCommand(function.__name__, group, function, **traits))
+            name = function.__name__
+            where = f"remote-control command {name!r}"
+            if name in self._reserved:
+                raise AppError(f"{where}: a built-in command has this name; choose another")
+            if not inspect.signature(function).parameters:
+                raise AppError(f"{where}: expected a function that takes the node as an argument")
+            self._commands[name] = NodeCommand(name, group, function, **traits)
             return function
 
         return add
 
-    def _add(self, command: NodeCommand) -> None:
-        self._commands[command.name] = command
-
     def __iter__(self) -> Iterator[NodeCommand]:
         return iter(self._commands.values())
-
-
-class AppCommands(NodeCommands):
-    """The commands that an App adds to its nodes. ``taken`` holds the names of the built-in commands."""
-
-    def __init__(self, taken: Collection[str]) -> None:
-        super().__init__()
-        self._taken = taken
-
-    def _add(self, command: NodeCommand) -> None:
-        if command.name in self._taken:
-            raise AppError(f"remote-control command {command.name!r}: a built-in command has this name; choose another")
-        if not inspect.signature(command.function).parameters:
-            raise AppError(
-                f"remote-control command {command.name!r}: expected a function that takes the node as an argument"
-            )
-        super()._add(command)
 
 
 def type_text(annotation: Any) -> str:

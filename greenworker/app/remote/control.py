@@ -29,7 +29,7 @@ from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.generated import ControlMethods, InspectMethods
 from greenworker.app.remote.purge import Purge
 from greenworker.app.send.stale_locks import record_revoked
-from greenworker.app.services import connection_options, control_state_store, revoke_store
+from greenworker.app.services import connect, control_state_store, revoke_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_any
 from greenworker.broker.task_stores import RevokedTasks
@@ -81,11 +81,8 @@ class Control(ControlMethods):
         if self._connection is not None:
             yield self._connection
             return
-        settings = self.app.settings
-        deadline = time.monotonic() + settings.broker.connect_timeout
         # No heartbeats, because nothing would send them between calls.
-        options = replace(connection_options(settings), heartbeat=0.0, reply_timeout=REPLY_TIMEOUT)
-        connection = open_any(settings.broker.url, options, deadline)
+        connection = connect(self.app.settings, heartbeat=0.0, reply_timeout=REPLY_TIMEOUT)
         try:
             yield connection
         finally:
@@ -217,8 +214,8 @@ class Inspect(InspectMethods):
         replies = self._control.broadcast(command, arguments, self._destination, reply=True, **self._options)
         if not replies:
             return None
-        answers = by_node(replies)
-        return answers.get(self._destination) if isinstance(self._destination, str) else answers
+        replies_by_node = by_node(replies)
+        return replies_by_node.get(self._destination) if isinstance(self._destination, str) else replies_by_node
 
     registered_tasks = InspectMethods.registered
 

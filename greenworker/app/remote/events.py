@@ -18,7 +18,8 @@ from kombu.entity import Exchange, Queue
 
 from greenworker.app.options import HasSettings
 from greenworker.app.remote.broadcast import Broadcast, drain, listening, send_command
-from greenworker.app.services import connection_options
+from greenworker.app.services import connect
+from greenworker.base.clock import backoff
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.errors import BrokerError
@@ -69,7 +70,7 @@ class Events:
     def __iter__(self) -> Iterator[Event]:
         """Raise BrokerError or StateFolderError if the first connection fails; after that, only LoginRefusedError."""
         self._reset_deadline()
-        connection = self._connect()
+        connection = connect(self._app.settings)
         while connection is not None:
             try:
                 yield from self._receive(connection)
@@ -86,20 +87,13 @@ class Events:
     def _reset_deadline(self) -> None:
         self._deadline = time.monotonic() + self._timeout
 
-    def _connect(self) -> Any:
-        settings = self._app.settings
-        return open_any(
-            settings.broker.url, connection_options(settings), time.monotonic() + settings.broker.connect_timeout
-        )
-
     def _reconnect(self) -> Any:
         """Retry until connected, and return the connection. Return None if the timeout expires first."""
-        delay = MIN_RECONNECT_DELAY
+        delays = backoff(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
         while (remaining := self._deadline - time.monotonic()) > 0:
-            time.sleep(min(delay, remaining))
-            delay = min(2 * delay, MAX_RECONNECT_DELAY)
+            time.sleep(min(next(delays), remaining))
             try:
-                connection = self._connect()
+                connection = connect(self._app.settings)
             except LoginRefusedError:
                 raise
             except BrokerError as exc:

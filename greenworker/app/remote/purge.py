@@ -17,7 +17,7 @@ from typing import Any
 from greenworker.app.remote.broadcast import Broadcast, ask, by_node, node_queue
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, NO_COMMAND
 from greenworker.app.send.stale_locks import record_purged
-from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options
+from greenworker.app.services import connect, driver_for, limit_store, publisher_options
 from greenworker.base.records import record
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import connection_driver_class
@@ -26,7 +26,7 @@ from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
 from greenworker.limits.store import all_side_queues
 from greenworker.settings import Settings
 
-MAX_ROUNDS = 10  # at most; a continuous sender would otherwise keep the purge going forever
+MAX_ROUNDS = 10  # a continuous sender would otherwise keep the purge going forever
 DROP = "drop_waiting"  # the remote-control command
 UNKNOWN = {f"KeyError({DROP!r})", NO_COMMAND.format(DROP)}  # the replies of nodes that lack the command
 DROP_TIMEOUT = 30.0  # seconds for workers to delete the messages that they hold
@@ -67,13 +67,17 @@ class Purge:
     def run(self) -> Counter[PurgeLocation]:
         """Delete everything, and return the number of messages per location."""
         deleted: Counter[PurgeLocation] = Counter()
-        with _Nodes(self._settings, self._queues) as nodes:
+        connection = connect(self._settings)
+        try:
+            nodes = _Nodes(connection, self._queues)
             for _ in range(MAX_ROUNDS):
                 found = self.purge_broker() + nodes.drop()
                 deleted += found
                 if not (found and nodes.names):  # without workers, nothing moves
                     break
             self.notes += nodes.notes
+        finally:
+            connection.release()
         return deleted
 
     def close(self) -> None:
@@ -87,7 +91,7 @@ class Purge:
         names = [name for name, count in self.waiting.items() if count is not None]
         for name, count in zip(names, self._purger.purge(names), strict=True):
             deleted[PurgeLocation(name)] += count
-        record_purged(self._settings, list(dict.fromkeys([*self._queues, *(place.queue for place in +deleted)])))
+        record_purged(self._settings, list(dict.fromkeys([*self._queues, *(each.queue for each in +deleted)])))
         return +deleted
 
     def _side_queues(self) -> list[str]:
@@ -109,41 +113,32 @@ class Purge:
 class _Nodes:
     """The workers that listen to remote control. ``names`` lists those that may still hold messages."""
 
-    def __init__(self, settings: Settings, queues: Sequence[str]) -> None:
+    def __init__(self, connection: Any, queues: Sequence[str]) -> None:
+        """Ping the workers."""
         self.names: list[str] = []
         self.notes: list[str] = []
-        self._settings = settings
+        self._connection = connection
         self._queues = queues
-        self._connection: Any = None
-
-    def __enter__(self) -> _Nodes:
-        options = connection_options(self._settings)
-        self._connection = driver_for(self._settings).connect(time.monotonic() + options.connect_timeout)
-        others = self._count()
-        if others != 0:
-            replies = ask(self._connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=others)
-            self.names = list(by_node(list(replies)))
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self._connection.release()
+        count = self._count()
+        if count != 0:
+            self.names = list(by_node(list(ask(connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=count))))
 
     def drop(self) -> Counter[PurgeLocation]:
         """Ask the workers to delete their waiting messages, and return how many each held."""
         if not self.names:
             return Counter()
         broadcast = Broadcast(DROP, {"queues": list(self._queues)}, self.names)
-        answers = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT)))
+        replies = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT)))
         deleted: Counter[PurgeLocation] = Counter()
         for name in self.names:
-            answer = answers.get(name, {"error": f"no answer within {DROP_TIMEOUT:g} s"})
-            counts = answer.get("ok") if isinstance(answer, dict) else None
+            reply = replies.get(name, {"error": f"no answer within {DROP_TIMEOUT:g} s"})
+            counts = reply.get("ok") if isinstance(reply, dict) else None
             if isinstance(counts, dict):
                 deleted.update(
                     {PurgeLocation(queue, f"waiting in {name}"): int(count) for queue, count in counts.items()}
                 )
             else:
-                reason = answer.get("error") if isinstance(answer, dict) else answer
+                reason = reply.get("error") if isinstance(reply, dict) else reply
                 if reason in UNKNOWN:
                     reason = "it is a Celery worker or an older version"
                 self.notes.append(f"{name} still holds its prefetched messages: {reason!s:.200}")

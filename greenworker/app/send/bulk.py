@@ -1,6 +1,6 @@
 """Bulk sending: a chunk of tasks shares one round trip to the broker.
 
-At most one chunk is in memory at a time, so the calls may come from an unbounded generator.
+Only one chunk of messages is in memory at a time, so the calls may come from a long generator.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Any
 
 from greenworker.app.client import Client
 from greenworker.app.result import AsyncResult
-from greenworker.app.send import outages, overrides
+from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
-from greenworker.app.send.overrides import apply_overrides, is_overridden
+from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden
 from greenworker.app.send.unique import may_lock, publish_locked
 from greenworker.app.signature import Callee, Signature
 from greenworker.broker.publisher import Outgoing
@@ -41,8 +41,8 @@ def _apply_overrides(app: Client, chunk: list[_Parts]) -> list[_Parts]:
     tasks = {name: app.tasks.find(name) for name in {name for name, _, _, _ in chunk}}
     if not any(is_overridden(app, task) for task in tasks.values()):
         return chunk
-    made = [each for parts in chunk for each in apply_overrides(app, tasks[parts[0]], overrides.SendCall(*parts))]
-    return [(each.name, each.args, each.kwargs, each.options) for each in made]
+    calls = [each for parts in chunk for each in apply_overrides(app, tasks[parts[0]], SendCall(*parts))]
+    return [(each.name, each.args, each.kwargs, each.options) for each in calls]
 
 
 def _send_chunk(app: Client, chunk: Sequence[_Parts], sent: list[AsyncResult]) -> list[AsyncResult]:
@@ -98,7 +98,7 @@ def _bulk_error(
     unsent: list[Signature] = []
     for (name, args, kwargs, options), outgoing in zip(chunk, prepared, strict=True):
         task_id = id_of(outgoing)
-        if duplicates.get(task_id, task_id) in missing:  # this task, or the equal one that was to run in its stead
+        if duplicates.get(task_id, task_id) in missing:  # this task, or the equal task that it duplicates
             unsent.append(Signature(name, args, kwargs, {**options, "task_id": task_id}, app=app))
         else:
             sent.append(app.result_of(outgoing, duplicates))

@@ -1,4 +1,4 @@
-"""Builds a TaskMessage from the arguments of ``apply_async``. The time and the sender's name are passed in.
+"""Builds task messages from the arguments of ``apply_async``, from scratch or from a cached template.
 
 Signatures (links, the rest of a chain) travel in the message as plain dicts with six keys, which Celery also reads and
 writes.
@@ -25,7 +25,10 @@ from greenworker.base.clock import to_datetime
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
-from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.message import Envelope, Limits, TaskMessage, embed, encode_body
+from greenworker.protocol.signing import SIGNATURE_HEADER
+from greenworker.settings.model import Settings
 
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 NOTHING_ROUTED: Mapping[str, Any] = MappingProxyType({})
@@ -199,14 +202,14 @@ def _add_options(message: TaskMessage, options: SendOptions, now: Callable[[], d
 
 def _warn_of_naive_eta(name: str, eta: datetime) -> None:
     """Warn, once per calling line, that a naive datetime is treated as UTC: it may be meant as local time."""
-    here = eta.replace(tzinfo=UTC).astimezone()
-    if not here.utcoffset():
+    local = eta.replace(tzinfo=UTC).astimezone()
+    if not local.utcoffset():
         return
     frame, level = sys._getframe(1), 2
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(_PACKAGE_PREFIX):
         frame, level = frame.f_back, level + 1
     warnings.warn(
-        f"task {name}: eta {eta} has no time zone and is treated as UTC, which is {here:%Y-%m-%d %H:%M:%S} here. "
+        f"task {name}: eta {eta} has no time zone and is treated as UTC, which is {local:%Y-%m-%d %H:%M:%S} here. "
         "For local time use datetime.now().astimezone(), otherwise datetime.now(UTC)",
         stacklevel=level,
     )
@@ -276,3 +279,92 @@ def checked_signature(value: Any) -> dict[str, Any]:
         "subtask_type": value.get("subtask_type"),
         "immutable": bool(value.get("immutable", False)),
     }
+
+
+# --- message templates ------------------------------------------------------------------------------------------------
+#
+# The fast path for sending. Most calls of a task differ only in their arguments and ids, so the common parts are cached
+# as a template, from which the next message is built in half the time. The result is identical to that of the full path
+# (Client.prepare).
+
+MAX_TEMPLATES = 1_000  # one per task name; a program may generate names without limit
+# Options whose values can be compared and mean the same in every call.
+_CACHEABLE_OPTIONS = frozenset(
+    {"queue", "exchange", "routing_key", "priority", "ignore_result", "time_limit", "soft_time_limit", "serializer"}
+)
+# Headers that are specific to one call: when it is due, and how its body is compressed or signed.
+_PER_CALL_HEADERS = frozenset({"eta", "expires", "compression", SIGNATURE_HEADER})
+
+
+class MessageTemplates:
+    """An App's message templates, by task name."""
+
+    def __init__(self) -> None:
+        self._templates: dict[str, MessageTemplate] = {}
+
+    def find(self, name: str, options: SendOptions, settings: Settings) -> MessageTemplate | None:
+        """Return the template for task ``name`` with these effective ``options``, or None if none matches."""
+        template = self._templates.get(name)
+        return template if template is not None and template.matches(options, settings) else None
+
+    def add(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:
+        """Cache ``outgoing``, which carries ``message``, as a template if it is suitable."""
+        has_capacity = message.task in self._templates or len(self._templates) < MAX_TEMPLATES
+        if (
+            has_capacity
+            and _CACHEABLE_OPTIONS.issuperset(options)
+            and _PER_CALL_HEADERS.isdisjoint(outgoing.envelope.headers)
+        ):
+            self._templates[message.task] = MessageTemplate(options, settings, message, outgoing)
+
+
+class MessageTemplate:
+    """The parts that calls of one task with the same options share. The first call's body is not retained."""
+
+    def __init__(self, options: SendOptions, settings: Settings, message: TaskMessage, outgoing: Outgoing) -> None:
+        self._options = options
+        self._value_types = _value_types(options)
+        self._settings = settings
+        self._destination = outgoing.routing_key, outgoing.exchange, outgoing.queue
+        self._headers = {**outgoing.envelope.headers, "argsrepr": "", "kwargsrepr": ""}
+        self._properties = dict(outgoing.envelope.properties)
+        self._time_limits = message.time_limit, message.soft_time_limit
+        self._embed = embed(message)
+        self._limits = Limits.of(settings.worker)
+        self._serializer = options.get("serializer") or settings.task.serializer
+
+    def matches(self, options: SendOptions, settings: Settings) -> bool:
+        """Return True if this template applies to a call with ``options``."""
+        return settings is self._settings and options == self._options and _value_types(options) == self._value_types
+
+    def outgoing(self, message: TaskMessage, sent_at: datetime) -> Outgoing:
+        """Build a message from the template and the arguments, ids, ``origin`` and ``reply_to`` of ``message``.
+
+        Raises EncodeError.
+        """
+        args, kwargs = message.args, message.kwargs
+        body, content_type, content_encoding = encode_body(
+            message, (args, kwargs, self._embed), self._serializer, self._limits
+        )
+        headers = {
+            **self._headers,
+            "id": message.id,
+            "timelimit": [*self._time_limits],  # a new list, because before_task_publish receivers may mutate it
+            "root_id": message.root_id or message.id,
+            "parent_id": message.parent_id,
+            "argsrepr": bounded_repr(args),
+            "kwargsrepr": bounded_repr(kwargs),
+            "origin": message.origin,
+        }
+        properties = {
+            **self._properties,
+            "correlation_id": message.correlation_id or message.id,
+            "reply_to": message.reply_to or "",
+            "timestamp": int(sent_at.timestamp()),
+        }
+        return Outgoing(Envelope(body, content_type, content_encoding, headers, properties), *self._destination)
+
+
+def _value_types(options: SendOptions) -> list[type]:
+    """Return the types of the values: True equals 1, but only one of them is a valid priority."""
+    return [*map(type, options.values())]

@@ -46,7 +46,7 @@ def publish(publisher: Publisher, messages: Iterable[Outgoing], timeout: float |
 
 
 def retry(call: Callable[[], Value], is_outage: Callable[[Exception], bool], timeout: float | None) -> Value:
-    """Return ``call()``, retrying for up to ``timeout`` seconds (None: never) while it fails with an outage."""
+    """Return ``call()``, retrying for up to ``timeout`` seconds while it fails with an outage. None: no retries."""
     if timeout is None:
         return call()
     began, warned = time.monotonic(), False

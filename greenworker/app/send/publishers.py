@@ -34,12 +34,28 @@ RETRY_EVENT_TIMEOUT = 1.0  # seconds to publish the events for retries; no task 
 _HEADERS = ("root_id", "parent_id", "retries", "eta", "expires")  # copied from the task's headers into the event
 
 
-def is_a_task(headers: Mapping[str, Any]) -> bool:
+def is_task_call(headers: Mapping[str, Any]) -> bool:
     """Return True if these headers belong to a task call that is not a dead letter."""
     return "task" in headers and REASON_HEADER not in headers
 
 
-class SignallingPublisher:
+class _PublisherWrapper:
+    def __init__(self, publisher: Publisher) -> None:
+        self._publisher = publisher
+        self.can_park = publisher.can_park
+
+    @property
+    def blocked(self) -> str | None:
+        return self._publisher.blocked
+
+    def is_empty(self, queue: str) -> bool:
+        return self._publisher.is_empty(queue)
+
+    def close(self) -> None:
+        self._publisher.close()
+
+
+class SignallingPublisher(_PublisherWrapper):
     """A Publisher that sends the before_task_publish and after_task_publish signals.
 
     It costs almost nothing if they have no receivers.
@@ -48,13 +64,8 @@ class SignallingPublisher:
     """
 
     def __init__(self, publisher: Publisher, keys: Sequence[str] = ()) -> None:
-        self._publisher = publisher
+        super().__init__(publisher)
         self._keys = keys
-        self.can_park = publisher.can_park
-
-    @property
-    def blocked(self) -> str | None:
-        return self._publisher.blocked
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         if not (before_task_publish.receivers or after_task_publish.receivers):
@@ -87,17 +98,11 @@ class SignallingPublisher:
             if not moved:
                 signal_after(outgoing)
 
-    def is_empty(self, queue: str) -> bool:
-        return self._publisher.is_empty(queue)
-
-    def close(self) -> None:
-        self._publisher.close()
-
 
 def signal_before(outgoing: Outgoing, keys: Sequence[str]) -> Outgoing:
     """Send before_task_publish. Return ``outgoing`` with receivers' changes to headers, properties and arguments."""
     envelope = outgoing.envelope
-    if not before_task_publish.receivers or not is_a_task(envelope.headers):
+    if not before_task_publish.receivers or not is_task_call(envelope.headers):
         return outgoing
     headers, properties = dict(envelope.headers), dict(envelope.properties)
     body = decode_call(envelope)
@@ -118,7 +123,7 @@ def signal_before(outgoing: Outgoing, keys: Sequence[str]) -> Outgoing:
 def signal_after(outgoing: Outgoing) -> None:
     """Send after_task_publish."""
     headers = outgoing.envelope.headers
-    if after_task_publish.receivers and is_a_task(headers):
+    if after_task_publish.receivers and is_task_call(headers):
         body = decode_call(outgoing.envelope)
         after_task_publish.send(headers["task"], body=body, headers=dict(headers), **_destination(outgoing))
 
@@ -157,21 +162,16 @@ def with_call(envelope: Envelope, call: Sequence[Any]) -> Envelope:
     return replace(envelope, body=body)
 
 
-class SentEventPublisher:
+class SentEventPublisher(_PublisherWrapper):
     """A Publisher that adds task-sent events to each batch, for ``[events] sent``.
 
     The events are published together with the tasks, so they cost no extra round trip.
     """
 
     def __init__(self, publisher: Publisher, broker_url: str) -> None:
-        self._publisher = publisher
+        super().__init__(publisher)
         self._exchange_type = native_driver_class(broker_url).events_exchange
         self._clock = LamportClock()
-        self.can_park = publisher.can_park
-
-    @property
-    def blocked(self) -> str | None:
-        return self._publisher.blocked
 
     def publish(self, messages: Iterable[Outgoing], timeout: float | None = None) -> None:
         messages = list(messages)
@@ -194,15 +194,9 @@ class SentEventPublisher:
         except BrokerError as exc:
             logger.info("The task-sent event for %d retried task(s) was lost: %s", len(sent), exc)
 
-    def is_empty(self, queue: str) -> bool:
-        return self._publisher.is_empty(queue)
-
-    def close(self) -> None:
-        self._publisher.close()
-
     def _events(self, messages: Sequence[Outgoing]) -> list[Outgoing]:
         """Return one message with the events for the tasks in ``messages``, or none if there are no tasks."""
-        tasks = [message for message in messages if is_a_task(message.envelope.headers)]
+        tasks = [message for message in messages if is_task_call(message.envelope.headers)]
         events = [encode_event("task-sent", _event_fields(task)) for task in tasks]
         return [event_message(events, sender_name(), self._clock, self._exchange_type)] if events else []
 

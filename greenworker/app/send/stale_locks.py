@@ -23,7 +23,7 @@ from functools import cache
 from typing import Protocol
 
 from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
-from greenworker.app.services import connection_options, limit_store
+from greenworker.app.services import connect, limit_store
 from greenworker.base.records import record
 from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.broker.publisher import Publisher
@@ -56,10 +56,10 @@ class SendingApp(Protocol):
 
 @record
 class LockConflict:
-    """A ``claim`` on a unique lock, and the store's ``answer`` that another task holds it."""
+    """A ``claim`` on a unique lock, and the store's ``result`` that another task holds it."""
 
     claim: PermitClaim
-    answer: ClaimResult
+    result: ClaimResult
 
     @property
     def queues(self) -> tuple[str, ...]:
@@ -67,7 +67,7 @@ class LockConflict:
 
         This includes the new call's queue: a worker may have been killed while moving the task from there.
         """
-        queues = {work.queue for work in (self.answer.location, self.claim.location) if work is not None}
+        queues = {each.queue for each in (self.result.location, self.claim.location) if each is not None}
         return tuple(sorted(queues)) if all(queues) else ()
 
 
@@ -87,15 +87,15 @@ class StaleLocks:
         lease = (self._app.settings.broker.publish_timeout if timeout is None else timeout) + MARKER_MARGIN
         return [PermitClaim(SENDING_PREFIX + claim.holder, claim.holder, lease) for claim in claims]
 
-    def among(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
+    def find_stale(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose lock is stale. May take about a second if there are any."""
-        deleted = [each for each in conflicts if _is_deleted(each.answer)]
-        doubtful = [each for each in conflicts if not (_is_deleted(each.answer) or self._is_live(each.answer))]
+        discarded = [each for each in conflicts if _is_discarded(each.result)]
+        suspect = [each for each in conflicts if not (_is_discarded(each.result) or self._is_live(each.result))]
         try:
-            return deleted + self._missing(doubtful) if doubtful else deleted
+            return discarded + self._missing(suspect) if suspect else discarded
         except GreenworkerError as exc:
             logger.warning("Cannot check for stale unique locks, so the calls are treated as duplicates: %s", exc)
-            return deleted
+            return discarded
 
     def note_revoked(self, ids: Iterable[str]) -> None:
         """Like ``record_revoked``, but for a worker: Celery's clients do not record the tasks that they revoke."""
@@ -104,47 +104,47 @@ class StaleLocks:
         except GreenworkerError as exc:
             logger.warning("The locks of revoked unique tasks may stay taken until they expire: %s", exc)
 
-    def _is_live(self, answer: ClaimResult) -> bool:
+    def _is_live(self, result: ClaimResult) -> bool:
         """Return True if the store alone shows that the task is running, delayed or held by a worker."""
-        work = answer.location
-        if work is None:
+        location = result.location
+        if location is None:
             return False
-        if work.state == RUNNING:
+        if location.state == RUNNING:
             return True
-        if answer.purged:
+        if result.purged:
             return False
         # After lease_timeout, the worker that received the task may have been killed and its message requeued.
-        return work.age < 0 or (work.state == TAKEN and work.age < self._app.settings.broker.lease_timeout)
+        return location.age < 0 or (location.state == TAKEN and location.age < self._app.settings.broker.lease_timeout)
 
-    def _missing(self, doubtful: Sequence[LockConflict]) -> list[LockConflict]:
+    def _missing(self, suspect: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose task is not with its sender, on a queue or with a worker."""
-        missing = self._not_queued(self._not_being_sent(doubtful))
+        missing = self._not_queued(self._not_being_sent(suspect))
         for _ in range(TRANSIT_POLLS):
-            if not any(each.answer.location and each.answer.location.age < IN_TRANSIT for each in missing):
+            if not any(each.result.location and each.result.location.age < IN_TRANSIT for each in missing):
                 break
             time.sleep(IN_TRANSIT / TRANSIT_POLLS)
-            missing = self._not_queued(self._still_doubtful(missing))
+            missing = self._not_queued(self._still_suspect(missing))
         if not missing:
             return []
         # Check the queues again, because a worker may have requeued the task just before it replied.
-        return self._not_queued(self._still_doubtful(self._unknown_to_nodes(missing)))
+        return self._not_queued(self._still_suspect(self._unknown_to_nodes(missing)))
 
     def _not_being_sent(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
-        markers = self._read([SENDING_PREFIX + each.answer.holder for each in conflicts])
+        markers = self._read([SENDING_PREFIX + each.result.holder for each in conflicts])
         return [each for each, marker in zip(conflicts, markers, strict=True) if not marker.holder]
 
     def _not_queued(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose queues were purged, or are empty or gone."""
         is_empty = cache(self._app.publisher.is_empty)
-        return [each for each in conflicts if each.answer.purged or (each.queues and all(map(is_empty, each.queues)))]
+        return [each for each in conflicts if each.result.purged or (each.queues and all(map(is_empty, each.queues)))]
 
-    def _still_doubtful(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
+    def _still_suspect(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Read the locks again, and return those that have the same holder and still do not look live."""
-        answers = self._read([each.claim.name for each in conflicts])
+        results = self._read([each.claim.name for each in conflicts])
         return [
-            LockConflict(each.claim, answer)
-            for each, answer in zip(conflicts, answers, strict=True)
-            if answer.holder == each.answer.holder and not self._is_live(answer)
+            LockConflict(each.claim, result)
+            for each, result in zip(conflicts, results, strict=True)
+            if result.holder == each.result.holder and not self._is_live(result)
         ]
 
     def _read(self, names: Sequence[str]) -> list[ClaimResult]:
@@ -153,7 +153,7 @@ class StaleLocks:
 
     def _unknown_to_nodes(self, conflicts: Sequence[LockConflict]) -> list[LockConflict]:
         """Return the conflicts whose task no node holds. Celery's nodes reply too."""
-        wanted = {each.answer.holder for each in conflicts}
+        wanted = {each.result.holder for each in conflicts}
         cached = self._node_count
         expected = cached[0] if cached and cached[1] > time.monotonic() else None
         found: set[str] = set()
@@ -166,45 +166,43 @@ class StaleLocks:
                     break
             else:
                 self._node_count = count, time.monotonic() + NODE_COUNT_TTL
-        self._refresh([each for each in conflicts if each.answer.holder in found])
-        return [each for each in conflicts if each.answer.holder not in found]
+        self._refresh([each for each in conflicts if each.result.holder in found])
+        return [each for each in conflicts if each.result.holder not in found]
 
     def _refresh(self, conflicts: Sequence[LockConflict]) -> None:
         """Record that a greenworker worker still holds these tasks, so that the next caller need not ask."""
         refreshed = [
-            replace(each.claim, holder=each.answer.holder, permits=0, location=replace(each.answer.location, age=0.0))
+            replace(each.claim, holder=each.result.holder, permits=0, location=replace(each.result.location, age=0.0))
             for each in conflicts
-            if each.answer.location is not None and each.answer.location.state == TAKEN
+            if each.result.location is not None and each.result.location.state == TAKEN
         ]
         if refreshed:
             self._app.limits.acquire(refreshed)
 
     def _query_nodes(self, ids: set[str], limit: int | None) -> Generator[Mapping[str, object], None, None]:
         """Yield each node's reply to ``query_task``, keyed by task id. Stop after ``limit`` nodes."""
-        settings = self._app.settings
-        options = replace(connection_options(settings), heartbeat=0.0)
-        connection = open_any(settings.broker.url, options, time.monotonic() + settings.broker.connect_timeout)
+        connection = connect(self._app.settings, heartbeat=0.0)
         listening = connection_driver_class(connection).listening(connection)
         try:
-            others = listening.count_others(node_queue(""))
-            limit = limit if others is None else others
+            listeners = listening.count_others(node_queue(""))
+            limit = limit if listeners is None else listeners
             if limit == 0:
                 return
             query = Broadcast("query_task", {"ids": sorted(ids)})
             for reply in ask(connection, query, timeout=QUERY_TIMEOUT, limit=limit):
-                yield from (answer for answer in reply.values() if isinstance(answer, Mapping))
+                yield from (tasks for tasks in reply.values() if isinstance(tasks, Mapping))
         except listening.errors as exc:
             raise BrokerError(f"cannot query the nodes: {exc}") from exc
         finally:
             connection.release()
 
 
-def _is_deleted(answer: ClaimResult) -> bool:
+def _is_discarded(result: ClaimResult) -> bool:
     """Return True if the store alone shows that the task will not run."""
-    work = answer.location
-    if answer.revoked and (work is None or work.state != RUNNING):
+    location = result.location
+    if result.revoked and (location is None or location.state != RUNNING):
         return True
-    return answer.purged and work is not None and work.state == WAITING
+    return result.purged and location is not None and location.state == WAITING
 
 
 def record_purged(settings: Settings, queues: Sequence[str]) -> None:

@@ -20,7 +20,7 @@ from greenworker.app.limits import Limited, LimitedTask, limits_of
 from greenworker.app.project import Project
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
-from greenworker.app.send.stale_locks import LockConflict, StaleLocks
+from greenworker.app.send.stale_locks import LockConflict, SendingApp, StaleLocks
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
@@ -34,20 +34,11 @@ logger = logging.getLogger(__name__)
 MIN_LEASE = 0.001  # seconds, for a task that has already expired
 
 
-class HasStores(Protocol):
-    """The part of an App that this module uses. The store is opened on first use."""
+class HasStores(SendingApp, Protocol):
+    """The part of an App that this module uses."""
 
     @property
-    def publisher(self) -> Publisher:
-        """The App's publisher."""
-
-    @property
-    def limits(self) -> LimitStore:
-        """The store that holds the locks."""
-
-    @property
-    def stale_locks(self) -> StaleLocks:
-        """The detector of stale locks."""
+    def stale_locks(self) -> StaleLocks: ...
 
 
 def may_lock(task: Limited | None, settings: Settings) -> TypeGuard[Limited]:
@@ -147,17 +138,17 @@ def release_lock(app: HasStores, envelope: Envelope) -> None:
 
 
 def publish_locked(
-    app: HasStores, prepared: Sequence[Outgoing], duplicates: dict[str, str], timeout: float | None = None
+    app: HasStores, prepared: Sequence[Outgoing], duplicates: dict[str, str], timeout: float | None = None, *, send: bool = True
 ) -> None:
     """Acquire the messages' locks, and publish those that got theirs or need none.
 
-    Before anything is published, ``duplicates`` is filled with the id of each remaining message, mapped to the id of
+    Before anything is published, the id of each message that is skipped is added to ``duplicates``, mapped to the id of
     the equal task that holds the lock. On failure, the locks of unsent messages are released. Raises the errors of
     Publisher.publish, LimitStoreError, and AppError if there is no store for locks. For ``timeout``, see
-    ``Client.outage_timeout``.
+    ``Client.outage_timeout``. With ``send=False``, only the locks are acquired, and the caller publishes.
     """
     locking = [claim for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
-    if not locking:
+    if send and not locking:
         outages.publish(app.publisher, prepared, timeout)
         return
     duplicates.update(_legacy_duplicates(app, locking))
@@ -165,13 +156,13 @@ def publish_locked(
     limits, markers = app.limits, app.stale_locks.sending_markers(claims, timeout)
     try:
         # If this fails, some locks may still have been acquired: only the reply may be lost.
-        take = partial(limits.acquire, [*markers, *claims])
-        answers = outages.retry(take, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(markers) :]
-        for claim, answer in zip(claims, _take_over(app, claims, answers), strict=True):
-            if answer.holder != claim.holder:
-                duplicates[claim.holder] = answer.holder
+        acquire = partial(limits.acquire, [*markers, *claims])
+        results = outages.retry(acquire, lambda exc: isinstance(exc, LimitStoreError), timeout)[len(markers) :]
+        for claim, result in zip(claims, _take_over(app, claims, results), strict=True):
+            if result.holder != claim.holder:
+                duplicates[claim.holder] = result.holder
         to_publish = [outgoing for outgoing in prepared if id_of(outgoing) not in duplicates]
-        if to_publish:
+        if send and to_publish:
             outages.publish(app.publisher, to_publish, timeout)
     except BaseException as exc:
         _release(app, [*_unsent([claim for claim in claims if claim.holder not in duplicates], exc), *markers])
@@ -193,34 +184,34 @@ def _legacy_duplicates(app: HasStores, locking: Sequence[PermitClaim]) -> dict[s
         for claim in locking
         if (name := ":".join(claim.name.split(":")[:2])) != claim.name
     ]
-    answers = app.limits.acquire([replace(claim, holder="") for claim in legacy]) if legacy else []
-    conflicts = [LockConflict(claim, answer) for claim, answer in zip(legacy, answers, strict=True) if answer.holder]
-    stale = app.stale_locks.among(conflicts) if conflicts else []
-    _release(app, [replace(each.claim, holder=each.answer.holder) for each in stale])
-    stale_ids = {each.answer.holder for each in stale}
-    return {each.claim.holder: each.answer.holder for each in conflicts if each.answer.holder not in stale_ids}
+    results = app.limits.acquire([replace(claim, holder="") for claim in legacy]) if legacy else []
+    conflicts = [LockConflict(claim, result) for claim, result in zip(legacy, results, strict=True) if result.holder]
+    stale = app.stale_locks.find_stale(conflicts) if conflicts else []
+    _release(app, [replace(each.claim, holder=each.result.holder) for each in stale])
+    stale_ids = {each.result.holder for each in stale}
+    return {each.claim.holder: each.result.holder for each in conflicts if each.result.holder not in stale_ids}
 
 
-def _take_over(app: HasStores, claims: Sequence[PermitClaim], answers: list[ClaimResult]) -> list[ClaimResult]:
-    """Release the stale locks among ``answers`` and claim them again. Return the final answers."""
+def _take_over(app: HasStores, claims: Sequence[PermitClaim], results: list[ClaimResult]) -> list[ClaimResult]:
+    """Release the stale locks among ``results`` and claim them again. Return the final results."""
     limits = app.limits
     ours = {claim.holder for claim in claims}
     conflicts = {
-        claim.name: LockConflict(claim, answer)
-        for claim, answer in zip(claims, answers, strict=True)
-        if answer.holder not in ours
+        claim.name: LockConflict(claim, result)
+        for claim, result in zip(claims, results, strict=True)
+        if result.holder not in ours
     }
-    stale = app.stale_locks.among(list(conflicts.values())) if conflicts else []
+    stale = app.stale_locks.find_stale(list(conflicts.values())) if conflicts else []
     if not stale:
-        return answers
+        return results
     for each in stale:
         logger.info(
-            "Taking over the stale unique lock of task %s, which is no longer on the broker", each.answer.holder
+            "Taking over the stale unique lock of task %s, which is no longer on the broker", each.result.holder
         )
-    limits.release([(replace(each.claim, holder=each.answer.holder), NO_MARK) for each in stale])
+    limits.release([(replace(each.claim, holder=each.result.holder), NO_MARK) for each in stale])
     names = {each.claim.name for each in stale}
-    again = iter(limits.acquire([claim for claim in claims if claim.name in names]))
-    return [next(again) if claim.name in names else answer for claim, answer in zip(claims, answers, strict=True)]
+    reclaimed = iter(limits.acquire([claim for claim in claims if claim.name in names]))
+    return [next(reclaimed) if claim.name in names else result for claim, result in zip(claims, results, strict=True)]
 
 
 def _clear_markers(limits: LimitStore, markers: Sequence[PermitClaim]) -> None:
@@ -242,7 +233,7 @@ def _release(app: HasStores, claims: Sequence[PermitClaim]) -> None:
         return
     try:
         app.limits.release([(claim, NO_MARK) for claim in claims])
-    except GreenworkerError as failed:  # the caller raises the original error
+    except GreenworkerError as exc:  # the caller raises the original error
         logger.warning(
-            "Cannot release unique locks, so equal tasks may be refused for %g s: %s", claims[0].lease, failed
+            "Cannot release unique locks, so equal tasks may be refused for %g s: %s", claims[0].lease, exc
         )
