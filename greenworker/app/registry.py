@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import difflib
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
 from greenworker.errors import AppError, NotRegistered

@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import cast
 
 from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask
 from greenworker.app.send.messages import id_of
 from greenworker.app.send.publishers import signal_after, signal_before
-from greenworker.app.send.unique import HasStores, claim_in, publish_locked, release_lock
+from greenworker.app.send.unique import claim_in, publish_locked, release_lock
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock
 from greenworker.base.threads import LoopThread, Pacer
 from greenworker.beat.leases import MAX_LEASES, Leases, NodeProfile
 from greenworker.beat.timetable import Due, Timetable, periodic_tasks
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
-from greenworker.broker.publisher import Outgoing, PublisherOptions
+from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError, BrokerError, GreenworkerError, PublishError, StateFolderError
-from greenworker.limits.store import LimitStore
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from greenworker import App
 from greenworker.app.send import messages as sending
-from greenworker.app.send.templates import MessageTemplates
+from greenworker.app.send.messages import MessageTemplates
 from greenworker.settings.model import SecuritySettings, Settings, TaskSettings
 from greenworker.settings.named import QueueSettings, RouteSettings
 from tests.support.recording import FixedClock

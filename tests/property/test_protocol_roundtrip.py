@@ -15,7 +15,7 @@ from kombu.utils.json import dumps as kombu_dumps
 from kombu.utils.json import loads as kombu_loads
 
 from greenworker.app.options import SendOptions
-from greenworker.app.send.templates import MessageTemplates
+from greenworker.app.send.messages import MessageTemplates
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, MalformedMessage, UnsignedMessage
 from greenworker.protocol.dead_letters import (

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Protocol, Unpack
 
 from greenworker.app.options import HasSettings
@@ -31,7 +29,6 @@ from greenworker.app.remote.purge import Purge
 from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.services import connect, control_state_store, revoke_store
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import open_any
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.protocol.control_state import to_persisted
 from greenworker.protocol.stamps import stamps_in

@@ -21,7 +21,7 @@ from greenworker.app.remote.broadcast import Broadcast, drain, listening, send_c
 from greenworker.app.services import connect
 from greenworker.base.clock import backoff
 from greenworker.broker.connection import LoginRefusedError
-from greenworker.broker.drivers import connection_driver_class, open_any
+from greenworker.broker.drivers import connection_driver_class
 from greenworker.errors import BrokerError
 from greenworker.protocol.events import EXCHANGE, Event
 

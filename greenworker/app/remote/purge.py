@@ -9,7 +9,6 @@ purge repeats until a round finds nothing.
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

@@ -25,7 +25,7 @@ from typing import Protocol
 from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
 from greenworker.app.services import connect, limit_store
 from greenworker.base.records import record
-from greenworker.broker.drivers import connection_driver_class, open_any
+from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.publisher import Publisher
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
 from greenworker.limits.store import RUNNING, TAKEN, WAITING, ClaimResult, LimitStore, PermitClaim

@@ -22,7 +22,7 @@ from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
 from greenworker.app.send.stale_locks import LockConflict, SendingApp, StaleLocks
 from greenworker.base.clock import Clock
-from greenworker.broker.publisher import Outgoing, Publisher
+from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
 from greenworker.limits.store import NO_MARK, WAITING, ClaimResult, LimitStore, PermitClaim, TaskLocation
 from greenworker.protocol.locks import LOCK_HEADER
@@ -138,7 +138,12 @@ def release_lock(app: HasStores, envelope: Envelope) -> None:
 
 
 def publish_locked(
-    app: HasStores, prepared: Sequence[Outgoing], duplicates: dict[str, str], timeout: float | None = None, *, send: bool = True
+    app: HasStores,
+    prepared: Sequence[Outgoing],
+    duplicates: dict[str, str],
+    timeout: float | None = None,
+    *,
+    send: bool = True,
 ) -> None:
     """Acquire the messages' locks, and publish those that got theirs or need none.
 
@@ -234,6 +239,4 @@ def _release(app: HasStores, claims: Sequence[PermitClaim]) -> None:
     try:
         app.limits.release([(claim, NO_MARK) for claim in claims])
     except GreenworkerError as exc:  # the caller raises the original error
-        logger.warning(
-            "Cannot release unique locks, so equal tasks may be refused for %g s: %s", claims[0].lease, exc
-        )
+        logger.warning("Cannot release unique locks, so equal tasks may be refused for %g s: %s", claims[0].lease, exc)

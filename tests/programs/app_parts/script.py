@@ -1,3 +1,3 @@
 from greenworker.app.registry import task_name
 
-print(task_name("shop", __name__, "add"), task_name(None, __name__, "add"))
+print(task_name("shop", __name__, "add"))

@@ -151,7 +151,7 @@ def test_a_wrong_option_of_a_task_comes_with_the_apps_own_line(write: Write, tmp
     assert message(f"{name}:app") == "\n".join(
         [
             f"app '{name}:app': importing {name} failed: ValueError: task {name}.add, priority: "
-            "expected a whole number from 0 to 255, got 'high'",
+            "expected an integer from 0 to 255, got 'high'",
             f"  {tmp_path}/{name}.py:3, in <module>: @app.task(priority='high')",
         ]
     )

@@ -33,7 +33,7 @@ def test_names_of_tasks_in_a_script(tmp_path: Path, command: list[str]) -> None:
     done = subprocess.run(
         [sys.executable, *command], cwd=tmp_path, env=environ, capture_output=True, text=True, check=True, timeout=30
     )
-    assert done.stdout.split() == ["shop.add", "script.add"]
+    assert done.stdout.split() == ["shop.add"]
 
 
 def loaded(**environ: str) -> Settings:

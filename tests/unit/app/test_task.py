@@ -141,7 +141,7 @@ def test_defaults_are_celerys_but_for_late_acks(app: App) -> None:
         ({"autoretry_for": ValueError}, TypeError, "write (ValueError,)"),
         ({"throws": ["ValueError"]}, TypeError, "expected exception classes, got 'ValueError'"),
         ({"time_limit": 5, "soft_time_limit": 6}, ValueError, "at most time_limit, 5 s; got 6 s"),
-        ({"priority": 256}, ValueError, "priority: expected a whole number from 0 to 255, got 256"),
+        ({"priority": 256}, ValueError, "priority: expected an integer from 0 to 255, got 256"),
         (
             {"rate_limit": "fast"},
             ValueError,

@@ -67,7 +67,7 @@ def test_a_wrong_option_in_the_body_is_told(app: App) -> None:
     class Base(Task):
         priority = 256
 
-    with pytest.raises(ValueError, match=r"task shop\.add, priority: expected a whole number from 0 to 255"):
+    with pytest.raises(ValueError, match=r"task shop\.add, priority: expected an integer from 0 to 255"):
         app.task(base=Base, name="shop.add")(lambda: None)
 
 

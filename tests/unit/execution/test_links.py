@@ -226,7 +226,7 @@ def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> N
         (signature(args={}), None),
         (signature(args="text"), "args must be a list"),
         (signature(options={"countdown": "soon"}), "countdown: expected a number"),
-        (signature(options={"priority": 999}), "expected a whole number from 0 to 255"),
+        (signature(options={"priority": 999}), "expected an integer from 0 to 255"),
         (signature(options={"serializer": "none"}), "EncodeError"),
         (signature(subtask_type="chord"), "chords are not supported"),
         (signature(subtask_type="group"), "expected a list of signatures"),

@@ -15,7 +15,7 @@ import pytest
 
 from greenworker import App
 from greenworker.app.context import CURRENT, TaskContext, running
-from greenworker.app.send import templates
+from greenworker.app.send import messages
 from greenworker.app.send.messages import new_id
 from greenworker.errors import EncodeError
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task
@@ -104,7 +104,7 @@ def test_what_changes_between_two_calls_is_in_the_next_message(project: Project)
     task.delay(7)
     assert publisher.last.time_limit == 7
     task.apply_async((7,), priority=1)
-    with pytest.raises(ValueError, match="priority: expected a whole number"):
+    with pytest.raises(ValueError, match="priority: expected an integer"):
         task.apply_async((7,), priority=True)
     with app.lent(Settings(task=TaskSettings(default_queue="other", serializer="yaml"))):
         app.use_publisher(publisher)
@@ -113,7 +113,7 @@ def test_what_changes_between_two_calls_is_in_the_next_message(project: Project)
 
 
 def test_names_without_an_end_do_not_fill_the_memory(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(templates, "MAX_TEMPLATES", 3)
+    monkeypatch.setattr(messages, "MAX_TEMPLATES", 3)
     for number in range(10):
         app.send_task(f"made.up{number}")
     assert len(app._templates._templates) == 3
@@ -228,7 +228,7 @@ def test_the_broker_keeps_what_is_due_much_later(app: App, publisher: RecordingP
         ({"ignore_result": 1}, ValueError, "ignore_result: expected true or false, got 1"),
         ({"shadow": 5}, ValueError, "shadow: expected text, got 5"),
         ({"time_limit": True}, ValueError, "time_limit: expected seconds from 0 to 1000000000, got True"),
-        ({"priority": 256}, ValueError, "task shop.add, priority: expected a whole number from 0 to 255, got 256"),
+        ({"priority": 256}, ValueError, "task shop.add, priority: expected an integer from 0 to 255, got 256"),
         ({"priority": -1}, ValueError, "from 0 to 255, got -1"),
         ({"priority": "5"}, ValueError, "from 0 to 255, got '5'"),
         ({"priority": True}, ValueError, "from 0 to 255, got True"),
