@@ -71,7 +71,7 @@ class Cluster:
     def call(self, job: Callable[[], None]) -> None:
         self.calls.append(job)
 
-    def starts(self, name: str, rate: float, wanted: int) -> Starts:
+    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
         if self.away:
             raise LimitStoreError("away")
         self.free, starts = next_starts(self.free, self.clock.monotonic(), 1 / rate, wanted)

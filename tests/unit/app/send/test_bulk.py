@@ -168,10 +168,10 @@ class Locks:
     def __init__(self) -> None:
         self.holders: dict[str, str] = {}  # by the name of the lock
 
-    def take(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
+    def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
         return [ClaimResult(self.holders.setdefault(claim.name, claim.holder), "") for claim in claims]
 
-    def give(self, claims: Sequence[tuple[PermitClaim, str]]) -> list[bool]:
+    def release(self, claims: Sequence[tuple[PermitClaim, str]]) -> list[bool]:
         return [self.holders.pop(claim.name) == claim.holder for claim, _ in claims]
 
 
@@ -197,8 +197,8 @@ def test_a_lock_whose_answer_was_lost_is_freed(app: App) -> None:
     """Or the next call would find its lock held by a task that was never sent."""
 
     class Forgetful(Locks):
-        def take(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
-            super().take(claims)
+        def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
+            super().acquire(claims)
             raise LimitStoreError("the connection broke")
 
     locks = Forgetful()
