@@ -244,7 +244,6 @@ def publisher_options(settings: Settings) -> PublisherOptions:
         connections=broker.publish_connections,
         synchronous=broker.synchronous,
         file_group=broker.file_group,
-        lease_timeout=broker.lease_timeout,
     )
 
 
