@@ -15,7 +15,6 @@ On RabbitMQ it is two, and a kill between them leaves both the new message and t
 from __future__ import annotations
 
 import dataclasses
-import functools
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +24,7 @@ from typing import Any, Protocol
 from greenworker.base.clock import Clock
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
-from greenworker.broker.replacer import Fate, Replacer
+from greenworker.broker.replacer import Replacer
 from greenworker.protocol.dead_letters import dead_letter, without_body
 from greenworker.protocol.message import Envelope
 
@@ -67,7 +66,9 @@ class DeadLetters:
             delivery.ack()
         else:
             self._ledger.begin_dead_letter(delivery)
-            self._replacer.put(Replacement(delivery, letter), functools.partial(self._on_replaced, delivery))
+            # The fate does not matter. If the dead letter is dropped, the broker redelivers the message. If it is
+            # unsendable, that is logged and the message stays unacked.
+            self._replacer.put(Replacement(delivery, letter), lambda fate: self._ledger.end_dead_letter(delivery))
 
     def is_left_to_broker(self, delivery: Delivery, kind: str, reason: str) -> bool:
         """Return whether the broker dead-letters ``delivery`` itself when it is discarded. If so, log the reason."""
@@ -75,9 +76,10 @@ class DeadLetters:
         # Side queues, where messages wait for a limit, have no dead-letter exchange.
         if queue is None or not queue.broker_dead_letters or delivery.is_from_side_queue:
             return False
+        task_id = _safe_task_id(delivery.envelope)
         logger.error(
             "Rejecting message from queue %s (%s), for the broker to dead-letter as the project has configured: %s%s",
-            *(queue.name, kind, reason, _task_suffix(delivery.envelope)),
+            *(queue.name, kind, reason, f" (task {task_id})" if task_id else ""),
         )
         return True
 
@@ -92,9 +94,11 @@ class DeadLetters:
                 "Dropping message from queue %s (%s) because [queue] dead_letter is off: %s", queue.name, kind, reason
             )
             return None
+        task_id = _safe_task_id(delivery.envelope)
+        hint = f" (greenworker dead show {task_id})" if task_id else ""
         logger.error(
             "Moving message from queue %s (%s) to %s: %s%s",
-            *(queue.name, kind, queue.dead_letter_queue, reason, _show_command(delivery.envelope)),
+            *(queue.name, kind, queue.dead_letter_queue, reason, hint),
         )
         letter = dead_letter(
             delivery.envelope,
@@ -112,25 +116,6 @@ class DeadLetters:
             queue=target,
             fallback=lambda: Outgoing(without_body(letter), target.name, queue=target),
         )
-
-    def _on_replaced(self, delivery: Delivery, fate: Fate) -> None:
-        """Finish dead-lettering, whatever the ``fate``.
-
-        If the dead letter was dropped, the broker redelivers the message. If it was unsendable, that has been logged
-        and the message stays unacked.
-        """
-        self._ledger.end_dead_letter(delivery)
-
-
-def _show_command(envelope: Envelope) -> str:
-    """Return the command that shows the dead letter, or "" if the task id is missing or not safe for a shell."""
-    task_id = _safe_task_id(envelope)
-    return f" (greenworker dead show {task_id})" if task_id else ""
-
-
-def _task_suffix(envelope: Envelope) -> str:
-    task_id = _safe_task_id(envelope)
-    return f" (task {task_id})" if task_id else ""
 
 
 def _safe_task_id(envelope: Envelope) -> str | None:

@@ -1,7 +1,7 @@
 """The Driver interface: a broker's capabilities, and factories for its source, publisher and stores.
 
 Each kind of broker has a subpackage whose ``driver.py`` defines its Driver. ``settings/urls.py`` maps URL schemes to
-them. A driver imports the rest of its subpackage lazily, so a worker never loads code for other brokers.
+them. A native driver imports the rest of its subpackage lazily, so a process loads only the code that it uses.
 """
 
 from __future__ import annotations
@@ -62,8 +62,7 @@ class Driver:
         self.urls = urls
         self.connecting = connecting
 
-    # --- kombu connections
-    # ----------------------------------------------------------------------------------------------
+    # --- kombu connections --------------------------------------------------------------------------------------------
 
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:
@@ -123,8 +122,7 @@ class Driver:
             f"not from {mask_url(self.urls[0])}"
         )
 
-    # --- stores
-    # ---------------------------------------------------------------------------------------------------------
+    # --- stores -------------------------------------------------------------------------------------------------------
 
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         """Return the store for beat's lease and progress."""

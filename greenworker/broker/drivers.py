@@ -61,6 +61,6 @@ def make_source(
         raise
 
 
-def _import_driver(folder: str) -> type[Driver]:
-    driver: type[Driver] = import_module(f"greenworker.broker.{folder}.driver").DRIVER
+def _import_driver(package: str) -> type[Driver]:
+    driver: type[Driver] = import_module(f"greenworker.broker.{package}.driver").DRIVER
     return driver

@@ -117,8 +117,8 @@ class EventDispatcher:
         return self._task_events
 
     @task_events.setter
-    def task_events(self, wanted: bool) -> None:
-        self._task_events = wanted
+    def task_events(self, enabled: bool) -> None:
+        self._task_events = enabled
         self.on_switch()
 
     @property

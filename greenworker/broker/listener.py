@@ -194,14 +194,10 @@ class Listener:
             for subscription in self._subscriptions:
                 self._consume(connection, channel, subscription)
             connection.begin()
-        except NoBroadcastsError:
+        except BaseException as exc:
             kombu.collect()
-            raise
-        except connection.errors as exc:
-            kombu.collect()
-            raise _broker_error(kombu, exc) from exc
-        except BaseException:
-            kombu.collect()
+            if isinstance(exc, connection.errors) and not isinstance(exc, NoBroadcastsError):
+                raise _broker_error(kombu, exc) from exc
             raise
         self._connection = connection
         self._has_listened = True
@@ -225,30 +221,27 @@ class Listener:
 
     def _consume(self, connection: ListeningConnection, channel: Any, subscription: Subscription) -> None:
         queue = subscription.queue(connection.kombu)
-        taken = subscription.on_conflict is not None and not connection.claim(channel, queue)
+        on_conflict = subscription.on_conflict
         # If two nodes with the same name both receive the Mingle step's next broadcast, their replies reveal the
         # conflict, so there is no need to wait here.
-        if (
-            taken
-            and subscription.on_conflict is not None
-            and not (self._has_listened and connection.copies_per_consumer)
-        ):
-            self._report_conflict(subscription.on_conflict)
+        mingle_detects_it = self._has_listened and connection.copies_per_consumer
+        if on_conflict is not None and not connection.claim(channel, queue) and not mingle_detects_it:
+            self._report_conflict(on_conflict)
         try:
             Consumer(channel, [queue], on_message=_guarded(subscription.on_message), no_ack=True).consume()  # type: ignore[no-untyped-call]
         except ResourceLocked:  # only RabbitMQ has exclusive queues
-            if subscription.on_conflict is not None:
-                self._report_conflict(subscription.on_conflict)
+            if on_conflict is not None:
+                self._report_conflict(on_conflict)
             raise
 
-    def _report_conflict(self, on_taken: Callable[[Any], None]) -> None:
+    def _report_conflict(self, on_conflict: Callable[[Any], None]) -> None:
         """Call ``on_conflict`` with a separate connection.
 
         On Redis, kombu keeps polling closed channels, such as the one used for a reply, which breaks their connection.
         """
         kombu = self._connect()
         try:
-            on_taken(kombu)
+            on_conflict(kombu)
         finally:
             kombu.collect()
 
@@ -267,9 +260,8 @@ class Listener:
                         self._thread.wait(pause)  # wait here, because ``stop`` could not interrupt a sleep in kombu
                 timeout = connection.check_alive()
                 sockets = connection.sockets()
-                if (
-                    known_sockets and sockets and sockets != known_sockets
-                ):  # redis-py reconnected silently, so broadcasts may be lost
+                # Detect that redis-py has reconnected silently, because broadcasts may have been lost.
+                if known_sockets and sockets and sockets != known_sockets:
                     raise ConnectionResetError("the connection was briefly lost")
                 known_sockets = sockets or known_sockets
                 self._record_success()

@@ -58,12 +58,13 @@ class _PublishCall:
 class PublishBatcher:
     """Runs at most ``connections`` batches at a time. Any greenlet or thread may publish."""
 
-    def __init__(self, connections: int, trip: Callable[[Sequence[Outgoing], float], None]) -> None:
-        """``trip(messages, deadline)`` performs one round trip: it publishes the messages by the monotonic deadline, or
-        raises a PublishError that lists the unpublished ones.
+    def __init__(self, connections: int, round_trip: Callable[[Sequence[Outgoing], float], None]) -> None:
+        """``round_trip(messages, deadline)`` publishes a batch by the monotonic deadline.
+
+        On failure it raises a PublishError that lists the unpublished messages.
         """
         self._connections = self._free_connections = connections
-        self._trip = trip
+        self._round_trip = round_trip
         self._collecting = False  # whether a leader is about to start a batch and will take queued callers
         self._waiting: deque[_PublishCall] = deque()
         self._in_flight = 0  # callers whose messages are in flight
@@ -167,7 +168,7 @@ class PublishBatcher:
 
     def _publish(self, calls: Sequence[_PublishCall], deadline: float) -> None:
         try:
-            self._trip([message for each in calls for message in each.pending], deadline)
+            self._round_trip([message for each in calls for message in each.pending], deadline)
         except BaseException as exc:  # PublishError, or EncodeError, in which case nothing was published
             if len(calls) == 1:
                 raise

@@ -23,6 +23,7 @@ from amqp.exceptions import ChannelError
 from kombu.entity import Exchange, Queue
 from kombu.messaging import Consumer
 
+from greenworker.base.clock import backoff
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.driver import Driver
@@ -108,7 +109,7 @@ class RpcResults(BufferedResults):
         queue = self._broker.reply_queue(address, expires) if expires else None
         return Outgoing(envelope, address, queue=queue, mandatory=False)
 
-    # --- reading ------------------------------------------------------------------------------------------------
+    # --- reading ----------------------------------------------------------------------------------------------------
 
     def get(self, task_id: str) -> ResultMeta | None:
         with self._lock:
@@ -194,9 +195,8 @@ class ReplyCache:
         if task_id in self._evicted:
             raise ResultsError(
                 f"the result of task {task_id} arrived but was evicted: with [results] url = rpc:// the sender caches "
-                f"the latest {MAX_CACHED_REPLIES:,} results, up to {MAX_CACHED_BYTES >> 20} MiB. Read "
-                "results sooner, send tasks "
-                "whose result is never read with ignore_result, or use a result store such as Redis"
+                f"the latest {MAX_CACHED_REPLIES:,} results, up to {MAX_CACHED_BYTES >> 20} MiB. Read results "
+                "sooner, send tasks whose result is never read with ignore_result, or use a result store such as Redis"
             )
         return self._replies.get(task_id)
 
@@ -260,30 +260,24 @@ class ReplyQueue:
         self._thread.stop(JOIN_TIMEOUT)
 
     def _serve(self) -> None:
-        delay = RECONNECT_DELAY
+        delays = backoff(RECONNECT_DELAY, RECONNECT_DELAY_MAX)
         while not self._thread.stopping:
             connection = None
             try:
                 connection = self._connect()
                 self._consume(connection)
-                delay = RECONNECT_DELAY
+                delays = backoff(RECONNECT_DELAY, RECONNECT_DELAY_MAX)
                 while not self._thread.stopping:
                     self._poll(connection)
             except Exception as exc:  # a driver may raise anything, and all waiters depend on this thread
                 self._error = exc
-                lost = self._ready.is_set()
-                logger.log(
-                    logging.WARNING if lost else logging.DEBUG,
-                    "Cannot receive results, retrying in %.1f s: %s",
-                    delay,
-                    exc,
-                )
+                level = logging.WARNING if self._ready.is_set() else logging.DEBUG
+                logger.log(level, "Cannot receive results, reconnecting: %s", exc)
             finally:
                 self._ready.clear()
                 if connection is not None:
                     connection.collect()
-            self._thread.pause(delay)
-            delay = min(delay * 2, RECONNECT_DELAY_MAX)
+            self._thread.pause(next(delays))
 
     def _consume(self, connection: Any) -> None:
         consumer = Consumer(  # type: ignore[no-untyped-call]

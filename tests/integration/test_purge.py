@@ -113,6 +113,19 @@ def test_what_celerys_clients_have_delayed_is_known_by_its_routing_key(rabbitmq_
     purger.close()
 
 
+def test_delayed_messages_are_purged_across_blocks(rabbitmq_url: str) -> None:
+    """RabbitMQ's delay queues are browsed in blocks of 2,000 messages."""
+    driver = make_driver([rabbitmq_url], ConnectionOptions())
+    queue, envelope = QueueSpec("mail"), encode_task(TaskMessage("id", "shop.add"))
+    publisher = driver.publisher(PublisherOptions(timeout=60.0))
+    publisher.publish([Outgoing(envelope, queue.name, queue=queue, delay=4_096.0) for _ in range(4_500)])
+    publisher.close()
+    purger = driver.purger(PublisherOptions())
+    assert purger.purge_delayed([queue]) == {"mail": 4_500}
+    assert not purger.purge_delayed([queue])
+    purger.close()
+
+
 def test_what_redis_holds_back_is_found_by_its_queues_key(redis_url: str) -> None:
     """Under the prefix that the project has, and for no queue whose name begins alike."""
     there = make_driver([redis_url], ConnectionOptions(global_keyprefix="shop*:"))

@@ -200,13 +200,13 @@ class AmqpBeatStore:
         if newest.number > self._token.number:
             self._token = newest
 
-    def _roll_back(self, doubt: InDoubtCommit) -> None:
-        """Restore the progress from before the ``doubt`` commit, so that its messages are sent again.
+    def _roll_back(self, commit: InDoubtCommit) -> None:
+        """Restore the progress from before ``commit``, so that its messages are sent again.
 
         Skip this if another node has written a token since, because that node continued from the progress it found.
         """
-        if self._token.number <= doubt.number:
-            self._write({**self._token.progress, **doubt.before}, self._token.doubtful | doubt.before.keys())
+        if self._token.number <= commit.number:
+            self._write({**self._token.progress, **commit.before}, self._token.doubtful | commit.before.keys())
         self._in_doubt = None
 
     def _write(

@@ -105,9 +105,9 @@ class Settlements:
         acked: list[int] = []
         requeued: list[int] = []
         discarded: list[int] = []
-        unsettled, waiting = self._unsettled, self._pending
-        for _ in range(len(waiting)):
-            tag, settlement = waiting.popleft()
+        unsettled, pending = self._unsettled, self._pending
+        for _ in range(len(pending)):
+            tag, settlement = pending.popleft()
             try:
                 self.bytes -= unsettled.pop(tag)
             except KeyError:

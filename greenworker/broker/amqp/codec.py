@@ -47,7 +47,6 @@ _U64 = struct.Struct(">Q").unpack_from
 
 _BASIC_CLASS = 60
 _LONG_STRING, _VOID, _INT32, _INT64, _BOOLEAN, _TABLE, _ARRAY = b"SVIltFA"
-_MAX_INTERNED = 1000  # cached header names; bounded in case a sender keeps using new ones
 _MAX_TEXTS, _MAX_TEXT_BYTES = 1000, 64  # longer strings rarely repeat
 
 # The short-string properties and their flags, in wire order: before, between and after the other properties.
@@ -93,7 +92,7 @@ class PropertyDecoder:
         for hundreds of nested tables.
         """
         flags = _U16(data, 0)[0]
-        if flags & 1:  # a second flags word; no client sends one, but py-amqp can read it
+        if flags & 1:  # a second flags word; no client sends one, so this is left to py-amqp
             return _read_stock(data)
         properties: dict[str, Any] = {}
         at = self._short_strings(data, 2, flags, SHORT_STRINGS_FIRST, properties)
@@ -169,7 +168,7 @@ class PropertyDecoder:
 
     def _new_name(self, raw: bytes) -> str:
         name = raw.decode("utf-8", "surrogatepass")
-        if len(self._names) < _MAX_INTERNED:
+        if len(self._names) < _MAX_CACHED:
             self._names[raw] = name
         return name
 

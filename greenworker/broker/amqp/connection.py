@@ -99,11 +99,8 @@ class _PartialDelivery:
 
 
 def _locked_frame_writer(connection: AmqpConnection, transport: Any) -> Callable[..., None]:
-    write_frame, lock, heartbeats = (
-        frame_writer(connection, transport),
-        connection.write_lock,
-        connection.heartbeat_writer,
-    )
+    write_frame = frame_writer(connection, transport)
+    lock, heartbeats = connection.write_lock, connection.heartbeat_writer
 
     def write(*args: Any) -> None:
         with lock, heartbeats:
@@ -250,7 +247,7 @@ class AmqpConnection(pyamqp.Connection):
         """Set how long written data may stay unread by the broker before the kernel drops the connection."""
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
-    # --- reading ------------------------------------------------------------------------------------------------
+    # --- reading ----------------------------------------------------------------------------------------------------
 
     @property
     def buffered(self) -> bool:
@@ -353,8 +350,7 @@ class AmqpConnection(pyamqp.Connection):
         """Handle buffered frames up to and including one ordinary method. Return whether a method was handled."""
         try:
             return self._handle_frames()
-        # Py-amqp also raises these for malformed data
-        except (struct.error, LookupError, TypeError, ValueError) as exc:
+        except (struct.error, LookupError, TypeError, ValueError) as exc:  # py-amqp raises these for malformed data too
             if _raised_by_handler(exc):
                 raise
             raise UnexpectedFrame(f"the broker sent a malformed frame: {exc!r}") from exc

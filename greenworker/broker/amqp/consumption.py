@@ -37,7 +37,7 @@ from greenworker.broker.amqp.declare import MissingQueueError, check_consumable,
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.queue_scheduler import BACKLOG_TIMEOUT, QueueScheduler
 from greenworker.broker.delivery import Delivery, QueueSpec
-from greenworker.broker.source import AMPLE_BYTES
+from greenworker.broker.source import AMPLE_BYTES, SourceOptions
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -61,16 +61,10 @@ class Consumption:
         connection: AmqpConnection,
         on_delivery: Callable[[Delivery], None],
         wake: Callable[[], None],
-        *,
-        strict_order: bool,
-        waits_for_queues: bool,
-        on_deliveries_requeued: Callable[[], None],
-        prefetch_bytes: int,
+        options: SourceOptions,
     ) -> None:
-        """``wake`` wakes the consumer loop.
-
-        ``on_deliveries_requeued`` is called when the broker requeues all unsettled messages, before it redelivers them.
-        """
+        """``wake`` wakes the consumer loop."""
+        prefetch_bytes = options.prefetch_bytes
         self.receiver = ReceiverState(connection, on_delivery, wake, self._on_consumer_cancelled)
         self.due_at = 0.0  # when ``maintain`` next has work (monotonic); reset to 0 by every change
         self.prefetch_bytes = prefetch_bytes  # may be set from outside
@@ -78,9 +72,8 @@ class Consumption:
         self.scheduler: QueueScheduler | None = None  # None while all queues share one limit
         self._connection = connection
         self._on_delivery = on_delivery
-        self._strict = strict_order
-        self._waits_for_queues = waits_for_queues
-        self._on_deliveries_requeued = on_deliveries_requeued
+        self._options = options
+        self._strict = options.strict_order
         self._queues: dict[str, QueueSpec] = {}
         self._unavailable = UnavailableQueues()
         self._channels: list[TaskChannel] = []
@@ -178,7 +171,7 @@ class Consumption:
         try:
             return declare(self._connection, queue) and is_classic(self._connection, queue)
         except (ChannelError, MissingQueueError) as exc:
-            if isinstance(exc, MissingQueueError) and not self._waits_for_queues:
+            if isinstance(exc, MissingQueueError) and not self._options.waits_for_queues:
                 raise
             self._unavailable.refused(queue.name, exc)
             return False
@@ -338,7 +331,7 @@ class Consumption:
         self._channels, self._side_channel = [], None
         if self.scheduler is not None:
             self._new_scheduler()  # an empty one, because the buffered deliveries are redelivered too
-        self._on_deliveries_requeued()
+        self._options.on_deliveries_requeued()
         self.due_at = 0.0
         self._apply()
 

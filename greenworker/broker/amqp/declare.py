@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 from dataclasses import replace
@@ -47,29 +48,43 @@ def declare(connection: Any, queue: QueueSpec) -> bool:
     because it exists with different arguments. The latter is logged and the queue is used as it is, since it is not
     ours to delete. Raise MissingQueueError if the queue is missing and may not be declared.
     """
-    channel = connection.channel()
     try:
-        if not queue.declare:
-            channel.queue_declare(queue.name, passive=True)
-            return False
-        if not (
-            queue.durable or queue.exclusive or _exists(channel, queue.name) or _may_be_transient(connection, queue)
-        ):
-            queue = _durable(queue)
-        if queue.kombu_queue is not None:
-            return _declare_entity(channel, queue.kombu_queue)
-        matches = _declare_queue(channel, queue)
-        if queue.exchange:
-            channel.exchange_declare(queue.exchange, queue.exchange_type, durable=True, auto_delete=False)
-            channel.queue_bind(queue.name, queue.exchange, queue.routing_key or queue.name)
+        with connection.channel() as channel:
+            return _declare(connection, channel, queue)
     except NotFound:
         raise MissingQueueError(
             f"queue {queue.name} does not exist on the broker and [queue {queue.name}] declare is off (in a Celery "
             "project: its no_declare is set): create it there first"
         ) from None
-    finally:
-        if channel.is_open:
-            channel.close()
+
+
+def _declare(connection: Any, channel: Any, queue: QueueSpec) -> bool:
+    if not queue.declare:
+        channel.queue_declare(queue.name, passive=True)
+        return False
+    if not (queue.durable or queue.exclusive or _exists(channel, queue.name) or _may_be_transient(connection, queue)):
+        queue = _durable(queue)
+    entity, matches = queue.kombu_queue, True
+    try:
+        if entity is None:
+            channel.queue_declare(
+                queue.name, durable=queue.durable, auto_delete=False, arguments=queue_arguments(queue)
+            )
+        else:
+            entity.bind(channel).declare()  # with its exchanges and bindings
+    except PreconditionFailed as exc:
+        if not _exists(channel, queue.name):  # py-amqp has reopened the channel
+            raise  # RabbitMQ rejected one of the arguments
+        matches = False
+        logger.warning(
+            "Queue %s exists with different arguments than %s specifies; using it as is. The broker says: %s",
+            queue.name if entity is None else f"{queue.name} or one of its exchanges",
+            f"[queue {queue.name}]" if entity is None else "the project",
+            exc.reply_text,
+        )
+    if entity is None and queue.exchange:
+        channel.exchange_declare(queue.exchange, queue.exchange_type, durable=True, auto_delete=False)
+        channel.queue_bind(queue.name, queue.exchange, queue.routing_key or queue.name)
     return matches
 
 
@@ -122,10 +137,10 @@ def is_classic(connection: Any, queue: QueueSpec) -> bool:
         return False
     if not queue.durable or queue.auto_delete or queue.private:
         return True  # only classic queues can be like this, so the default type does not apply
-    channel = connection.channel()
     arguments = {**queue_arguments(queue), "x-queue-type": "classic"}
     try:
-        channel.queue_declare(queue.name, durable=True, auto_delete=False, arguments=arguments)
+        with connection.channel() as channel:
+            channel.queue_declare(queue.name, durable=True, auto_delete=False, arguments=arguments)
     except PreconditionFailed:
         if not queue.internal:
             logger.info(
@@ -135,9 +150,6 @@ def is_classic(connection: Any, queue: QueueSpec) -> bool:
                 queue.name,
             )
         return False
-    finally:
-        if channel.is_open:  # even after an error, because py-amqp reopens the channel
-            channel.close()
     return True
 
 
@@ -147,17 +159,9 @@ def check_consumable(connection: Any, queue: str) -> None:
     This uses a separate channel, because a refusal closes the channel along with all its consumers. Any message
     delivered is requeued.
     """
-    channel = connection.channel()
-    try:
+    with connection.channel() as channel:
         channel.basic_qos(0, 1, False)
-        channel.basic_consume(queue, callback=_leave_unacked)
-    finally:
-        if channel.is_open:
-            channel.close()
-
-
-def _leave_unacked(message: Any) -> None:
-    """Do nothing: closing the channel requeues the message."""
+        channel.basic_consume(queue, callback=lambda message: None)
 
 
 def delete_if_empty(connection: Any, queue: QueueSpec) -> None:
@@ -168,54 +172,9 @@ def delete_if_empty(connection: Any, queue: QueueSpec) -> None:
     have not been published to for a long time.
     """
     if_empty = is_classic(connection, queue)
-    channel = connection.channel()
-    try:
+    # An error means that it has messages, or is already deleted.
+    with connection.channel() as channel, contextlib.suppress(PreconditionFailed, NotFound):
         if if_empty:
             channel.queue_delete(queue.name, if_empty=True)
         elif not channel.queue_declare(queue.name, passive=True).message_count:
             channel.queue_delete(queue.name)
-    except (PreconditionFailed, NotFound):
-        pass  # it has messages, or is already deleted
-    finally:
-        if channel.is_open:
-            channel.close()
-
-
-def _declare_entity(channel: Any, queue: Any) -> bool:
-    """Declare a kombu Queue with its exchanges and bindings. The result is as for ``declare``."""
-    try:
-        queue.bind(channel).declare()
-    except PreconditionFailed as exc:
-        _raise_unless_exists(channel, queue.name, exc)
-        logger.warning(
-            "Queue %s or one of its exchanges exists with different arguments than the project specifies; using it "
-            "as is. The broker says: %s",
-            queue.name,
-            exc.reply_text,
-        )
-        return False
-    return True
-
-
-def _raise_unless_exists(channel: Any, queue: str, refusal: ChannelError) -> None:
-    """Re-raise the ``refusal`` of a declaration unless the queue exists.
-
-    If it does not exist, RabbitMQ rejected one of its arguments. py-amqp has reopened the channel after the refusal.
-    """
-    if not _exists(channel, queue):
-        raise refusal
-
-
-def _declare_queue(channel: Any, queue: QueueSpec) -> bool:
-    try:
-        channel.queue_declare(queue.name, durable=queue.durable, auto_delete=False, arguments=queue_arguments(queue))
-    except PreconditionFailed as exc:
-        _raise_unless_exists(channel, queue.name, exc)
-        logger.warning(
-            "Queue %s exists with different arguments than [queue %s] specifies; using it as is. The broker says: %s",
-            queue.name,
-            queue.name,
-            exc.reply_text,
-        )
-        return False
-    return True

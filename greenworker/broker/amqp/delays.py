@@ -102,14 +102,11 @@ class DelayTopology:
 
     def exists(self) -> bool:
         """Return whether the delay exchanges exist."""
-        channel = self._connection.channel()
         try:
-            channel.exchange_declare(CELERY_DELAYED_DELIVERY_EXCHANGE, "topic", passive=True, auto_delete=False)
+            with self._connection.channel() as channel:
+                channel.exchange_declare(CELERY_DELAYED_DELIVERY_EXCHANGE, "topic", passive=True, auto_delete=False)
         except NotFound:
             return False
-        finally:
-            if channel.is_open:  # even after an error, because py-amqp reopens the channel
-                channel.close()
         self._declared = True
         return True
 

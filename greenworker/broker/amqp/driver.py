@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class AmqpDriver(Driver):
-    """See Driver."""
+    """The driver for ``amqp://`` and ``amqps://`` URLs."""
 
     has_hub = True
     uses_url_login = True
@@ -49,9 +49,7 @@ class AmqpDriver(Driver):
         return KombuAddress([kombu_url(url) for url in self.urls], tls)
 
     def identity(self, deadline: float) -> str:
-        """Return the cluster name and virtual host. Host names would not do: hosts have aliases, and clusters have
-        several hosts.
-        """
+        """Return the cluster name and virtual host. A host name would not do: a cluster has several, plus aliases."""
         connection = self.connect(deadline)
         try:
             opened = connection.connection
@@ -63,7 +61,7 @@ class AmqpDriver(Driver):
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
         from greenworker.broker.amqp.source import AmqpSource
 
-        return AmqpSource.connect(self.urls[0], self.connecting, on_delivery, waiter, options)
+        return AmqpSource(self.urls[0], self.connecting, on_delivery, waiter, options)
 
     def publisher(self, options: PublisherOptions) -> Publisher:
         from greenworker.broker.amqp.publisher import AmqpPublisher
@@ -71,12 +69,12 @@ class AmqpDriver(Driver):
         return AmqpPublisher(self.urls, self.connecting, options)
 
     def purger(self, options: PublisherOptions) -> Purger:
-        from greenworker.broker.amqp.purger import AmqpPurger
+        from greenworker.broker.amqp.admin import AmqpPurger
 
         return AmqpPurger(self.urls, self.connecting)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
-        from greenworker.broker.amqp.dead_queue import AmqpDeadQueue
+        from greenworker.broker.amqp.admin import AmqpDeadQueue
 
         return AmqpDeadQueue(self.urls, name, self.connecting, options)
 

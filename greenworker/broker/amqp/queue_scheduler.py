@@ -106,8 +106,8 @@ class QueueScheduler:
             self._flows[name].open((windows or {}).get(name, 0))
         for name in weights:
             self._credits.setdefault(name, 0)
-        waiting = {name: buffer for name, buffer in self._buffers.items() if buffer and name not in weights}
-        self._buffers = {**{name: self._buffers.get(name, deque()) for name in weights}, **waiting}
+        leftover = {name: buffer for name, buffer in self._buffers.items() if buffer and name not in weights}
+        self._buffers = {**{name: self._buffers.get(name, deque()) for name in weights}, **leftover}
 
     def add(self, delivery: Delivery) -> None:
         """Buffer a new delivery until it is scheduled."""

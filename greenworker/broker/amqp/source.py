@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -50,54 +49,23 @@ class AmqpSource:
 
     def __init__(
         self,
-        connection: Any,
-        on_delivery: Callable[[Delivery], None],
-        waiter: LoopWaiter,
-        *,
-        strict_order: bool = False,
-        waits_for_queues: bool = False,
-        on_deliveries_requeued: Callable[[], None] = lambda: None,
-        prefetch_bytes: int = sys.maxsize,
-    ) -> None:
-        self.connection: AmqpConnection = connection.connection
-        self.on_delivery = on_delivery
-        self.closed = False
-        self._kombu = connection
-        self._waiter = waiter
-        self._consumption = Consumption(
-            self.connection,
-            on_delivery,
-            waiter.notify,
-            strict_order=strict_order,
-            waits_for_queues=waits_for_queues,
-            on_deliveries_requeued=on_deliveries_requeued,
-            prefetch_bytes=prefetch_bytes,
-        )
-        self._channels = self._consumption.receiver.channels
-        self._heartbeat_at = 0.0
-        self._polled_at = 0.0  # everything that had arrived by this time has been read (monotonic)
-        self._settled_at = -math.inf  # when settlements were last written (monotonic)
-
-    @classmethod
-    def connect(
-        cls,
         url: str,
         connecting: ConnectionOptions,
         on_delivery: Callable[[Delivery], None],
         waiter: LoopWaiter,
         options: SourceOptions,
-    ) -> AmqpSource:
-        """Open a connection and return its source. Raise BrokerError on failure."""
-        connection = open_amqp(url, connecting, waiter)
-        return cls(
-            connection,
-            on_delivery,
-            waiter,
-            strict_order=options.strict_order,
-            waits_for_queues=options.waits_for_queues,
-            on_deliveries_requeued=options.on_deliveries_requeued,
-            prefetch_bytes=options.prefetch_bytes,
-        )
+    ) -> None:
+        """Connect to the broker. Raise BrokerError on failure."""
+        self._kombu = open_amqp(url, connecting, waiter)
+        self.connection: AmqpConnection = self._kombu.connection
+        self.on_delivery = on_delivery
+        self.closed = False
+        self._waiter = waiter
+        self._consumption = Consumption(self.connection, on_delivery, waiter.notify, options)
+        self._channels = self._consumption.receiver.channels
+        self._heartbeat_at = 0.0
+        self._polled_at = 0.0  # everything that had arrived by this time has been read (monotonic)
+        self._settled_at = -math.inf  # when settlements were last written (monotonic)
 
     # --- called from any greenlet or thread -------------------------------------------------------------------------
 

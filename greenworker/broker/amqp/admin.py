@@ -1,0 +1,304 @@
+"""Reading dead letters and purging queues on RabbitMQ. Both browse queues, which means having messages delivered.
+
+Browsed messages are received but not acked, so they are invisible to other clients until ``Browser.release`` is called.
+A classic queue then restores their order, but a quorum queue does not. Quorum queues also count each delivery, which is
+why dead-letter queues are declared without a delivery limit.
+
+Fetching 110,000 messages one at a time takes half a minute, so they are consumed instead. Each block of messages gets
+its own channel, because RabbitMQ scans all of a channel's unacked messages for every ack.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import math
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from amqp.exceptions import AMQPError, NotFound
+from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
+
+from greenworker.base.records import record
+from greenworker.broker.amqp.channel import AmqpRawMessage
+from greenworker.broker.amqp.codec import make_decoder
+from greenworker.broker.amqp.connection import AmqpConnection
+from greenworker.broker.amqp.delays import relay_of, relay_suffix, routing_suffix
+from greenworker.broker.amqp.kombu import open_amqp
+from greenworker.broker.amqp.publisher import AmqpPublisher
+from greenworker.broker.connection import ConnectionOptions, open_first
+from greenworker.broker.dead_letters import DeadLetter
+from greenworker.broker.delivery import Envelope, QueueSpec
+from greenworker.broker.publisher import Outgoing, PublisherOptions
+from greenworker.errors import BrokerError, PublishError
+from greenworker.protocol.message import BROKER_HEADERS
+
+BLOCK_SIZE = 2_000  # messages per channel, unless that would take more than MAX_CHANNELS
+MAX_CHANNELS = 1_000
+MAX_BLOCK_SIZE = 65_535  # basic.qos has a 16-bit count
+IDLE_TIMEOUT = 0.1  # seconds without a message before we ask the broker whether there are more
+CONSUMER_TAG = "browser"
+PURGE_FAILED = "RabbitMQ did not finish the purge"
+CLOSE_PAUSE = 0.05  # seconds; quorum queues lose acks sent just before their channel closes
+
+
+class MessageBlock:
+    """The channel that holds a block of messages, whose tags are 1, 2, 3 and so on."""
+
+    def __init__(self, channel: Any) -> None:
+        self.channel = channel
+        self._acked_to = 0
+
+    def ack(self, tags: Sequence[int]) -> None:
+        """Delete messages by ascending ``tags``. A run that continues the acked prefix is acked in one method."""
+        before = self._acked_to
+        singles = [tag for number, tag in enumerate(tags, before + 1) if tag != number]
+        if len(singles) < len(tags):
+            self._acked_to = before + len(tags) - len(singles)
+            self.channel.basic_ack(self._acked_to, multiple=True)
+        for tag in singles:
+            self.channel.basic_ack(tag)
+
+
+@record
+class BrowsedMessage:
+    """A browsed message. ``content`` decodes it on demand, and ``block`` deletes it by ``tag``."""
+
+    block: MessageBlock
+    tag: int
+    route: bytes  # exchange and routing key, as short strings
+    content: AmqpRawMessage
+
+    @property
+    def routing_key(self) -> str:
+        """The routing key that the message was delivered with."""
+        return self.route[2 + self.route[0] :].decode("utf-8", "replace")
+
+
+class Browser:
+    """Browses queues on a dedicated connection. Not thread-safe.
+
+    Every method may raise py-amqp's errors or OSError, after which the connection must be closed.
+    """
+
+    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
+        # No heartbeats: we would not send any while waiting for the user to answer a prompt.
+        options = dataclasses.replace(connecting, heartbeat=0)
+        self.connection: AmqpConnection = open_first(urls, options, math.inf, open_amqp).connection
+        self._query_channel = self.connection.channel()
+        self._decode = make_decoder().decode
+        self._blocks: list[MessageBlock] = []
+        self._received: deque[BrowsedMessage] = deque()
+
+    def count(self, queue: str) -> int | None:
+        """Return the number of ready messages in the queue, or None if it does not exist."""
+        try:
+            return int(self._query_channel.queue_declare(queue, passive=True).message_count)
+        except NotFound:  # py-amqp has reopened the channel
+            return None
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready messages of a queue, and return how many there were."""
+        try:
+            # Purging takes 10 ms even if the queue is empty, because RabbitMQ waits for its disk.
+            return int(self._query_channel.queue_purge(queue)) if self.count(queue) else 0
+        except NotFound:
+            return 0
+
+    def read(self, queue: str) -> Iterator[BrowsedMessage]:
+        """Yield the messages that are currently in the queue.
+
+        Ack none until you have finished reading. The broker would refill that block with messages that are not yielded.
+        """
+        left = self.count(queue) or 0
+        size = min(MAX_BLOCK_SIZE, max(BLOCK_SIZE, left // MAX_CHANNELS + 1))
+        while left > 0:
+            wanted = min(size, left)
+            received = 0
+            for message in self._consume(queue, wanted):
+                received += 1
+                yield message
+            if received < wanted:
+                return
+            left -= received
+
+    def release(self) -> None:
+        """Requeue all messages that were read and not deleted."""
+        blocks, self._blocks = self._blocks, []
+        for block in blocks:
+            block.channel.basic_qos(0, 1, False)  # a round trip: its reply means that all acks have arrived
+        if blocks:
+            time.sleep(CLOSE_PAUSE)
+        for block in blocks:
+            key = _sink_key(block.channel)  # a closed channel has no id
+            block.channel.close()
+            del self.connection.sinks[key]
+        self._received.clear()
+
+    def _consume(self, queue: str, wanted: int) -> Iterator[BrowsedMessage]:
+        """Yield up to ``wanted`` messages from a new channel."""
+        block = MessageBlock(self.connection.channel())
+        self._blocks.append(block)
+        channel, received = block.channel, self._received
+        reading = True
+
+        def on_message(tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
+            if reading:  # otherwise the caller has stopped iterating, and the rest is requeued later
+                received.append(BrowsedMessage(block, tag, route, AmqpRawMessage(self._decode, properties, body)))
+
+        self.connection.sinks[_sink_key(channel)] = on_message
+        channel.basic_qos(0, wanted, False)
+        channel.basic_consume(queue, CONSUMER_TAG)
+        received_at = time.monotonic()
+        try:
+            while wanted > 0:
+                if received:
+                    wanted -= 1
+                    yield received.popleft()
+                    received_at = time.monotonic()
+                elif not self._wait(channel, queue):
+                    return
+                elif time.monotonic() - received_at > self.connection.reply_timeout:
+                    raise BrokerError(f"queue {queue} has messages, but RabbitMQ does not deliver them")
+        finally:
+            reading = False
+
+    def _wait(self, channel: Any, queue: str) -> bool:
+        """Wait briefly for messages. Return False if there are no more."""
+        try:
+            self.connection.drain_events(timeout=IDLE_TIMEOUT)
+        except TimeoutError:
+            if not self.count(queue):
+                channel.basic_qos(0, 1, False)  # a round trip: messages in transit arrive before its reply
+                return bool(self._received)
+        return True
+
+
+class AmqpDeadQueue:
+    """The DeadQueue (broker/dead_letters.py) for RabbitMQ. A dead letter's handle is a BrowsedMessage.
+
+    Dead letters are released as early as possible, and reacquired when they are to be moved.
+    """
+
+    def __init__(
+        self, urls: Sequence[str], name: str, connecting: ConnectionOptions, options: PublisherOptions
+    ) -> None:
+        self._name = name
+        self._error_prefix = f"dead letters of {name}"
+        self._publisher = AmqpPublisher(urls, connecting, options)
+        self._browser = Browser(urls, dataclasses.replace(connecting, reply_timeout=options.timeout))
+
+    def browse(self) -> Iterator[DeadLetter]:
+        with _translate_errors(self._error_prefix):
+            for found in self._browser.read(self._name):
+                yield DeadLetter(found.content.read(), found)
+
+    def release(self) -> None:
+        with _translate_errors(self._error_prefix):
+            self._browser.release()
+
+    def reacquire(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
+        wanted = Counter(_identity(letter.envelope) for letter in letters)
+        found = []
+        for letter in self.browse() if letters else ():
+            identity = _identity(letter.envelope)
+            if wanted[identity]:
+                wanted[identity] -= 1
+                found.append(letter)
+                if len(found) == len(letters):
+                    break
+        return found
+
+    def move(self, letters: Sequence[DeadLetter], successors: Sequence[Outgoing]) -> int:
+        try:
+            self._publisher.publish(successors)
+        except PublishError as exc:  # dead letters whose successors were confirmed must still be removed
+            missing = successors if exc.unpublished is None else exc.unpublished
+            pairs = zip(letters, successors, strict=True)
+            self.drop([letter for letter, successor in pairs if successor not in missing])
+            raise
+        return self.drop(letters)
+
+    def drop(self, letters: Sequence[DeadLetter]) -> int:
+        tags: defaultdict[MessageBlock, list[int]] = defaultdict(list)
+        for letter in letters:
+            tags[letter.handle.block].append(letter.handle.tag)
+        with _translate_errors(self._error_prefix):
+            for block, block_tags in tags.items():
+                block.ack(sorted(block_tags))
+        return len(letters)
+
+    def close(self) -> None:
+        self._publisher.close()
+        with contextlib.suppress(OSError, AMQPError, BrokerError):  # a lost connection needs no closing
+            self._browser.release()
+            self._browser.connection.close()
+
+
+def _identity(envelope: Envelope) -> tuple[str | bytes, str]:
+    """Return a key that stays the same across redeliveries, although RabbitMQ sorts the headers and adds some."""
+    headers = {name: value for name, value in envelope.headers.items() if name not in BROKER_HEADERS}
+    return envelope.body, json.dumps(headers, sort_keys=True, default=repr)
+
+
+class AmqpPurger:
+    """The Purger (broker/purger.py) for RabbitMQ. It also purges the delay queues, which all queues share."""
+
+    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
+        self._browser = Browser(urls, connecting)
+
+    def count(self, queues: Sequence[str]) -> list[int | None]:
+        with _translate_errors(PURGE_FAILED):
+            return [self._browser.count(queue) for queue in queues]
+
+    def purge(self, queues: Sequence[str]) -> list[int]:
+        with _translate_errors(PURGE_FAILED):
+            return [self._browser.purge(queue) for queue in queues]
+
+    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+        """Scan the levels from highest to lowest, the direction in which messages move.
+
+        Messages for other queues are requeued, and may be late by as long as the scan takes.
+        """
+        deleted: Counter[str] = Counter()
+        # Celery's clients use the queue's own routing key, unless its exchange is direct.
+        names = {binding.routing_key: queue.name for queue in queues for binding in queue.bindings}
+        names |= {suffix: queue.name for queue in queues for suffix in (queue.name, relay_suffix(queue.name))}
+        with _translate_errors(PURGE_FAILED):
+            for level in range(MAX_LEVEL, -1, -1):
+                if self._browser.count(level_name(level)):
+                    deleted += self._purge_level(level_name(level), names)
+                    self._browser.release()
+            for queue in queues:  # messages that became due while the queue was missing
+                deleted[queue.name] += self._browser.purge(relay_of(queue.name))
+        return +deleted
+
+    def _purge_level(self, level: str, names: Mapping[str, str]) -> Counter[str]:
+        """Delete the messages whose final routing key is in ``names``, which maps it to the name of its queue."""
+        deleted: Counter[str] = Counter()
+        tags: defaultdict[MessageBlock, list[int]] = defaultdict(list)
+        for message in self._browser.read(level):
+            if name := names.get(routing_suffix(message.routing_key)):
+                deleted[name] += 1
+                tags[message.block].append(message.tag)
+        for block, block_tags in tags.items():
+            block.ack(block_tags)
+        return deleted
+
+    def close(self) -> None:
+        self._browser.connection.close_nowait()
+
+
+@contextlib.contextmanager
+def _translate_errors(prefix: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, AMQPError) as exc:
+        raise BrokerError(f"{prefix}: {type(exc).__name__}: {exc}") from exc
+
+
+def _sink_key(channel: Any) -> tuple[int, bytes]:
+    return channel.channel_id, CONSUMER_TAG.encode()
