@@ -36,11 +36,6 @@ def make_driver(urls: Sequence[str], connecting: ConnectionOptions) -> Driver:
     return driver_class_for(urls[0])(urls, connecting)
 
 
-def open_connection(url: str, connecting: ConnectionOptions) -> Any:
-    """See Driver.open."""
-    return driver_class_for(url).open(url, connecting)
-
-
 def open_any(urls: Sequence[str], connecting: ConnectionOptions, deadline: float = math.inf) -> Any:
     """See Driver.connect."""
     return make_driver(urls, connecting).connect(deadline)

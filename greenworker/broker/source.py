@@ -2,7 +2,7 @@
 
 All implementations follow the same threading rules:
 
-* ``settle`` and ``wake`` may be called from any greenlet or thread.
+* ``wake`` and a delivery's ``settle`` may be called from any greenlet or thread.
 * ``keep_alive`` is called from a native thread.
 * Everything else is called only from the consumer loop.
 
@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
 from greenworker.base.records import record
-from greenworker.broker.delivery import Channel, Delivery, Envelope, QueueSpec
+from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 
 # With at least this much ``prefetch_bytes``, the full prefetch applies from the start. With less, the prefetch ramps
 # up: message sizes are not known yet, and large messages may have killed the previous process.
@@ -72,10 +72,12 @@ class SourceOptions:
     project: ProjectInfo | None = None  # set if other projects, each with their own workers, may share the file
 
 
-class Source(Channel, Protocol):
+class Source(Protocol):
     """Receives and settles messages over one connection. A reconnect replaces the source with a new one."""
 
-    on_delivery: Callable[[Delivery], None]
+    @property
+    def closed(self) -> bool:
+        """Whether the connection is lost or closed."""
 
     @property
     def unsettled(self) -> int:

@@ -15,7 +15,7 @@ import redis
 
 from greenworker.app.remote.broadcast import Broadcast, make_mailbox, send_command
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import open_any, open_connection
+from greenworker.broker.drivers import open_any
 from greenworker.broker.listener import Listener, Subscription
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
@@ -48,7 +48,7 @@ def listener(url: str, on_back: Callable[[], None] = lambda: None) -> Iterator[t
 
 @contextmanager
 def speaker(url: str) -> Iterator[Callable[[], None]]:
-    connection = open_connection(url, ConnectionOptions(heartbeat=0.0))
+    connection = open_any([url], ConnectionOptions(heartbeat=0.0))
     try:
         yield lambda: send_command(connection, Broadcast("ping"))
     finally:

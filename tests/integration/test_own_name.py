@@ -13,7 +13,7 @@ import pytest
 from greenworker.app.app import App
 from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.app.services import connection_options
-from greenworker.broker.drivers import connection_driver_class, open_connection
+from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import NameTakenError
 from greenworker.settings import load_settings
@@ -117,7 +117,7 @@ def test_of_two_that_start_at_once_one_refuses(make: Start) -> None:
 
 def test_a_mailbox_without_a_node_costs_half_a_second(make: Start, url: str) -> None:
     consumer = make()
-    connection = open_connection(url, connection_options(consumer.parts.settings))
+    connection = open_any([url], connection_options(consumer.parts.settings))
     channel = connection.channel()
     queue = make_mailbox().get_queue("a@host")
     assert connection_driver_class(connection).listening(connection).claim(channel, queue)

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions, LoginRefusedError
-from greenworker.broker.drivers import open_connection
+from greenworker.broker.drivers import open_any
 from greenworker.broker.redis.connection import CONNECTION_ERRORS, open_redis_connection
 from greenworker.broker.redis.consumer.session import QueueQuota
 from greenworker.errors import BrokerError
@@ -99,7 +99,7 @@ def test_ports_that_are_not_redis_are_told(
         with pytest.raises(
             BrokerError, match=r"closed the connection immediately .* does the URL scheme match this port"
         ):
-            open_connection(url, ConnectionOptions(connect_timeout=5.0))
+            open_any([url], ConnectionOptions(connect_timeout=5.0))
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_what_only_kombus_connection_is_refused_is_told_too(tmp_path: Path) -> N
     with RedisServer(tmp_path) as server:
         client(server.url()).execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~*", "&*", "+@all", "-ping")
         with pytest.raises(BrokerError, match=r"worker:\*\*\*@.*ACL does not allow it.*'ping' command"):
-            open_connection(f"redis://worker:secret@127.0.0.1:{server.port}/0", ConnectionOptions())
+            open_any([f"redis://worker:secret@127.0.0.1:{server.port}/0"], ConnectionOptions())
 
 
 @pytest.mark.parametrize(

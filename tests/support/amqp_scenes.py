@@ -13,7 +13,7 @@ from greenworker.broker.amqp.publisher import AmqpPublisher
 from greenworker.broker.amqp.source import AmqpSource
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
-from greenworker.broker.drivers import make_source, open_connection
+from greenworker.broker.drivers import make_source, open_any
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.source import SourceOptions
 from greenworker.green.backends import get_backend
@@ -45,7 +45,7 @@ def open_publisher(*urls: str, timeout: float = 10.0, connections: int = 4, **co
 
 def publish(url: str, queue: QueueSpec, numbers: Sequence[int], **properties: Any) -> None:
     """Declare ``queue`` and publish numbered messages to it."""
-    connection = open_connection(url, ConnectionOptions())
+    connection = open_any([url], ConnectionOptions())
     declare(connection.connection, queue)
     connection.release()
     publisher = open_publisher(url)

@@ -11,7 +11,7 @@ from typing import Any, Self
 import pytest
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.drivers import open_connection
+from greenworker.broker.drivers import open_any
 from tests.support.worker import Worker
 
 BROKERS = ("sqlite", "redis", "rabbitmq")
@@ -50,7 +50,7 @@ def take_ids(url: str, queue: str = "celery") -> list[str]:
 
 def take_headers(url: str, queue: str = "celery") -> list[Mapping[str, Any]]:
     """Drain the queue and return the headers of its messages, in order."""
-    connection = open_connection(url, ConnectionOptions())
+    connection = open_any([url], ConnectionOptions())
     try:
         channel = connection.channel()
         found = []

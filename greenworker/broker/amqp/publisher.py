@@ -1,9 +1,9 @@
 """Publishes to RabbitMQ over a connection pool, waiting for the confirms of many messages at once.
 
 A batch is written in full before we wait, so a hundred messages take one round trip. Concurrent callers share a batch
-(round_trips.py). An iterator is written chunk by chunk while it produces the next chunk, also with a single wait at the
-end. If a connection breaks, only the unconfirmed messages are published again on the next one. Messages are by default
-``mandatory``: an unroutable one is returned and raises an error, instead of being confirmed and dropped.
+(broker/batcher.py). An iterator is written chunk by chunk while it produces the next chunk, also with a single wait at
+the end. If a connection breaks, only the unconfirmed messages are published again on the next one. Messages are by
+default ``mandatory``: an unroutable one is returned and raises an error, instead of being confirmed and dropped.
 
 Only time in which the broker is silent counts towards a timeout: each reply may take all the time that was left when
 the attempt began. An attempt can therefore finish well after its deadline if CPU-bound tasks slow down the event loop.
@@ -29,10 +29,10 @@ from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import MissingQueueError, declare
 from greenworker.broker.amqp.delays import DelayTopology
 from greenworker.broker.amqp.kombu import open_amqp
+from greenworker.broker.batcher import PublishBatcher
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not_confirmed, not_published
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
-from greenworker.broker.round_trips import PublishBatcher
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import preview
 

@@ -23,7 +23,7 @@ from greenworker.broker.amqp.consumption import Consumption
 from greenworker.broker.amqp.declare import delete_if_empty
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
-from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.broker.source import SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
@@ -42,7 +42,7 @@ QUORUM_CLOSE_PAUSE = 0.05  # quorum queues lost 467 of 500 acks sent just before
 class AmqpSource:
     """The Source (broker/source.py) for a RabbitMQ connection.
 
-    Only the consumer loop changes its state, except that ``settle`` appends to a channel's settlements.
+    Only the consumer loop changes its state, except that settling a delivery appends to its channel's settlements.
     """
 
     session = ""
@@ -58,7 +58,6 @@ class AmqpSource:
         """Connect to the broker. Raise BrokerError on failure."""
         self._kombu = open_amqp(url, connecting, waiter)
         self.connection: AmqpConnection = self._kombu.connection
-        self.on_delivery = on_delivery
         self.closed = False
         self._waiter = waiter
         self._consumption = Consumption(self.connection, on_delivery, waiter.notify, options)
@@ -68,9 +67,6 @@ class AmqpSource:
         self._settled_at = -math.inf  # when settlements were last written (monotonic)
 
     # --- called from any greenlet or thread -------------------------------------------------------------------------
-
-    def settle(self, delivery: Delivery, settlement: Settlement) -> None:
-        delivery.channel.settle(delivery, settlement)
 
     def wake(self) -> None:
         if not self.closed:

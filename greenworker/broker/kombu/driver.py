@@ -81,7 +81,7 @@ class KombuSource:
     session = ""
 
     def __init__(self, connection: Any, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter) -> None:
-        self.on_delivery = on_delivery
+        self._on_delivery = on_delivery
         self.closed = False
         self._connection = connection
         self._waiter = waiter
@@ -270,7 +270,7 @@ class KombuSource:
             redelivered=bool(info.get("redelivered")),
             channel=self,
         )
-        self.on_delivery(delivery)
+        self._on_delivery(delivery)
 
     def _write(self) -> None:
         for _ in range(len(self._outbox)):

@@ -143,7 +143,7 @@ class RedisListening(ListeningConnection):
 
 
 def open_kombu(url: str, options: ConnectionOptions) -> Any:
-    """Connect and return a ``kombu.Connection``. Raises the same errors as ``open_connection``."""
+    """Connect and return a ``kombu.Connection``. Raises the same errors as ``open_kombu``."""
     options = with_url_parameters(options, url)
     open_redis_connection(url, options).drop()  # try our own connection first: its errors are more helpful than kombu's
     address = parse_address(url)

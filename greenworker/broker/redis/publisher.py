@@ -1,6 +1,6 @@
 """The Redis publisher. One script publishes a batch of messages; once Redis has replied, they are on their queues.
 
-Concurrent callers share a batch (``round_trips``).
+Concurrent callers share a batch (broker/batcher.py).
 
 If the reply is lost, there is no telling whether the script ran. To make retries idempotent, the script stores its
 result in a receipt, a key named after the batch's id, and only returns that receipt if the batch is sent again. The
@@ -27,6 +27,7 @@ from uuid import uuid4
 from redis.exceptions import ResponseError
 
 from greenworker.base.clock import backoff
+from greenworker.broker.batcher import PublishBatcher
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not_confirmed, not_published
 from greenworker.broker.delivery import Delivery, Settlement
@@ -47,7 +48,6 @@ from greenworker.broker.redis.keys import PARKED, UNACKED, UNACKED_INDEX, publis
 from greenworker.broker.redis.message import pack
 from greenworker.broker.redis.routing import Router, list_ttl
 from greenworker.broker.redis.scripts import PUBLISH, Argument
-from greenworker.broker.round_trips import PublishBatcher
 from greenworker.errors import BrokerError, PublishError
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from greenworker.broker.connection import ConnectionOptions, describe_connect_error
-from greenworker.broker.drivers import open_any, open_connection
+from greenworker.broker.drivers import open_any
 from greenworker.errors import BrokerError
 
 
@@ -42,14 +42,14 @@ def http_port() -> Iterator[int]:
 
 def test_host_name_that_does_not_resolve() -> None:
     with pytest.raises(BrokerError) as caught:
-        open_connection("amqp://shop:hunter2@rabbit.invalid//", ConnectionOptions())
+        open_any(["amqp://shop:hunter2@rabbit.invalid//"], ConnectionOptions())
     assert str(caught.value).startswith("broker amqp://shop:***@rabbit.invalid//: host name not found (")
     assert str(caught.value).endswith("): check the name in [broker] url, and this machine's DNS")
 
 
 def test_port_of_something_else(http_port: int) -> None:
     with pytest.raises(BrokerError, match=r"does not speak AMQP: is this the broker's AMQP port \(5672"):
-        open_connection(f"amqp://127.0.0.1:{http_port}//", ConnectionOptions())
+        open_any([f"amqp://127.0.0.1:{http_port}//"], ConnectionOptions())
 
 
 @pytest.mark.timing

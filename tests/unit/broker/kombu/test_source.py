@@ -14,7 +14,7 @@ from celery import Celery
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
-from greenworker.broker.drivers import make_driver, open_connection
+from greenworker.broker.drivers import make_driver, open_any
 from greenworker.broker.kombu.driver import KombuPublisher, KombuSource
 from greenworker.broker.listener import Listener
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
@@ -70,7 +70,7 @@ def open_source(url: str) -> Iterator[Callable[[list[Delivery]], KombuSource]]:
     opened: list[KombuSource] = []
 
     def make(got: list[Delivery]) -> KombuSource:
-        source = KombuSource(open_connection(url, CONNECTING), got.append, get_backend("threads").make_waiter())
+        source = KombuSource(open_any([url], CONNECTING), got.append, get_backend("threads").make_waiter())
         opened.append(source)
         return source
 
@@ -178,13 +178,13 @@ def test_publishing_opens_one_channel_however_often(publisher: KombuPublisher, q
 
 def test_an_unknown_transport_is_told_as_a_broker_error() -> None:
     with pytest.raises(BrokerError, match=r"nosuch://.*\*\*\*"):
-        open_connection("nosuch://user:secret@host", CONNECTING)
+        open_any(["nosuch://user:secret@host"], CONNECTING)
 
 
 def test_a_missing_driver_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pymongo", None)  # as if it were not installed
     with pytest.raises(BrokerError, match="package that is not installed: pymongo"):
-        open_connection("mongodb://user:secret@host", CONNECTING)
+        open_any(["mongodb://user:secret@host"], CONNECTING)
 
 
 @pytest.mark.timing
@@ -257,7 +257,7 @@ def test_a_pause_between_two_questions_ends_when_the_loop_is_woken(
 
 
 def test_a_broker_without_broadcasts_is_told_of_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    listener = Listener(lambda: open_connection(f"sqla+sqlite:///{tmp_path}/broker.db", CONNECTING))
+    listener = Listener(lambda: open_any([f"sqla+sqlite:///{tmp_path}/broker.db"], CONNECTING))
     for _ in range(2):
         listener.start()
         assert not listener.listening

@@ -14,7 +14,7 @@ from redis.exceptions import NoPermissionError, OutOfMemoryError, ReadOnlyError,
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import Envelope
-from greenworker.broker.drivers import make_driver, make_source, open_connection
+from greenworker.broker.drivers import make_driver, make_source, open_any
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.redis import publisher as publisher_module
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
@@ -295,7 +295,7 @@ def test_a_missing_package_is_told_by_whoever_needs_it(monkeypatch: pytest.Monke
     url, connecting = "redis://h", ConnectionOptions()
     told = r"package that is not installed: redis \(pip install 'redis>=5' packaging\)"
     with pytest.raises(BrokerError, match=told):
-        open_connection(url, connecting)
+        open_any([url], connecting)
     with pytest.raises(BrokerError, match=told):
         make_source(url, connecting, lambda delivery: None, NativeWaiter(), SourceOptions())
     with pytest.raises(BrokerError, match=told):

@@ -18,7 +18,7 @@ import greenworker.broker.sqlite  # noqa: F401 - registers the transport
 from greenworker.app.remote.broadcast import make_mailbox
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.drivers import open_connection
+from greenworker.broker.drivers import open_any
 from greenworker.broker.sqlite.transport import SqliteListening
 from greenworker.errors import StateFolderError
 from tests.support.polling import wait_until
@@ -104,7 +104,7 @@ def test_what_is_sent_arrives_as_it_was(connection: kombu.Connection) -> None:
 
 def test_a_connection_makes_no_file_unless_told_to(path: Path) -> None:
     with pytest.raises(StateFolderError, match="does not exist"):
-        open_connection(f"sqlite:///{path}", ConnectionOptions())
+        open_any([f"sqlite:///{path}"], ConnectionOptions())
     assert not path.exists()
 
 

@@ -8,10 +8,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
+from greenworker.broker.batcher import SPLIT_THRESHOLD, PublishBatcher
 from greenworker.broker.connection_pool import not_published
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.round_trips import SPLIT_THRESHOLD, PublishBatcher
 from greenworker.errors import EncodeError, PublishError
 from tests.support.polling import wait_until
 
