@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from greenworker.broker.source import SourceOptions
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import QueueStore
 from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
 
@@ -90,7 +90,7 @@ def test_producers_and_consumers_killed_at_random_lose_nothing(tmp_path: Path) -
         published |= set(lines_of(producer))
         assert producer.wait(30) == 0
     assert len(published) > 800
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     consumer.source.stop()
     consumer.pump_until(lambda: store.read("SELECT count(*) FROM messages") == [(0,)], timeout=30)
     consumers[1].kill()

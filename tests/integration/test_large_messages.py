@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from greenworker.broker.sqlite.database import BATCH_BYTES
-from greenworker.broker.sqlite.store import MessageRow, QueueStore, StoreOptions
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -72,19 +68,6 @@ def test_the_least_limit_of_memory_counts() -> None:
     """The default follows what is left for the process, by whichever limit that is the least."""
     said = run_patched("threads", load_program("large_messages/memory_limit"))
     assert said.endswith("True\n")
-
-
-def test_the_embedded_broker_expires_large_messages_in_batches_of_bounded_size(tmp_path: Path) -> None:
-    store = QueueStore(tmp_path / "broker.db", StoreOptions(create=True))
-    bodies = ["small", "small", "x" * (BATCH_BYTES + 1), *[b"x" * (BATCH_BYTES // 2)] * 3]
-    with store.transaction() as tx:
-        store.put(tx, [MessageRow("q", 0, "{}", body, time_to_live=0) for body in bodies])
-    left = []
-    while store.has_expired():
-        store.expire()
-        left.append(store.size("q"))
-    store.close()
-    assert left == [4, 3, 1, 0]
 
 
 @pytest.mark.full

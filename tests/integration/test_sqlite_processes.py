@@ -16,7 +16,7 @@ from kombu.pidbox import Mailbox
 
 import greenworker.broker.sqlite  # noqa: F401 - registers the transport
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.queue_file import Consumer, outgoing, publish
@@ -83,7 +83,7 @@ def test_remote_control_reaches_every_node_and_a_dead_nodes_queue_goes(tmp_path:
         assert mailbox.call(["two"], "ping", timeout=1) == [{"two": "two"}]
         nodes[0].kill()
         nodes[0].wait(10)
-        store = QueueStore(path, StoreOptions())
+        store = QueueStore(path)
 
         def is_swept() -> bool:
             mailbox.cast(["two"], "ping")
@@ -128,7 +128,7 @@ def test_the_rates_are_printed(tmp_path: Path, capsys: pytest.CaptureFixture[str
             while len(seen) < 2_000:
                 connection.drain_events(timeout=5)
             rates["kombu consumer, acked one by one"] = 2_000 / (time.process_time() - started)
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     assert store.read("SELECT count(*) FROM messages") == [(0,)]
     store.close()
     publisher.close()
@@ -140,7 +140,7 @@ def test_the_rates_are_printed(tmp_path: Path, capsys: pytest.CaptureFixture[str
 @pytest.mark.full
 def test_a_million_ready_and_a_hundred_thousand_parked_do_not_slow_a_claim(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
-    store = QueueStore(path, StoreOptions(create=True))
+    store = QueueStore(path, create=True)
     with store.transaction() as tx:
         store.declare_queue(tx, QueueDeclaration("celery"))
 

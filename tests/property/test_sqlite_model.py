@@ -14,7 +14,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Replacement
 from greenworker.broker.sqlite.maintenance import release_dead_sessions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import QueueStore
 from tests.support.queue_file import Consumer, outgoing
 
 CONSUMERS = 3
@@ -30,7 +30,7 @@ class EmbeddedBroker(RuleBasedStateMachine):
         self.path = self.folder / "queue.db"
         self.consumers = [Consumer(self.path, prefetch=5) for _ in range(CONSUMERS)]
         self.publisher = SqlitePublisher(self.path)
-        self.store = QueueStore(self.path, StoreOptions())
+        self.store = QueueStore(self.path)
         self.next_body = 0
         self.waiting: dict[str, int] = {}  # body -> priority
         self.hands: list[dict[str, Delivery]] = [{} for _ in range(CONSUMERS)]

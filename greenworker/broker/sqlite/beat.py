@@ -14,10 +14,9 @@ from greenworker.base.clock import boot_id
 from greenworker.broker.beat import BeatOptions, LeaseExpiredError, Progress, Tick
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.sqlite.publisher import put_messages
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions, Transaction
-from greenworker.broker.sqlite.wakeup import WakeupNotifier
-from greenworker.errors import BrokerError, GreenworkerError, PublishError, StateFolderError
-from greenworker.settings.state_files import wakeup_directory
+from greenworker.broker.sqlite.store import QueueStore, Transaction
+from greenworker.broker.sqlite.wakeup import WakeupNotifier, open_notifier
+from greenworker.errors import BrokerError, GreenworkerError, PublishError
 
 # Created whenever beat opens the file rather than with the schema, so that older files get them too.
 TABLES = (
@@ -34,6 +33,7 @@ TABLES = (
         PRIMARY KEY (app, name)
     ) WITHOUT ROWID""",
 )
+_LEASE_QUERY = "SELECT node, boot, lease_until FROM beat_leases WHERE app = ?"
 
 
 class SqliteBeatStore:
@@ -60,14 +60,14 @@ class SqliteBeatStore:
         store, _ = self._open()
         if store.moved:
             raise BrokerError(f"embedded broker: {self._path} was replaced by another file")
-        holder, left = self._lease(store.read(*self._lease_query))
-        if holder != self._node and left > 0:
+        holder, remaining = self._lease(store.read(_LEASE_QUERY, (self._app,)))
+        if holder != self._node and remaining > 0:
             return holder  # most nodes are on standby, which needs no write transaction
-        if holder == self._node and left > self._options.lease_timeout * 2 / 3:
+        if holder == self._node and remaining > self._options.lease_timeout * 2 / 3:
             return holder  # too early to renew
         with store.transaction() as tx:
-            holder, left = self._lease(tx.execute(*self._lease_query).fetchall())
-            if holder != self._node and left > 0:
+            holder, remaining = self._lease(tx.execute(_LEASE_QUERY, (self._app,)).fetchall())
+            if holder != self._node and remaining > 0:
                 return holder
             lease_until = time.monotonic() + self._options.lease_timeout
             tx.execute(
@@ -127,30 +127,19 @@ class SqliteBeatStore:
             publishing = self._publishing
             store = QueueStore(
                 self._path,
-                StoreOptions(
-                    create=self._options.create,
-                    synchronous=publishing.synchronous,
-                    file_group=publishing.file_group,
-                ),
+                create=self._options.create,
+                synchronous=publishing.synchronous,
+                file_group=publishing.file_group,
             )
             try:
                 with store.transaction() as tx:
                     for table in TABLES:
                         tx.execute(table)
-                self._opened = store, WakeupNotifier(wakeup_directory(self._path))
-            except OSError as exc:
-                store.close()
-                raise StateFolderError(
-                    f"embedded broker: {wakeup_directory(self._path)} cannot be used: {exc}"
-                ) from exc
             except BaseException:
                 store.close()
                 raise
+            self._opened = store, open_notifier(store)
         return self._opened
-
-    @property
-    def _lease_query(self) -> tuple[str, tuple[str]]:
-        return "SELECT node, boot, lease_until FROM beat_leases WHERE app = ?", (self._app,)
 
     @staticmethod
     def _lease(rows: Sequence[tuple[str, str, float]]) -> tuple[str, float]:
@@ -160,7 +149,7 @@ class SqliteBeatStore:
         return "", 0.0
 
     def _is_leader(self, tx: Transaction) -> bool:
-        return self._lease(tx.execute(*self._lease_query).fetchall())[0] == self._node
+        return self._lease(tx.execute(_LEASE_QUERY, (self._app,)).fetchall())[0] == self._node
 
     def _write(self, tx: Transaction, name: str, progress: Progress) -> None:
         tx.execute("INSERT OR REPLACE INTO beat_progress VALUES (?, ?, ?)", (self._app, name, str(progress)))

@@ -2,7 +2,7 @@
 
 Waiting for a lock must not block the event loop. SQLite's busy handler would, because it sleeps in C, so its timeout is
 0 and this module retries with ``time.sleep``, which yields in a patched process. Statements do block the loop, but only
-briefly while transactions are small: callers limit them to about a hundred rows.
+briefly while transactions are small: callers limit them to CHUNK rows.
 
 Before 3.51.3, SQLite could corrupt a database if one connection checkpointed the write-ahead log while another reset it
 (https://sqlite.org/wal.html#walresetbug). Automatic checkpoints run after a commit, when others may be writing. They
@@ -11,14 +11,12 @@ are therefore disabled, and this module checkpoints over a second connection whi
 
 from __future__ import annotations
 
-import contextlib
-import json
 import logging
 import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -31,11 +29,11 @@ logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
+CHUNK = 100  # the maximum number of rows that one transaction changes
 LOCK_TIMEOUT = 10.0  # seconds; far longer than any of our transactions, so the lock's holder must be stuck
 MIN_BACKOFF, MAX_BACKOFF = 0.000_2, 0.01  # seconds between attempts to get the lock
 # A commit writes whole pages. With half of SQLite's default of 4,096 it is a sixth cheaper; 1,024 gains nothing more.
 PAGE_BYTES = 2048
-BATCH_BYTES = 8 * 1024 * 1024  # of values that are read or deleted at once, which takes a tenth of a second
 SYNCHRONOUS = ("normal", "full")
 # Checkpoint when the log has about this many pages, as SQLite does; the first time, after this many commits.
 LOG_PAGES, FIRST_CHECKPOINT = 1_000, 100
@@ -59,14 +57,6 @@ class Schema:
     application_id: int
     version: int
     script: Sequence[str]
-
-
-@record
-class LargeColumn:
-    """A table's column whose values may be large."""
-
-    table: str
-    name: str
 
 
 @record
@@ -100,11 +90,7 @@ class Database:
         try:
             self._uri = f"file:{quote(str(path))}?mode=rw"
             self._connection = sqlite3.connect(
-                self._uri,
-                uri=True,
-                timeout=0,
-                isolation_level=None,
-                check_same_thread=False,
+                self._uri, uri=True, timeout=0, isolation_level=None, check_same_thread=False
             )
             try:
                 self._prepare()
@@ -116,13 +102,10 @@ class Database:
 
     def read(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """Run a query outside any transaction, and return all its rows."""
-        return self._query(lambda: self._connection.execute(sql, parameters).fetchall())
-
-    def _query(self, query: Callable[[], Result]) -> Result:
         deadline = time.monotonic() + self._options.lock_timeout
         self._acquire(deadline)
         try:
-            return self._retry_locked(query, deadline)
+            return self._retry_locked(lambda: self._connection.execute(sql, parameters).fetchall(), deadline)
         except sqlite3.DatabaseError as exc:
             raise self._translate_error(exc) from exc
         finally:
@@ -136,34 +119,13 @@ class Database:
         """
         return TransactionBlock(self, self._options.lock_timeout if timeout is None else timeout)
 
-    def batch_length(self, column: LargeColumn, ids: Sequence[int]) -> int:
-        """Return how many of these rows, from the first, fit in BATCH_BYTES of ``column``; at least one, if any."""
-        sql = f"SELECT ifnull(length(t.{column.name}), 0) FROM json_each(?) LEFT JOIN {column.table} t ON t.id = value"
-
-        def measure() -> int:
-            total = 0
-            with closing(self._connection.execute(sql, (json.dumps(list(ids)),))) as rows:
-                for count, (size,) in enumerate(rows):  # lazily: SQLite reads a text to get its length
-                    total += size
-                    if count and total > BATCH_BYTES:
-                        return count
-            return len(ids)
-
-        return self._query(measure) if ids else 0
-
-    def delete_batch(
-        self, table: str, condition: str, parameters: Sequence[Any], column: LargeColumn, limit: int
-    ) -> int:
-        """Delete up to ``limit`` rows that meet ``condition``, or fewer if they are large, and return how many.
-
-        ``column`` has the large values that are deleted with them, in rows with the same ids.
-        """
+    def delete_batch(self, table: str, condition: str, parameters: Sequence[Any]) -> int:
+        """Delete up to CHUNK rows that meet ``condition``, and return how many. Only take the write lock if any do."""
         chosen = f"SELECT id FROM {table} WHERE {condition} LIMIT ?"
-        count = self.batch_length(column, [row for (row,) in self.read(chosen, (*parameters, limit))])
-        if not count:
+        if not self.read(chosen, (*parameters, 1)):
             return 0
         with self.transaction() as tx:
-            return tx.execute(f"DELETE FROM {table} WHERE id IN ({chosen})", (*parameters, count)).rowcount
+            return tx.execute(f"DELETE FROM {table} WHERE id IN ({chosen})", (*parameters, CHUNK)).rowcount
 
     def begin(self, timeout: float) -> sqlite3.Connection:
         """Wait for the write lock and begin a transaction. Called by TransactionBlock."""
@@ -235,7 +197,7 @@ class Database:
         """Close the connection. Idempotent. The last connection to close checkpoints the write-ahead log."""
         if self._lock.acquire(blocking=False):
             try:
-                with contextlib.suppress(OSError, sqlite3.Error):  # there is no log, or this is already closed
+                with suppress(OSError, sqlite3.Error):  # there is no log, or this is already closed
                     if self.path.with_name(f"{self.path.name}-wal").stat().st_size > LARGE_LOG_BYTES:
                         self._checkpoint()
             finally:
@@ -328,14 +290,13 @@ class Database:
                 f"with {path.name}-wal and {path.name}-shm, salvage its data with "
                 f"'sqlite3 {path.name} .recover', and start again"
             )
-        no_room_for_shm = getattr(exc, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
-        if code == sqlite3.SQLITE_FULL or no_room_for_shm:
+        no_space_for_shm = getattr(exc, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
+        if code == sqlite3.SQLITE_FULL or no_space_for_shm:
             return unavailable(f"{name}: no space left for {path}: free up disk space")
         if code == sqlite3.SQLITE_IOERR:
             return unavailable(f"{name}: reading or writing {path} failed: {exc}")
         if code == sqlite3.SQLITE_PROTOCOL or code in _CONTENDED:
-            known = code in _CONTENDED
-            reason = f"another process holds the lock on {path}" if known else FILES_CLOSED.format(path)
+            reason = f"another process holds the lock on {path}" if code in _CONTENDED else FILES_CLOSED.format(path)
             return unavailable(f"{name}: {reason} ({exc})")
         return exc
 

@@ -33,13 +33,9 @@ class SqliteDriver(Driver):
 
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:
-        import greenworker.broker.sqlite  # noqa: F401 - registers the transport with kombu
-
         return open_kombu(url, lambda: connecting.make_kombu(url, connect_timeout=connecting.connect_timeout))
 
     def for_kombu(self) -> KombuAddress:
-        import greenworker.broker.sqlite  # noqa: F401 - registers the transport with kombu
-
         return KombuAddress(self.urls)
 
     @staticmethod
@@ -59,12 +55,12 @@ class SqliteDriver(Driver):
         return SqlitePublisher(database_path(self.urls[0]), options)
 
     def purger(self, options: PublisherOptions) -> Purger:
-        from greenworker.broker.sqlite.purger import SqlitePurger
+        from greenworker.broker.sqlite.admin import SqlitePurger
 
         return SqlitePurger(database_path(self.urls[0]))
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
-        from greenworker.broker.sqlite.dead_queue import SqliteDeadQueue
+        from greenworker.broker.sqlite.admin import SqliteDeadQueue
 
         return SqliteDeadQueue(database_path(self.urls[0]), name)
 

@@ -43,7 +43,7 @@ SCHEMA = Schema(
     ),
 )
 
-# Created when the file is opened, so that older files, which have a table ``places`` instead, get them too.
+# Created whenever the file is opened rather than with the schema, so that older files get them too.
 LEASES = (
     """CREATE TABLE IF NOT EXISTS leases (
         name TEXT NOT NULL,
@@ -54,13 +54,13 @@ LEASES = (
         PRIMARY KEY (name, holder)
     ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS leases_end ON leases (lease_until)",
-    """CREATE TABLE IF NOT EXISTS work (       -- see limits/store.Work; it goes with its lease
+    """CREATE TABLE IF NOT EXISTS work (       -- a limits/store.TaskLocation; deleted with its lease
         name TEXT PRIMARY KEY,
         holder TEXT NOT NULL,
         state TEXT NOT NULL,
         queue TEXT NOT NULL,
         told_at REAL NOT NULL,             -- Unix time
-        true_from REAL NOT NULL            -- the same
+        true_from REAL NOT NULL            -- Unix time since which the task has been in this state
     ) WITHOUT ROWID""",
     """CREATE TRIGGER IF NOT EXISTS work_goes AFTER DELETE ON leases
         BEGIN DELETE FROM work WHERE name = old.name AND holder = old.holder; END""",
@@ -92,11 +92,13 @@ class SqliteLimits:
             if claim.will_defer:
                 _mark(tx, claim.side)
             return _denied(tx, claim, holders[0] if holders else "")
-        ends = time.monotonic() + claim.lease, time.time() + claim.lease
-        tx.execute("INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?)", (claim.name, claim.holder, boot_id(), *ends))
+        expiry = time.monotonic() + claim.lease, time.time() + claim.lease
+        tx.execute(
+            "INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?)", (claim.name, claim.holder, boot_id(), *expiry)
+        )
         if claim.location is not None:
-            now, work = time.time(), claim.location
-            row = claim.name, claim.holder, work.state, work.queue, now, now - work.age
+            now, location = time.time(), claim.location
+            row = claim.name, claim.holder, location.state, location.queue, now, now - location.age
             tx.execute("INSERT OR REPLACE INTO work VALUES (?, ?, ?, ?, ?, ?)", row)
         return ClaimResult(claim.holder, _mark_of(tx, claim.side))
 
@@ -111,8 +113,8 @@ class SqliteLimits:
 
     def _renew(self, tx: sqlite3.Connection, claim: PermitClaim) -> bool:
         update = "UPDATE leases SET lease_until = ?, ends_at = ? WHERE name = ? AND holder = ?"
-        ends = time.monotonic() + claim.lease, time.time() + claim.lease
-        if tx.execute(update, (*ends, claim.name, claim.holder)).rowcount:
+        expiry = time.monotonic() + claim.lease, time.time() + claim.lease
+        if tx.execute(update, (*expiry, claim.name, claim.holder)).rowcount:
             return True
         if claim.side:
             _mark(tx, claim.side)
@@ -208,7 +210,7 @@ def _expire_leases(tx: sqlite3.Connection) -> None:
 
 
 def _denied(tx: sqlite3.Connection, claim: PermitClaim, holder: str) -> ClaimResult:
-    """Return the answer to a claim that got no permit."""
+    """Return the result of a claim that was denied a permit."""
     mark = _mark_of(tx, claim.side)
     revoked = tx.execute("SELECT 1 FROM given_up WHERE name = ?", (holder,)).fetchone() is not None
     row = tx.execute(
@@ -218,8 +220,8 @@ def _denied(tx: sqlite3.Connection, claim: PermitClaim, holder: str) -> ClaimRes
     ).fetchone()
     if row is None:
         return ClaimResult(holder, mark, revoked=revoked)
-    state, queue, true_from, emptied = row
-    return ClaimResult(holder, mark, TaskLocation(state, queue, time.time() - true_from), bool(emptied), revoked)
+    state, queue, since, purged = row
+    return ClaimResult(holder, mark, TaskLocation(state, queue, time.time() - since), bool(purged), revoked)
 
 
 def _release(tx: sqlite3.Connection, claim: PermitClaim, mark: str) -> str | None:

@@ -17,11 +17,10 @@ import logging
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from greenworker.base.clock import boot_id
-from greenworker.broker.sqlite.database import NO_CHECKPOINTS
-from greenworker.broker.sqlite.store import CHUNK, QueueStore, Transaction
+from greenworker.broker.sqlite.database import CHUNK, NO_CHECKPOINTS
+from greenworker.broker.sqlite.store import QueueStore, Transaction
 from greenworker.broker.sqlite.wakeup import WakeupNotifier, WakeupSocket
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import wakeup_directory
@@ -33,9 +32,7 @@ MAINTENANCE_INTERVAL = 1.0  # seconds; also the longest delay that a lost wakeup
 
 
 class Maintenance:
-    """A consumer's session, wakeup socket and share of the maintenance. Used only by its loop, except
-    ``keep_alive``.
-    """
+    """A consumer's session, wakeup socket and periodic jobs. Only its loop may use it, except for ``keep_alive``."""
 
     def __init__(
         self, store: QueueStore, lease_timeout: float, redeclare: Callable[[Transaction, Sequence[str]], None]
@@ -44,17 +41,17 @@ class Maintenance:
 
         Raise OSError, StateFolderError or BrokerError if that fails.
         """
-        folder: Path = wakeup_directory(store.path)
+        directory = wakeup_directory(store.path)
         self._store = store
         self._redeclare = redeclare
-        # A short lease asks for fast detection of dead consumers
+        # A short lease means that dead consumers should be detected quickly.
         self._interval = min(MAINTENANCE_INTERVAL, lease_timeout / 4)
         self._next_at = 0.0  # monotonic time at which ``run`` is next due
         self._alive_at = 0.0  # the same for ``keep_alive``
         self._consumed: Sequence[str] = ()
-        self.wakeup = WakeupSocket(folder)
+        self.wakeup = WakeupSocket(directory)
         try:
-            self.notifier = WakeupNotifier(folder)
+            self.notifier = WakeupNotifier(directory)
             self.session = SqliteSession(store, lease_timeout)
         except BaseException:
             self.close_sockets()
@@ -64,9 +61,9 @@ class Maintenance:
         """Wake every other consumer."""
         self.notifier.notify(exclude=self.wakeup.name)
 
-    def wait_limit(self, wanted: float) -> float:
-        """Return ``wanted`` seconds, capped at the time until maintenance is due."""
-        return max(0.0, min(wanted, self._next_at - time.monotonic()))
+    def cap_timeout(self, timeout: float) -> float:
+        """Return ``timeout``, capped at the seconds until maintenance is due."""
+        return max(0.0, min(timeout, self._next_at - time.monotonic()))
 
     def renew_if_due(self, tx: Transaction) -> None:
         """Renew the lease if that is due. Every transaction that claims messages must call this first.
@@ -99,9 +96,7 @@ class Maintenance:
             self._store.refresh_queues(connection, self._consumed)
 
     def run(self, consumed: Sequence[str]) -> None:
-        """Run the maintenance if it is due, given the names of the ``consumed`` queues. Raise BrokerError on
-        failure.
-        """
+        """Run the jobs if they are due. ``consumed`` are the consumed queues. Raise BrokerError on failure."""
         self._consumed = consumed
         now = time.monotonic()
         if now < self._next_at:
@@ -112,13 +107,13 @@ class Maintenance:
         if self.session.renew_due:
             with self._store.transaction() as tx:
                 self.renew_if_due(tx)
-        neglected = self._store.needing_refresh(consumed)
-        if neglected:
+        stale = self._store.needing_refresh(consumed)
+        if stale:
             with self._store.transaction() as tx:
-                gone = self._store.refresh_queues(tx, neglected)
-                if gone:
-                    logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(gone))
-                    self._redeclare(tx, gone)
+                deleted = self._store.refresh_queues(tx, stale)
+                if deleted:
+                    logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(deleted))
+                    self._redeclare(tx, deleted)
         if has_dead_sessions(self._store):
             self._release_dead()
         if self._store.has_expired():
@@ -158,13 +153,10 @@ class Maintenance:
 class SqliteSession:
     """One consumer's lease. Used only by its loop, except ``extend``."""
 
-    def __init__(
-        self, store: QueueStore, lease_timeout: float, monotonic: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, store: QueueStore, lease_timeout: float) -> None:
         """Begin a session whose lease lasts ``lease_timeout`` seconds from each renewal."""
         self._store = store
         self._lease_timeout = lease_timeout
-        self._monotonic = monotonic
         with store.transaction() as tx:
             self.id = self._insert(tx)
         self.renew_at = self._next_renewal()
@@ -172,7 +164,7 @@ class SqliteSession:
     @property
     def renew_due(self) -> bool:
         """Whether a third of the lease has passed."""
-        return self._monotonic() >= self.renew_at
+        return time.monotonic() >= self.renew_at
 
     def renew(self, tx: Transaction) -> bool:
         """Renew the lease and return True. If it has expired and was released, begin a new session and return False."""
@@ -185,7 +177,7 @@ class SqliteSession:
 
     def extend(self, tx: Transaction) -> bool:
         """Extend the lease, and return False if it has expired and was released. Thread-safe."""
-        lease_until = self._monotonic() + self._lease_timeout
+        lease_until = time.monotonic() + self._lease_timeout
         query = "UPDATE sessions SET lease_until = ? WHERE id = ? AND lease_until > 0"
         return tx.execute(query, (lease_until, self.id)).rowcount > 0
 
@@ -201,25 +193,27 @@ class SqliteSession:
             released += chunk
 
     def _insert(self, tx: Transaction) -> int:
-        lease_until = self._monotonic() + self._lease_timeout
+        lease_until = time.monotonic() + self._lease_timeout
         row = tx.execute("INSERT INTO sessions (boot, lease_until) VALUES (?, ?)", (boot_id(), lease_until))
         assert row.lastrowid is not None
         return row.lastrowid
 
     def _next_renewal(self) -> float:
-        return self._monotonic() + self._lease_timeout / 3
+        return time.monotonic() + self._lease_timeout / 3
 
 
-def has_dead_sessions(store: QueueStore, monotonic: Callable[[], float] = time.monotonic) -> bool:
+def has_dead_sessions(store: QueueStore) -> bool:
     """Return whether ``release_dead_sessions`` has work. This is one cheap read."""
     return bool(
-        store.read("SELECT 1 FROM sessions WHERE boot <> ? OR lease_until < ? LIMIT 1", (boot_id(), monotonic()))
+        store.read("SELECT 1 FROM sessions WHERE boot <> ? OR lease_until < ? LIMIT 1", (boot_id(), time.monotonic()))
     )
 
 
-def release_dead_sessions(tx: Transaction, monotonic: Callable[[], float] = time.monotonic) -> int:
+def release_dead_sessions(tx: Transaction) -> int:
     """Requeue about CHUNK messages of dead consumers, and return their number."""
-    dead = tx.execute("SELECT id FROM sessions WHERE boot <> ? OR lease_until < ?", (boot_id(), monotonic())).fetchall()
+    dead = tx.execute(
+        "SELECT id FROM sessions WHERE boot <> ? OR lease_until < ?", (boot_id(), time.monotonic())
+    ).fetchall()
     released = 0
     for (session,) in dead:
         # End the lease for good before releasing some of its messages: its process may only have been suspended, and

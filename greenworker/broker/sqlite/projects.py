@@ -28,7 +28,8 @@ from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.base.threads import yield_to_hub
 from greenworker.broker.source import ProjectInfo
-from greenworker.broker.sqlite.store import AFTER_SIDE, CHUNK, SIDE, ClaimedMessage, QueueStore, Transaction, side_queue
+from greenworker.broker.sqlite.database import CHUNK
+from greenworker.broker.sqlite.store import AFTER_SIDE, SIDE, ClaimedMessage, QueueStore, Transaction, side_queue
 from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim, read_claim
 
 logger = logging.getLogger(__name__)
@@ -36,24 +37,23 @@ logger = logging.getLogger(__name__)
 REFRESH_INTERVAL = 30.0  # seconds between checks of the side queues
 INACTIVE_AFTER = units.DAY  # a project without workers for longer than this counts as moved or deleted
 FIRST_WORKER_TIMEOUT = 5 * units.MINUTE  # for a project's first worker to start
-MAX_LOGGED = 1_000  # projects that are logged, once each
 
 # Created when a worker opens the file, so that older files get them too.
 TABLES = (
     """CREATE TABLE IF NOT EXISTS projects (
         name TEXT PRIMARY KEY,
-        has_workers INTEGER NOT NULL,      -- 0: so far there were only messages that claim to be its own
-        awaited_until REAL NOT NULL        -- Unix time until which others leave its tasks to it
+        has_workers INTEGER NOT NULL,      -- 0: only known from the tags of messages
+        awaited_until REAL NOT NULL        -- Unix time until which other projects leave its tasks alone
     ) WITHOUT ROWID""",
     """CREATE TABLE IF NOT EXISTS project_tasks (
         task TEXT NOT NULL,
         project TEXT NOT NULL,
         PRIMARY KEY (task, project)
     ) WITHOUT ROWID""",
-    # What the side queues may contain, so that a worker can tell whether it could run some of it without reading them.
+    # What the side queues may contain, so that a worker can tell whether it could run any of it without reading them.
     """CREATE TABLE IF NOT EXISTS put_aside (
         project TEXT NOT NULL,
-        queue TEXT NOT NULL,               -- that the messages came from
+        queue TEXT NOT NULL,               -- the messages' original queue
         task TEXT NOT NULL,
         code TEXT NOT NULL,                -- see protocol/claims.py
         PRIMARY KEY (project, queue, task, code)
@@ -161,13 +161,12 @@ class ProjectRouter:
                 )
                 tx.execute("INSERT OR IGNORE INTO projects VALUES (?, 0, ?)", (each.project, awaited_until))
         for project in {each.project for each in messages} - self._logged:
-            if len(self._logged) < MAX_LOGGED:
-                self._logged.add(project)
-                logger.info(
-                    "Leaving the tasks of another project on this embedded broker to its own workers: %s. If that is "
-                    "this project at another path, set [worker] state_directory for all its processes",
-                    project,
-                )
+            self._logged.add(project)
+            logger.info(
+                "Leaving the tasks of another project on this embedded broker to its own workers: %s. If that is "
+                "this project at another path, set [worker] state_directory for all its processes",
+                project,
+            )
 
     # --- side queues ------------------------------------------------------------------------------------------------
 

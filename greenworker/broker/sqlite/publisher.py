@@ -14,12 +14,11 @@ from typing import TypeVar
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.sqlite.content import pack_envelope, priority_of, time_to_live_of
-from greenworker.broker.sqlite.database import FILES_CLOSED
+from greenworker.broker.sqlite.database import CHUNK, FILES_CLOSED
 from greenworker.broker.sqlite.source import SqliteSource
-from greenworker.broker.sqlite.store import CHUNK, MessageRow, QueueStore, StoreOptions, Transaction, declare
-from greenworker.broker.sqlite.wakeup import WakeupNotifier
+from greenworker.broker.sqlite.store import MessageRow, QueueStore, Transaction, declare
+from greenworker.broker.sqlite.wakeup import WakeupNotifier, open_notifier
 from greenworker.errors import BrokerError, PublishError, StateFolderError
-from greenworker.settings.state_files import wakeup_directory
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +72,7 @@ class SqlitePublisher:
     def is_empty(self, queue: str) -> bool:
         store = self._open()[0]
         due_at = store.poll([queue])[0].due_at  # a due message stays parked until a worker moves it to its queue
-        return (due_at is None or due_at > time.time()) and not store.size(queue, at_most=1)
+        return (due_at is None or due_at > time.time()) and not store.size(queue, limit=1)
 
     def close(self) -> None:
         """Close the file. Idempotent; a later ``publish`` reopens it."""
@@ -106,15 +105,8 @@ class SqlitePublisher:
                 logger.warning("%s was replaced by another file; reopening it", self._path)
                 self._close()
             if self._opened is None:
-                store = QueueStore(self._path, StoreOptions(synchronous=self._options.synchronous))
-                try:
-                    self._opened = store, WakeupNotifier(wakeup_directory(self._path))
-                except OSError as exc:
-                    store.close()
-                    raise StateFolderError(
-                        f"embedded broker: the wakeup folder {wakeup_directory(self._path)} cannot be used: {exc}; "
-                        f"the worker creates it, with the group of [broker] file_group"
-                    ) from exc
+                store = QueueStore(self._path, synchronous=self._options.synchronous)
+                self._opened = store, open_notifier(store)
             return self._opened
 
     def _write(self, work: Callable[[QueueStore, Transaction], Result], timeout: float | None) -> Result:

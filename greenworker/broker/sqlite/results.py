@@ -6,21 +6,20 @@ A single upsert writes a result. It replaces the task's previous state unless th
 from __future__ import annotations
 
 import logging
-import sqlite3
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from greenworker.broker.sqlite.database import Database, DatabaseOptions, LargeColumn, Schema
+from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.record import Record, RefusedRecordError
+from greenworker.results.record import Record
 from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
 from greenworker.settings.state_files import RESULTS_FILE
 
 logger = logging.getLogger(__name__)
 
-EXPIRY_INTERVAL, EXPIRY_CHUNK = 30.0, 500
+EXPIRY_INTERVAL = 30.0  # seconds
 MIN_POLL, MAX_POLL = 0.005, 0.1  # seconds between polls while waiting for a result
 
 SCHEMA = Schema(
@@ -40,8 +39,6 @@ SCHEMA = Schema(
     ),
 )
 
-DOCUMENTS = LargeColumn("results", "document")
-
 _WRITE = f"""INSERT INTO results (task_id, status, content_type, content_encoding, document, expires_at)
     VALUES (?1, ?2, ?3, ?4, iif(?4 = 'utf-8', CAST(?5 AS TEXT), ?5), ?6) ON CONFLICT (task_id) DO UPDATE SET
     status = excluded.status, content_type = excluded.content_type, content_encoding = excluded.content_encoding,
@@ -58,12 +55,11 @@ class SqliteResults(BufferedResults):
         super().__init__(str(path), options or ResultsOptions())
         self._path = path
         self._database: Database | None = None
-        self._expired_by: float | None = None  # Unix time at which the current expiry pass began
 
     def start(self) -> None:
         """Open the file, creating it if ``options.create``. Raise StateFolderError or ResultsError."""
         if self._database is None:
-            self._database = Database(self._path, self._opening())
+            self._database = Database(self._path, self._database_options())
             self.writer.start()
 
     def stop(self) -> None:
@@ -83,24 +79,20 @@ class SqliteResults(BufferedResults):
     def wait(self, task_id: str, timeout: float) -> ResultMeta:
         deadline, poll = time.monotonic() + timeout, MIN_POLL
         while not is_final(meta := self.get(task_id)):
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
                 break
-            time.sleep(min(poll, left))
+            time.sleep(min(poll, remaining))
             poll = min(poll * 1.5, MAX_POLL)
         return require_final(meta, task_id, timeout)
 
     def forget(self, task_id: str) -> None:
-        self._opened().delete_batch("results", "task_id = ?", (task_id,), DOCUMENTS, 1)
+        self._opened().delete_batch("results", "task_id = ?", (task_id,))
 
-    def _opening(self) -> DatabaseOptions:
+    def _database_options(self) -> DatabaseOptions:
+        options = self.options
         return DatabaseOptions(
-            purpose=RESULTS_FILE,
-            schema=SCHEMA,
-            unavailable=ResultsError,
-            create=self.options.create,
-            synchronous=self.options.synchronous,
-            file_group=self.options.file_group,
+            RESULTS_FILE, SCHEMA, ResultsError, options.create, options.synchronous, options.file_group
         )
 
     def _opened(self) -> Database:
@@ -109,7 +101,8 @@ class SqliteResults(BufferedResults):
             raise ResultsError("results store: not started, or already stopped")
         if database.moved:
             logger.warning("%s was moved or deleted; reopening it", self._path)
-            self._database = database = Database(self._path, self._opening())  # the old one stays open for its readers
+            # The old one stays open for its readers.
+            self._database = database = Database(self._path, self._database_options())
         return database
 
     # --- called by the writer's thread --------------------------------------------------------------------------
@@ -129,26 +122,15 @@ class SqliteResults(BufferedResults):
             )
             for record in batch
         ]
-        try:
-            with self._opened().transaction() as tx:
-                tx.executemany(_WRITE, rows)
-        except ResultsError as exc:
-            if len(batch) == 1 and isinstance(exc.__cause__, sqlite3.DataError):  # for example, too large
-                return {batch[0]: RefusedRecordError(str(exc))}
-            raise
+        with self._opened().transaction() as tx:
+            tx.executemany(_WRITE, rows)
         return {}
 
     def maintain(self) -> float:
-        self._expired_by = self._expired_by or time.time()
-        if self._expire(self._expired_by):
-            return 0.0
-        self._expired_by = None
-        return EXPIRY_INTERVAL
-
-    def _expire(self, cutoff: float) -> int:
-        """Delete up to EXPIRY_CHUNK results that had expired by ``cutoff``, and return how many."""
+        """Delete a batch of expired results. Return 0 if there may be more."""
         try:
-            return self._opened().delete_batch("results", "expires_at <= ?", (cutoff,), DOCUMENTS, EXPIRY_CHUNK)
+            if self._opened().delete_batch("results", "expires_at <= ?", (time.time(),)) == CHUNK:
+                return 0.0
         except (ResultsError, StateFolderError) as exc:
             logger.warning("Cannot delete expired results; retrying in %g s: %s", EXPIRY_INTERVAL, exc)
-            return 0
+        return EXPIRY_INTERVAL

@@ -19,18 +19,10 @@ from typing import Any
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, PredecodedMessage, QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions, capacity_by_queue
+from greenworker.broker.sqlite.database import CHUNK
 from greenworker.broker.sqlite.maintenance import Maintenance
 from greenworker.broker.sqlite.projects import ForeignMessage, ProjectRouter, reclaim_side_queues
-from greenworker.broker.sqlite.store import (
-    CHUNK,
-    CLAIM_BYTES,
-    ClaimedMessage,
-    QueueStore,
-    StoreOptions,
-    Transaction,
-    declare,
-    parse_tag,
-)
+from greenworker.broker.sqlite.store import CLAIM_BYTES, ClaimedMessage, QueueStore, Transaction, declare, parse_tag
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.green.base import LoopWaiter
@@ -95,8 +87,8 @@ class QueueOrder:
         self._weights.pop(name, None)
         self._credit.pop(name, None)
 
-    def empty(self, name: str) -> None:
-        """Reset the credit of a queue that was found empty."""
+    def reset_credit(self, name: str) -> None:
+        """Reset the credit of a queue that turned out to be empty."""
         if name in self._credit:
             self._credit[name] = 0
 
@@ -142,9 +134,7 @@ class SqliteSource:
         self._poll_sides_at = 0.0  # monotonic time of the next poll of our side queues
         self._foreign: list[ForeignMessage] = []  # messages of the last batch that belong to other projects
         self.path = path
-        self._store = QueueStore(
-            path, StoreOptions(create=True, synchronous=options.synchronous, file_group=options.file_group)
-        )
+        self._store = QueueStore(path, create=True, synchronous=options.synchronous, file_group=options.file_group)
         try:
             self._maintenance = Maintenance(self._store, options.lease_timeout, self._declare)
             self._projects = ProjectRouter(self._store, options.project) if options.project is not None else None
@@ -290,7 +280,9 @@ class SqliteSource:
             self._waiter.yield_now()  # let the tasks run before the next batch
             return
         self._poll_sides_at = 0.0  # a consumer that moves a message to our side queue sends a wakeup
-        if self._waiter.wait(self._maintenance.wakeup.fileno(), self._maintenance.wait_limit(self._wait_for(timeout))):
+        if self._waiter.wait(
+            self._maintenance.wakeup.fileno(), self._maintenance.cap_timeout(self._wait_timeout(timeout))
+        ):
             self._maintenance.wakeup.clear()
 
     def flush(self) -> None:
@@ -302,7 +294,7 @@ class SqliteSource:
             self.flush()
         return not self._closed
 
-    def _wait_for(self, timeout: float) -> float:
+    def _wait_timeout(self, timeout: float) -> float:
         """Return the seconds to wait: ``timeout``, or until the next parked message is due if it can be claimed."""
         if self._due_at is None or not any(self._capacities(Counter()).values()):
             return timeout
@@ -327,7 +319,7 @@ class SqliteSource:
         if any(capacities.values()):
             now = time.time()
             open_queues = [name for name, capacity in capacities.items() if capacity]
-            sides = self._sides(open_queues)
+            sides = self._side_queues_to_poll(open_queues)
             states = self._store.poll([*open_queues, *sides])
             ready = [state.name for state in states if state.ready]
             due = [state.name for state in states if state.due_at is not None and state.due_at <= now]
@@ -353,7 +345,7 @@ class SqliteSource:
             self._poll_again = True
         return claimed
 
-    def _sides(self, queues: Sequence[str]) -> Mapping[str, str]:
+    def _side_queues_to_poll(self, queues: Sequence[str]) -> Mapping[str, str]:
         """Return the side queues to poll in this iteration, each mapped to its main queue."""
         now = time.monotonic()
         if self._projects is None or now < self._poll_sides_at:
@@ -390,7 +382,7 @@ class SqliteSource:
                 rows[name] = deque(self._claim(tx, name, wanted, claimed))
                 if len(rows[name]) < wanted:
                     queues.remove(name)
-                    self._order.empty(name)
+                    self._order.reset_credit(name)
             claimed += [rows[name].popleft() for name in picks if rows[name]]
         return claimed
 

@@ -1,10 +1,17 @@
-"""The SQL for the queue file's queues, exchanges, bindings and messages. Sessions are in maintenance.py.
+"""The queue file's schema, and the SQL for its queues, exchanges, bindings and messages.
 
 Methods with a ``tx`` parameter run inside the caller's transaction (``store.transaction()``), so callers can combine
 them: replacing a message is one ``put`` and one ``remove`` in one transaction. The other methods only read, or open
 their own transaction.
 
-Priorities follow RabbitMQ: a higher number is delivered first. kombu's Redis transport does the opposite.
+* A message is *ready* (neither owner nor visible_at), *owned* (leased to a session) or *parked* (delayed until
+  visible_at). Each state has a partial index, so claiming the next message costs the same whether a million are ready
+  or a hundred thousand are parked.
+* Bodies have their own table, so claiming a message rewrites a small row and not its body.
+* AUTOINCREMENT never reuses an id, so a delivery tag ``id.attempt`` identifies exactly one delivery.
+* The lease belongs to a session (maintenance.py), not to a message. A consumer renews one row however many messages it
+  holds, and one lease expires when its process is killed.
+* Priorities follow RabbitMQ: a higher number is delivered first. kombu's Redis transport does the opposite.
 """
 
 from __future__ import annotations
@@ -22,12 +29,10 @@ from typing import Any
 from greenworker.base.records import record
 from greenworker.base.threads import yield_to_hub
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.sqlite.database import LOCK_TIMEOUT, Database, DatabaseOptions, LargeColumn, TransactionBlock
-from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
+from greenworker.broker.sqlite.database import CHUNK, LOCK_TIMEOUT, Database, DatabaseOptions, Schema
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import BROKER_FILE
 
-CHUNK = 100  # the most rows that one transaction changes
 CLAIM_BYTES = 2 * 1024 * 1024  # a batch is full once its bodies exceed this
 
 SIDE, AFTER_SIDE = "\x1f", "\x20"  # the separator between a queue's and a project's name, and the next character
@@ -36,19 +41,51 @@ READY, PARKED = "owner IS NULL AND visible_at IS NULL", "visible_at IS NOT NULL"
 # No index has owned messages by queue, but there are few: only what consumers have prefetched. Without the hint, SQLite
 # might scan all messages.
 OWNED = "messages INDEXED BY messages_owned WHERE owner IS NOT NULL"
-BODIES = LargeColumn("contents", "body")
 
 Transaction = sqlite3.Connection
 
-
-@record
-class StoreOptions:
-    """How to open the queue file. ``create``: create it if it is missing, which only workers do."""
-
-    create: bool = False
-    synchronous: str = "normal"
-    file_group: str | None = None
-    lock_timeout: float = LOCK_TIMEOUT
+QUEUE_SCHEMA = Schema(
+    application_id=0x67_77_6B_71,  # "gwkq"
+    version=1,
+    script=(
+        """CREATE TABLE queues (
+            name TEXT PRIMARY KEY,
+            expires_after REAL,            -- seconds without a consumer after which the queue is deleted; NULL: never
+            expires_at REAL,               -- Unix time
+            message_ttl REAL               -- seconds
+        ) WITHOUT ROWID""",
+        "CREATE TABLE exchanges (name TEXT PRIMARY KEY, type TEXT NOT NULL) WITHOUT ROWID",
+        """CREATE TABLE bindings (
+            exchange TEXT NOT NULL,
+            routing_key TEXT NOT NULL,
+            queue TEXT NOT NULL,
+            PRIMARY KEY (exchange, routing_key, queue)
+        ) WITHOUT ROWID""",
+        "CREATE INDEX bindings_of_queue ON bindings (queue)",
+        """CREATE TABLE messages (
+            id INTEGER PRIMARY KEY AUTOINCREMENT,
+            queue TEXT NOT NULL,
+            priority INTEGER NOT NULL,
+            attempt INTEGER NOT NULL DEFAULT 0,  -- number of deliveries
+            owner INTEGER,                 -- the session that has claimed it
+            visible_at REAL,               -- Unix time at which a parked message becomes ready
+            expires_at REAL                -- Unix time
+        )""",
+        """CREATE INDEX messages_ready ON messages (queue, priority DESC, id)
+            WHERE owner IS NULL AND visible_at IS NULL""",
+        "CREATE INDEX messages_parked ON messages (queue, visible_at) WHERE visible_at IS NOT NULL",
+        "CREATE INDEX messages_owned ON messages (owner) WHERE owner IS NOT NULL",
+        "CREATE INDEX messages_expiring ON messages (expires_at) WHERE expires_at IS NOT NULL AND owner IS NULL",
+        "CREATE TABLE contents (id INTEGER PRIMARY KEY, head TEXT NOT NULL, body NOT NULL)",
+        """CREATE TRIGGER contents_go AFTER DELETE ON messages
+            BEGIN DELETE FROM contents WHERE id = old.id; END""",
+        """CREATE TABLE sessions (
+            id INTEGER PRIMARY KEY AUTOINCREMENT,
+            boot TEXT NOT NULL,            -- the boot id of the machine, since lease_until counts from its boot
+            lease_until REAL NOT NULL      -- CLOCK_MONOTONIC seconds; 0: ended, and its messages are being requeued
+        )""",
+    ),
+)
 
 
 @record
@@ -119,52 +156,36 @@ def parse_tag(tag: str | int) -> tuple[int, int]:
     return int(row), int(attempt)
 
 
-class QueueStore:
+class QueueStore(Database):
     """The queue file. Thread-safe."""
 
-    def __init__(self, path: Path, options: StoreOptions) -> None:
-        """Open the file. Raise StateFolderError or BrokerError if that fails."""
-        self.path = path
-        self._database = Database(
-            path,
-            DatabaseOptions(
-                purpose=BROKER_FILE,
-                schema=QUEUE_SCHEMA,
-                unavailable=BrokerError,
-                create=options.create,
-                synchronous=options.synchronous,
-                file_group=options.file_group,
-                lock_timeout=options.lock_timeout,
-            ),
+    def __init__(
+        self,
+        path: Path,
+        *,
+        create: bool = False,
+        synchronous: str = "normal",
+        file_group: str | None = None,
+        lock_timeout: float = LOCK_TIMEOUT,
+    ) -> None:
+        """Open the file. Only workers may ``create`` it. Raise StateFolderError or BrokerError on failure."""
+        super().__init__(
+            path, DatabaseOptions(BROKER_FILE, QUEUE_SCHEMA, BrokerError, create, synchronous, file_group, lock_timeout)
         )
-        self.read = self._database.read
-
-    def transaction(self, timeout: float | None = None) -> TransactionBlock:
-        """See Database.transaction."""
-        return self._database.transaction(timeout)
-
-    @property
-    def moved(self) -> bool:
-        """See Database.moved."""
-        return self._database.moved
-
-    def close(self) -> None:
-        """Close the file. Idempotent."""
-        self._database.close()
 
     # --- queues, exchanges, bindings ----------------------------------------------------------------------------
 
     def declare_queue(self, tx: Transaction, queue: QueueDeclaration) -> None:
         """Create the queue if it does not exist; otherwise only restart its expiry timer."""
-        counts = queue.expires_after is not None and queue.expires_unused
+        starts_timer = queue.expires_after is not None and queue.expires_unused
         tx.execute(
             "INSERT INTO queues (name, expires_after, expires_at, message_ttl)"
-            " VALUES (:name, :after, iif(:counts, :now + :after, NULL), :ttl)"
-            " ON CONFLICT (name) DO UPDATE SET expires_at = iif(:counts, :now + expires_after, expires_at)",
+            " VALUES (:name, :after, iif(:starts_timer, :now + :after, NULL), :ttl)"
+            " ON CONFLICT (name) DO UPDATE SET expires_at = iif(:starts_timer, :now + expires_after, expires_at)",
             {
                 "name": queue.name,
                 "after": queue.expires_after,
-                "counts": counts,
+                "starts_timer": starts_timer,
                 "now": time.time(),
                 "ttl": queue.message_ttl,
             },
@@ -247,17 +268,17 @@ class QueueStore:
             return list(dict.fromkeys(queue for queue, pattern in bound if topic_matches(pattern, routing_key)))
         return list(dict.fromkeys(queue for queue, _ in bound))
 
-    def size(self, queue: str, at_most: int | None = None) -> int:
+    def size(self, queue: str, limit: int | None = None) -> int:
         """Return the number of ready messages, including those in side queues.
 
-        Each of the two counts stops at ``at_most``: counting a million takes tens of milliseconds.
+        Each of the two counts stops at ``limit``: counting a million takes tens of milliseconds.
         """
-        ready = "owner IS NULL AND visible_at IS NULL LIMIT ?2"
+        ready = f"{READY} LIMIT ?2"
         return int(
             self.read(
                 f"SELECT (SELECT count(*) FROM (SELECT 1 FROM messages WHERE queue = ?1 AND {ready}))"
                 f" + (SELECT count(*) FROM (SELECT 1 FROM messages WHERE queue > ?3 AND queue < ?4 AND {ready}))",
-                (queue, -1 if at_most is None else at_most, queue + SIDE, queue + AFTER_SIDE),
+                (queue, -1 if limit is None else limit, queue + SIDE, queue + AFTER_SIDE),
             )[0][0]
         )
 
@@ -276,13 +297,10 @@ class QueueStore:
 
     def _delete_all(self, condition: str, *parameters: Any) -> int:
         deleted = 0
-        while batch := self._delete_batch(condition, *parameters):
+        while batch := self.delete_batch("messages", condition, parameters):
             deleted += batch
             yield_to_hub()  # release the write lock to other processes, and yield
         return deleted
-
-    def _delete_batch(self, condition: str, *parameters: Any) -> int:
-        return self._database.delete_batch("messages", condition, parameters, BODIES, CHUNK)
 
     def delete_queue(self, queue: str) -> int:
         """Delete the queue, its bindings and its messages, including owned ones. Return the number of messages."""
@@ -312,7 +330,7 @@ class QueueStore:
         tx.execute("DELETE FROM queues WHERE name = ?", (queue,))
         return deleted
 
-    # --- publishing ---------------------------------------------------------------------------------------------
+    # --- publishing and browsing --------------------------------------------------------------------------------
 
     def put(self, tx: Transaction, rows: Sequence[MessageRow]) -> None:
         """Put messages on queues, which must exist."""
@@ -335,27 +353,15 @@ class QueueStore:
             )
             tx.execute("INSERT INTO contents VALUES (?, ?, ?)", (inserted.lastrowid, row.head, row.body))
 
-    # --- reading messages ---------------------------------------------------------------------------------------
-
-    def ready(self, queue: str) -> list[int]:
-        """Return the ids of all ready messages of ``queue``, oldest first."""
-        rows = self.read(
-            "SELECT id FROM messages WHERE queue = ? AND owner IS NULL AND visible_at IS NULL ORDER BY id", (queue,)
-        )
-        return [id for (id,) in rows]
-
-    def browse(self, ids: Sequence[int]) -> Iterator[ClaimedMessage]:
-        """Yield the messages with these ascending ``ids`` that are still ready, leaving them on their queue."""
-        start = 0
-        while start < len(ids):
-            count = self._database.batch_length(BODIES, ids[start : start + CHUNK])
+    def browse(self, queue: str) -> Iterator[ClaimedMessage]:
+        """Yield the ready messages of ``queue``, oldest first, without claiming them. Read one body at a time."""
+        for (id,) in self.read(f"SELECT id FROM messages WHERE queue = ? AND {READY} ORDER BY id", (queue,)):
             rows = self.read(
-                "SELECT m.id, m.attempt, m.queue, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
-                " WHERE m.id IN (SELECT value FROM json_each(?)) AND m.owner IS NULL ORDER BY m.id",
-                (json.dumps(list(ids[start : start + count])),),
+                "SELECT id, attempt, queue, head, body FROM messages JOIN contents USING (id)"
+                " WHERE id = ? AND owner IS NULL",
+                (id,),
             )
             yield from (ClaimedMessage(*row) for row in rows)
-            start += count
 
     # --- consuming ----------------------------------------------------------------------------------------------
 
@@ -452,11 +458,13 @@ class QueueStore:
     def expire(self) -> None:
         """Delete a batch of expired messages, and up to 10 expired queues or a batch of one such queue's messages."""
         now = time.time()
-        self._delete_batch("expires_at IS NOT NULL AND owner IS NULL AND expires_at <= ?", now)
+        self.delete_batch("messages", "expires_at IS NOT NULL AND owner IS NULL AND expires_at <= ?", (now,))
         for (name,) in self.read("SELECT name FROM queues WHERE expires_at <= ? LIMIT 10", (now,)):
             # Another process may redeclare it and publish to it at any time.
             expired = "queue = ? AND EXISTS (SELECT 1 FROM queues WHERE name = ? AND queues.expires_at <= ?)"
-            if any(self._delete_batch(f"{expired} AND {state}", name, name, now) for state in (READY, PARKED)):
+            if any(
+                self.delete_batch("messages", f"{expired} AND {state}", (name, name, now)) for state in (READY, PARKED)
+            ):
                 return
             with self.transaction() as tx:
                 if tx.execute("SELECT 1 FROM queues WHERE name = ? AND expires_at <= ?", (name, now)).fetchall():
@@ -469,13 +477,13 @@ def declare(store: QueueStore, tx: Transaction, spec: QueueSpec) -> None:
     ``spec.declare`` is ignored: False is meant for queues that an administrator declares, and the embedded broker has
     none.
     """
-    store.declare_queue(tx, queue_of(spec.name, spec.arguments))
+    store.declare_queue(tx, parse_declaration(spec.name, spec.arguments))
     if spec.exchange:
         store.declare_exchange(tx, spec.exchange, spec.exchange_type)
         store.bind(tx, spec.name, spec.exchange, spec.routing_key or spec.name)
 
 
-def queue_of(name: str, arguments: Mapping[str, Any]) -> QueueDeclaration:
+def parse_declaration(name: str, arguments: Mapping[str, Any]) -> QueueDeclaration:
     """Return a declaration from RabbitMQ's queue ``arguments``. Only ``x-expires`` and ``x-message-ttl`` apply."""
     return QueueDeclaration(name, _seconds(arguments, "x-expires"), _seconds(arguments, "x-message-ttl"))
 

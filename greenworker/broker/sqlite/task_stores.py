@@ -3,7 +3,7 @@
 Revoked tasks are in a table of the queue file. The first revoke creates it: the file's schema is older, and most files
 never need it.
 
-The starts of redelivered tasks are in a separate file, shared by all workers with the same state folder. Workers on
+The starts of redelivered tasks are in a separate file, shared by all workers with the same state directory. Workers on
 other brokers use it too unless they have Redis, so SQLite is imported only when one of these stores is used.
 """
 
@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -56,18 +55,13 @@ class SqliteRevokes:
         ids, stamps = (tuple(name for kind, name in rows if kind == wanted) for wanted in self._kinds)
         return RevokedTasks(ids, stamps)
 
-    @contextlib.contextmanager
-    def _open(self, timeout: float) -> Iterator[QueueStore]:
-        from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+    def _open(self, timeout: float) -> contextlib.closing[QueueStore]:
+        from greenworker.broker.sqlite.store import QueueStore
 
-        store = QueueStore(self._path, StoreOptions(lock_timeout=timeout))
-        try:
-            yield store
-        finally:
-            store.close()
+        return contextlib.closing(QueueStore(self._path, lock_timeout=timeout))
 
 
-LOCK_TIMEOUT = 2.0  # the most seconds that a task waits for its start to be recorded
+LOCK_TIMEOUT = 2.0  # maximum seconds that a task waits for its start to be recorded
 
 STARTS_ID = 0x67_77_6B_64  # "gwkd"
 STARTS_TABLE = """CREATE TABLE starts (
@@ -119,7 +113,7 @@ class SqliteStarts:
         from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
         from greenworker.settings.state_files import Purpose
 
-        opening = DatabaseOptions(
+        options = DatabaseOptions(
             Purpose("record of tasks whose process died", "[worker] state_directory"),
             Schema(STARTS_ID, 1, (STARTS_TABLE,)),
             BrokerError,
@@ -127,4 +121,4 @@ class SqliteStarts:
             file_group=self._file_group,
             lock_timeout=LOCK_TIMEOUT,
         )
-        return Database(self._path, opening)
+        return Database(self._path, options)

@@ -29,21 +29,19 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from greenworker.broker.listening import ListeningConnection
 from greenworker.broker.sqlite.content import pack_head, priority_of, time_to_live_of
+from greenworker.broker.sqlite.database import CHUNK
 from greenworker.broker.sqlite.maintenance import Maintenance
 from greenworker.broker.sqlite.store import (
-    CHUNK,
     ClaimedMessage,
     MessageRow,
     QueueDeclaration,
     QueueStore,
-    StoreOptions,
     Transaction,
-    queue_of,
+    parse_declaration,
 )
-from greenworker.broker.sqlite.wakeup import WakeupNotifier
+from greenworker.broker.sqlite.wakeup import WakeupNotifier, open_notifier
 from greenworker.broker.virtual import decode_message
-from greenworker.errors import BrokerError, StateFolderError
-from greenworker.settings.state_files import BROKER_FILE, cannot_open, wakeup_directory
+from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
 
@@ -136,39 +134,39 @@ class SqliteChannel(_Channel):  # type: ignore[misc]
         return list(self._active_queues)
 
     def _get(self, queue: str, timeout: float | None = None) -> dict[str, Any]:
-        upkeep = self.connection.maintenance()
+        maintenance = self.connection.maintenance()
         session, rows = self._claimed.get(queue) or (0, None)
-        if not rows or session != upkeep.session.id:  # the earlier session lost its lease, and so its messages
-            rows = self._claim(queue, upkeep)
-            self._claimed[queue] = (upkeep.session.id, rows)
+        if not rows or session != maintenance.session.id:  # the earlier session lost its lease, and so its messages
+            rows = self._claim(queue, maintenance)
+            self._claimed[queue] = (maintenance.session.id, rows)
         if not rows:
             raise Empty
         return _message(rows.popleft())
 
-    def _claim(self, queue: str, upkeep: Maintenance) -> deque[ClaimedMessage]:
+    def _claim(self, queue: str, maintenance: Maintenance) -> deque[ClaimedMessage]:
         """Claim up to BATCH messages, within the prefetch limit."""
         state = self.store.poll([queue])[0]
         due = state.due_at is not None and state.due_at <= time.time()
         if not state.ready and not due:
             return deque()
-        room = self.qos.can_consume_max_estimate()
+        capacity = self.qos.can_consume_max_estimate()
         waiting = sum(len(rows) for _, rows in self._claimed.values())
-        count = BATCH if room is None else max(1, min(BATCH, room - waiting))
+        count = BATCH if capacity is None else max(1, min(BATCH, capacity - waiting))
         with self.store.transaction() as tx:
-            upkeep.renew_if_due(tx)
+            maintenance.renew_if_due(tx)
             if due:
                 self.store.promote(tx, queue)
             if queue in self._no_ack:
                 return deque(self.store.take(tx, queue, count))
-            return deque(self.store.claim(tx, queue, upkeep.session.id, count))
+            return deque(self.store.claim(tx, queue, maintenance.session.id, count))
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         """Return one message, or None if the queue is empty."""
-        upkeep = self.connection.maintenance()
+        maintenance = self.connection.maintenance()
         with self.store.transaction() as tx:
-            upkeep.renew_if_due(tx)
+            maintenance.renew_if_due(tx)
             self.store.promote(tx, queue)
-            rows = self.store.take(tx, queue, 1) if no_ack else self.store.claim(tx, queue, upkeep.session.id, 1)
+            rows = self.store.take(tx, queue, 1) if no_ack else self.store.claim(tx, queue, maintenance.session.id, 1)
         if not rows:
             return None
         message = self.Message(_message(rows[0]), channel=self)
@@ -285,7 +283,7 @@ class SqliteChannel(_Channel):  # type: ignore[misc]
         return self.exchange_types[self.store.exchange_type(exchange) or default]
 
     def _new_queue(self, queue: str, **kwargs: Any) -> None:
-        declared = queue_of(queue, kwargs.get("arguments") or {})
+        declared = parse_declaration(queue, kwargs.get("arguments") or {})
         exclusive = bool(kwargs.get("exclusive"))
         if declared.expires_after is None and (exclusive or kwargs.get("auto_delete")):
             declared = dataclasses.replace(declared, expires_after=ABANDONED_AFTER, expires_unused=exclusive)
@@ -333,17 +331,11 @@ class SqliteTransport(_Transport):  # type: ignore[misc]
         path = Path("/" + (self.client.virtual_host or "").lstrip("/"))
         self.store = QueueStore(
             path,
-            StoreOptions(
-                create=bool(options.get("create", False)),
-                synchronous=options.get("synchronous", "normal"),
-                file_group=options.get("file_group"),
-            ),
+            create=bool(options.get("create", False)),
+            synchronous=options.get("synchronous", "normal"),
+            file_group=options.get("file_group"),
         )
-        try:
-            self._notifier = WakeupNotifier(wakeup_directory(path))
-        except OSError as exc:
-            self.store.close()
-            raise StateFolderError(cannot_open(wakeup_directory(path), BROKER_FILE, str(exc.strerror))) from exc
+        self._notifier = open_notifier(self.store)
         super().establish_connection()
         return self
 
@@ -381,22 +373,22 @@ class SqliteTransport(_Transport):  # type: ignore[misc]
     def drain_events(self, connection: SqliteTransport, timeout: float | None = None) -> None:
         """Deliver one message. Raise TimeoutError if none arrives within ``timeout`` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
-        upkeep = self.maintenance()
+        maintenance = self.maintenance()
         while True:
             if self._interrupted:
                 raise ConnectionResetError("interrupted")
             consumed = [queue for channel in self.channels for queue in channel.consumed]
-            upkeep.run(consumed)
+            maintenance.run(consumed)
             try:
                 self.cycle.get(self._deliver, timeout=timeout)
             except Empty:
                 pass
             else:
                 return
-            left = MAX_WAIT if deadline is None else deadline - time.monotonic()
-            if left <= 0:
+            remaining = MAX_WAIT if deadline is None else deadline - time.monotonic()
+            if remaining <= 0:
                 raise TimeoutError
-            upkeep.wakeup.wait(upkeep.wait_limit(min(left, self._until_due(consumed))))
+            maintenance.wakeup.wait(maintenance.cap_timeout(min(remaining, self._until_due(consumed))))
 
     def _until_due(self, consumed: Sequence[str]) -> float:
         """Return the seconds until the next parked message of the consumed queues is due."""

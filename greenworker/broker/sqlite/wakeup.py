@@ -1,4 +1,4 @@
-"""Wakeups for idle consumers, through Unix datagram sockets in a folder beside the queue file.
+"""Wakeups for idle consumers, through Unix datagram sockets in a directory beside the queue file.
 
 A wakeup only tells a consumer to poll the file, which it does about once a second anyway. A lost one therefore does
 little harm, and sending never blocks: if a socket's buffer is full, its owner is about to wake up. A dead process's
@@ -16,6 +16,9 @@ from pathlib import Path
 from uuid import uuid4
 
 from greenworker.broker.heartbeat_writer import socket_identity
+from greenworker.broker.sqlite.database import Database
+from greenworker.errors import StateFolderError
+from greenworker.settings.state_files import BROKER_FILE, cannot_open, wakeup_directory
 
 logger = logging.getLogger(__name__)
 
@@ -23,12 +26,12 @@ _ADDRESS_BYTES = 107  # sun_path has 108, the last one is NUL
 _GROUP_WRITES = stat.S_IWGRP | stat.S_IRGRP
 
 
-class _Folder:
-    """The folder of wakeup sockets. It is held open so that they can be addressed however long its path is."""
+class _Directory:
+    """The directory of wakeup sockets. It is held open so that they can be addressed however long its path is."""
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder
-        self.descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    def __init__(self, directory: Path) -> None:
+        self._path = directory
+        self.descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def address(self, name: str) -> str:
         """Return the address of the socket ``name``, through /proc if its path is too long for a socket address."""
@@ -51,16 +54,16 @@ class _Folder:
 class WakeupSocket:
     """The socket on which one consumer waits. Used only by its loop."""
 
-    def __init__(self, folder: Path) -> None:
-        """Create a socket in ``folder``. Raise OSError if that fails."""
-        self._folder = _Folder(folder)
+    def __init__(self, directory: Path) -> None:
+        """Create a socket in ``directory``. Raise OSError if that fails."""
+        self._directory = _Directory(directory)
         self.name = f"{os.getpid()}-{uuid4().hex[:12]}"
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
-            address = self._folder.address(self.name)
+            address = self._directory.address(self.name)
             self._socket.bind(address)
-            # The group may write to the socket only if it may write to the folder.
-            mode = 0o660 if os.fstat(self._folder.descriptor).st_mode & _GROUP_WRITES == _GROUP_WRITES else 0o600
+            # The group may write to the socket only if it may write to the directory.
+            mode = 0o660 if os.fstat(self._directory.descriptor).st_mode & _GROUP_WRITES == _GROUP_WRITES else 0o600
             Path(address).chmod(mode)
             self._socket.setblocking(False)
         except BaseException:
@@ -94,18 +97,18 @@ class WakeupSocket:
     def close(self) -> None:
         """Close and remove the socket. Idempotent."""
         self._socket.close()
-        if self._folder.descriptor >= 0:
-            self._folder.remove(self.name)
-            self._folder.close()
+        if self._directory.descriptor >= 0:
+            self._directory.remove(self.name)
+            self._directory.close()
 
 
 class WakeupNotifier:
-    """Wakes all consumers whose sockets are in a folder. Thread-safe."""
+    """Wakes all consumers whose sockets are in a directory. Thread-safe."""
 
-    def __init__(self, folder: Path) -> None:
-        """Raise OSError if the folder is unreadable. It need not exist yet: the first worker creates it."""
-        self._path = folder
-        self._folder: _Folder | None = None
+    def __init__(self, directory: Path) -> None:
+        """Raise OSError if the directory is unreadable. It need not exist yet: the first worker creates it."""
+        self._path = directory
+        self._directory: _Directory | None = None
         self._open()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
@@ -119,30 +122,30 @@ class WakeupNotifier:
     def notify(self, exclude: str | None = None) -> None:
         """Wake all consumers except the one named ``exclude``, the caller's own. Never blocks or raises."""
         try:
-            folder = self._folder or self._open()
-            if folder is None:
+            directory = self._directory or self._open()
+            if directory is None:
                 return
-            names = os.listdir(folder.descriptor)  # noqa: PTH208 - by descriptor: the path may be inaccessible
+            names = os.listdir(directory.descriptor)  # noqa: PTH208 - by descriptor: the path may be inaccessible
         except OSError as exc:
             logger.warning("Cannot wake consumers; messages wait for their next poll: %s", exc)
             return
         for name in names:
             if name != exclude:
-                self._send(folder, name)
+                self._send(directory, name)
 
-    def _open(self) -> _Folder | None:
+    def _open(self) -> _Directory | None:
         with contextlib.suppress(FileNotFoundError):
-            self._folder = _Folder(self._path)
-        return self._folder
+            self._directory = _Directory(self._path)
+        return self._directory
 
-    def _send(self, folder: _Folder, name: str) -> None:
+    def _send(self, directory: _Directory, name: str) -> None:
         try:
-            self._socket.sendto(b"\0", folder.address(name))
+            self._socket.sendto(b"\0", directory.address(name))
         except BlockingIOError:
             return  # its buffer is full of unread wakeups
         except (ConnectionRefusedError, FileNotFoundError):
             try:
-                folder.remove(name)
+                directory.remove(name)
             except OSError as exc:
                 logger.debug("Cannot remove a stale wakeup socket: %s", exc)
         except OSError as exc:
@@ -151,5 +154,15 @@ class WakeupNotifier:
     def close(self) -> None:
         """Close the socket. Idempotent."""
         self._socket.close()
-        if self._folder is not None:
-            self._folder.close()
+        if self._directory is not None:
+            self._directory.close()
+
+
+def open_notifier(store: Database) -> WakeupNotifier:
+    """Return a notifier for the consumers of ``store``. On failure, close ``store`` and raise StateFolderError."""
+    directory = wakeup_directory(store.path)
+    try:
+        return WakeupNotifier(directory)
+    except OSError as exc:
+        store.close()
+        raise StateFolderError(cannot_open(directory, BROKER_FILE, str(exc.strerror))) from exc

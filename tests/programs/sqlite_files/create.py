@@ -1,5 +1,5 @@
 import pathlib
 import sys
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import QueueStore
 
-QueueStore(pathlib.Path(sys.argv[1]), StoreOptions(create=True)).close()
+QueueStore(pathlib.Path(sys.argv[1]), create=True).close()

@@ -4,10 +4,10 @@ import sys
 import threading
 import time
 
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import QueueStore
 
 path = pathlib.Path(sys.argv[1])
-store = QueueStore(path, StoreOptions(create=True))
+store = QueueStore(path, create=True)
 holder = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
 holder.execute("BEGIN IMMEDIATE")
 longest, done = [0.0], threading.Event()

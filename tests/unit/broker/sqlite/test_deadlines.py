@@ -11,7 +11,7 @@ import pytest
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.maintenance import SqliteSession, has_dead_sessions, release_dead_sessions
-from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
 from tests.support.polling import wait_until
 from tests.support.queue_file import QUEUE, Consumer, count, outgoing, publish
 
@@ -89,7 +89,7 @@ def test_what_was_finished_after_the_lease_but_not_handed_on_yet_is_settled(path
     stuck = Consumer(path, options=SourceOptions(lease_timeout=0.2))
     publish(path, outgoing())
     (delivery,) = stuck.take(1)
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     wait_until(lambda: has_dead_sessions(store), 10.0, "its lease has run out")
     with store.transaction() as tx:
         assert release_dead_sessions(tx) == 1
@@ -128,10 +128,11 @@ def test_sessions_of_another_boot_are_dead_at_once(path: Path) -> None:
     consumer.close()
 
 
-def test_a_session_given_up_cannot_be_renewed_and_begins_anew(path: Path) -> None:
+def test_a_session_given_up_cannot_be_renewed_and_begins_anew(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1_000.0
-    store = QueueStore(path, StoreOptions(create=True))
-    session = SqliteSession(store, 60.0, lambda: now)
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    store = QueueStore(path, create=True)
+    session = SqliteSession(store, 60.0)
     first = session.id
     assert not session.renew_due
     now += 20
@@ -140,12 +141,12 @@ def test_a_session_given_up_cannot_be_renewed_and_begins_anew(path: Path) -> Non
         assert session.renew(tx)
     assert session.id == first
     now += 61
-    assert has_dead_sessions(store, lambda: now)
+    assert has_dead_sessions(store)
     with store.transaction() as tx:
-        release_dead_sessions(tx, lambda: now)
+        release_dead_sessions(tx)
         assert not session.renew(tx)
     assert session.id != first
-    assert not has_dead_sessions(store, lambda: now)
+    assert not has_dead_sessions(store)
     store.close()
 
 
@@ -159,7 +160,7 @@ def test_expired_messages_go_and_persistent_ones_stay(path: Path, consumer: Cons
 
 
 def test_a_queue_without_a_consumer_expires_with_what_is_in_it(path: Path, consumer: Consumer) -> None:
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     with store.transaction() as tx:
         store.declare_queue(tx, QueueDeclaration("reply", expires_after=0.2))
         store.declare_exchange(tx, "replies", "direct")
@@ -174,7 +175,7 @@ def test_a_queue_without_a_consumer_expires_with_what_is_in_it(path: Path, consu
 def test_a_consumed_queue_does_not_expire(path: Path) -> None:
     spec = QueueSpec("short", arguments={"x-expires": 2_000})
     consumer = Consumer(path, [spec])
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     end = time.monotonic() + 3.5
     while time.monotonic() < end:
         consumer.source.pump(0.1)
@@ -184,7 +185,7 @@ def test_a_consumed_queue_does_not_expire(path: Path) -> None:
 
 
 def test_a_consumed_queue_that_vanished_is_made_again(path: Path, consumer: Consumer) -> None:
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     store.delete_queue("celery")
     consumer.pump_until(lambda: store.has_queue("celery"))
     publish(path, outgoing("again", QUEUE))

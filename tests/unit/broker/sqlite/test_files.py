@@ -22,8 +22,7 @@ from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from greenworker.broker.sqlite.schema import QUEUE_SCHEMA
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import QUEUE_SCHEMA, QueueStore
 from greenworker.errors import PublishError, StateFolderError, StopTask
 from greenworker.execution.outcome import Requeued
 from tests.support.programs import load_program
@@ -39,7 +38,7 @@ def mode(path: Path) -> int:
 
 
 def create(path: Path, **options: object) -> QueueStore:
-    return QueueStore(path, StoreOptions(create=True, **options))  # type: ignore[arg-type]
+    return QueueStore(path, create=True, **options)  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -174,7 +173,7 @@ def test_a_disk_that_is_too_full_to_open_the_file_is_told_as_such(path: Path) ->
     store = create(path)
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE  # type: ignore[misc]
-    assert "no space left for" in str(store._database._translate_error(error))
+    assert "no space left for" in str(store._translate_error(error))
     store.close()
 
 
@@ -216,9 +215,9 @@ def test_a_time_limit_right_after_begin_leaves_no_transaction(path: Path, monkey
         raise StopTask(Requeued())
 
     with monkeypatch.context() as patch, pytest.raises(StopTask):
-        patch.setattr(store._database, "_retry_locked", begin_and_raise)
-        store._database.transaction().__enter__()
-    with store._database.transaction() as tx:
+        patch.setattr(store, "_retry_locked", begin_and_raise)
+        store.transaction().__enter__()
+    with store.transaction() as tx:
         assert tx.in_transaction
     store.close()
 

@@ -14,7 +14,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
-from greenworker.broker.sqlite.store import QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import QueueStore
 from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim
 from tests.support.queue_file import QUEUE, Consumer, envelope
 
@@ -243,7 +243,7 @@ def test_what_was_put_aside_counts_as_waiting_and_is_purged(machine: Machine) ->
     for queue in ("celery", "celery2"):
         machine.send("b", other, queue=queue)
     machine.settle_down()
-    with closing(QueueStore(machine.path, StoreOptions())) as store:
+    with closing(QueueStore(machine.path)) as store:
         assert [store.size("celery"), store.size("celery2")] == [1, 1]
         assert store.purge("celery") == 1
         assert [store.size("celery"), store.size("celery2")] == [0, 1]

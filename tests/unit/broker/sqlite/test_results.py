@@ -190,7 +190,7 @@ def short_lock(results: SqliteResults, path: Path) -> Any:
     from greenworker.broker.sqlite.database import Database
 
     results._opened().close()
-    return Database(path, dataclasses.replace(results._opening(), lock_timeout=0.05))
+    return Database(path, dataclasses.replace(results._database_options(), lock_timeout=0.05))
 
 
 def test_a_callback_that_fails_does_not_stop_the_writer(

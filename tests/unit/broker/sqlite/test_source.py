@@ -13,7 +13,7 @@ import pytest
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.source import SourceOptions
-from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore, StoreOptions
+from greenworker.broker.sqlite.store import MessageRow, QueueDeclaration, QueueStore
 from tests.support.queue_file import QUEUE, Consumer, count, envelope, outgoing, publish
 
 # --- deliveries and settlements -----------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ def test_a_large_body_comes_whole_and_does_not_bring_a_hundred_others_along(path
 def test_a_message_whose_head_cannot_be_read_comes_as_a_malformed_one(
     path: Path, consumer: Consumer, head: str
 ) -> None:
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     with store.transaction() as tx:
         store.put(tx, [MessageRow(QUEUE.name, 0, head, "body")])
     store.close()
@@ -273,7 +273,7 @@ def test_in_strict_order_nothing_is_taken_from_behind_a_queue_that_has_more(path
     ],
 )
 def test_no_query_on_the_message_path_scans_or_sorts(path: Path, query: str) -> None:
-    store = QueueStore(path, StoreOptions(create=True))
+    store = QueueStore(path, create=True)
     plan = [row[3] for row in store.read(f"EXPLAIN QUERY PLAN {query}")]
     store.close()
     assert not [step for step in plan if "TEMP B-TREE" in step or step.startswith("SCAN m")], plan
@@ -283,9 +283,9 @@ def test_sizes_and_purge_count_what_is_waiting(path: Path) -> None:
     consumer = Consumer(path, prefetch=10)
     publish(path, *[outgoing()] * 260, *[outgoing(delay=60)] * 5)
     consumer.take(10)
-    store = QueueStore(path, StoreOptions())
+    store = QueueStore(path)
     assert store.size("celery") == 250
-    assert store.size("celery", at_most=100) == 100
+    assert store.size("celery", limit=100) == 100
     assert store.purge("celery") == 255
     assert count(path) == 10  # those that are out are not purged
     store.close()
@@ -294,7 +294,7 @@ def test_sizes_and_purge_count_what_is_waiting(path: Path) -> None:
 
 def test_deleting_an_empty_queue_costs_the_same_beside_many_messages(path: Path) -> None:
     """``max_running`` leaves thousands of them. Counted are the hundreds of steps that SQLite takes."""
-    store = QueueStore(path, StoreOptions(create=True))
+    store = QueueStore(path, create=True)
     steps = []
     with store.transaction() as tx:
         tx.set_progress_handler(lambda: steps.append(1), 100)

@@ -1,29 +1,30 @@
-"""A dead-letter queue in the queue file. Browsing changes nothing; a move or a delete is one transaction."""
+"""Administration of the embedded broker's queues: dead letters and purging."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from greenworker.broker.dead_letters import DeadLetter
-from greenworker.broker.delivery import Envelope
+from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
-from greenworker.broker.sqlite.store import ClaimedMessage, MessageRow, QueueStore, StoreOptions, declare
+from greenworker.broker.sqlite.store import ClaimedMessage, MessageRow, QueueStore, declare
 from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.settings.state_files import wakeup_directory
 
 
 class SqliteDeadQueue:
-    """Implements broker/dead_letters.DeadQueue for the embedded broker."""
+    """Implements broker/dead_letters.DeadQueue. Browsing changes nothing; a move or a delete is one transaction."""
 
     def __init__(self, path: Path, name: str) -> None:
         self._name = name
-        self._store = QueueStore(path, StoreOptions())
+        self._store = QueueStore(path)
 
     def browse(self) -> Iterator[DeadLetter]:
-        for row in self._store.browse(self._store.ready(self._name)):
+        for row in self._store.browse(self._name):
             yield DeadLetter(_envelope(row), row.tag)
 
     def release(self) -> None:
@@ -67,3 +68,22 @@ def _envelope(row: ClaimedMessage) -> Envelope:
         return envelope_of(decode_message(row.head), row.body)
     except (ValueError, KeyError, TypeError, AttributeError):  # not written by greenworker; the body can still be shown
         return Envelope(row.body, None, None, {}, {})
+
+
+class SqlitePurger:
+    """Implements broker/purger.Purger for the embedded broker."""
+
+    def __init__(self, path: Path) -> None:
+        self._store = QueueStore(path)
+
+    def count(self, queues: Sequence[str]) -> list[int | None]:
+        return [self._store.size(queue) if self._store.has_queue(queue) else None for queue in queues]
+
+    def purge(self, queues: Sequence[str]) -> list[int]:
+        return [self._store.purge_ready(queue) for queue in queues]
+
+    def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
+        return Counter({queue.name: deleted for queue in queues if (deleted := self._store.purge_parked(queue.name))})
+
+    def close(self) -> None:
+        self._store.close()
