@@ -60,7 +60,7 @@ class CeleryApp(CeleryClient):
         return settings
 
     def register_tasks(self) -> None:
-        """Register any tasks of the project that are not registered yet. Raises AppError."""
+        """Register any tasks of the project that are not registered yet. Raise AppError for an unsupported one."""
         for name, task in self.celery.tasks.items():
             if self.tasks.find(name) is None:
                 self.tasks.register(wrap_task(self, name, task))

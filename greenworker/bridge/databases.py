@@ -19,6 +19,7 @@ Invariants:
 
 from __future__ import annotations
 
+import functools
 import logging
 import sys
 import threading
@@ -49,7 +50,7 @@ STALL_TIMEOUT = 3.0  # seconds without a permit changing hands after which a dea
 OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
 IDLE_TIMEOUT = 0.05  # seconds without a query after which a permit can be reclaimed; connecting takes a tenth of this
 
-SERVERLESS_VENDORS = ("sqlite", "unknown")  # vendors; Django uses "unknown" if DATABASES is empty
+SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
 
 # The Django modules that request cursors for ORM queries and savepoints.
 ORM_MODULES = ("django.db.models.sql.compiler", "django.db.backends.base.base")
@@ -67,9 +68,7 @@ def share_connections(permits: int, timeout: float = WAIT_TIMEOUT) -> None:
     pool_sizes = [_pool_size(database["OPTIONS"]) for database in connections.settings.values()]
     count = min(size or permits for size in pool_sizes)
     overflow = 0 if any(pool_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
-    connections.create_connection = SharedDatabases(
-        connections, DatabasePermits(count, timeout, overflow)
-    ).create_connection
+    connections.create_connection = _connection_factory(connections, DatabasePermits(count, timeout, overflow))
     signals.task_postrun.connect(_drop_unfinished, weak=False)
 
 
@@ -92,26 +91,20 @@ def _drop_unfinished(sender: Any, **kwargs: Any) -> None:
                 del connections[connection.alias]
 
 
-class SharedDatabases:
-    """Creates Django's connections on behalf of its ConnectionHandler."""
+def _connection_factory(handler: Any, permits: DatabasePermits) -> Callable[[str], Any]:
+    """Return a replacement for ``create_connection`` of ``handler``, which is ``django.db.connections``."""
 
-    def __init__(self, handler: Any, permits: DatabasePermits) -> None:
-        """``handler`` is ``django.db.connections``."""
-        self._handler = handler
-        self._permits = permits
-        self._classes: dict[type, type] = {}  # backend class -> its limited subclass
+    @functools.cache
+    def limited(backend: type) -> type:
+        members = {"__module__": backend.__module__, "permits": permits}
+        return type(backend.__name__, (SharedConnection, backend), members)
 
-    def create_connection(self, alias: str) -> Any:
-        """See Django's ConnectionHandler.create_connection."""
-        settings = self._handler.settings[alias]
+    def create_connection(alias: str) -> Any:
+        settings = handler.settings[alias]
         backend = sys.modules["django.db"].utils.load_backend(settings["ENGINE"]).DatabaseWrapper
-        return (backend if backend.vendor in SERVERLESS_VENDORS else self._shared(backend))(settings, alias)
+        return (backend if backend.vendor in SERVERLESS_VENDORS else limited(backend))(settings, alias)
 
-    def _shared(self, backend: type) -> type:
-        if backend not in self._classes:
-            members = {"__module__": backend.__module__, "permits": self._permits}
-            self._classes[backend] = type(backend.__name__, (SharedConnection, backend), members)
-        return self._classes[backend]
+    return create_connection
 
 
 class LocalPermit(threading.local):
@@ -161,19 +154,19 @@ class DatabasePermits:
         return self._local.permit
 
     def acquire(self, permit: DatabasePermit) -> None:
-        """Block until ``permit`` is acquired. Raises Django's OperationalError on timeout."""
+        """Block until ``permit`` is acquired. Raise Django's OperationalError on timeout."""
         if permit in self._acquired or permit is self.borrowed:
             return
-        begin = time.monotonic()
+        started_at = time.monotonic()
         with self._enqueued() as first:
-            while not (first.is_set() and self._has_room()):
-                is_stalled = self._is_stalled(begin)
+            while not (first.is_set() and self._has_free_permit()):
+                is_stalled = self._is_stalled(started_at)
                 may_borrow = self._overflow > 0 and _in_logging_handler()
                 if may_borrow and (is_stalled or self._logging_has_stalled) and self._borrow(permit):
                     return
                 if is_stalled and first.is_set() and len(self._acquired) < self._count + self._overflow:
                     break
-                remaining = begin + self._timeout - time.monotonic()
+                remaining = started_at + self._timeout - time.monotonic()
                 if remaining <= 0:
                     raise self._error()
                 if first.is_set():
@@ -182,15 +175,13 @@ class DatabasePermits:
                     first.wait(min(IDLE_TIMEOUT, remaining) if may_borrow else remaining)
             self._acquired[permit] = None
             self._changed_at = time.monotonic()
-        if (waited := time.monotonic() - begin) > LONG_WAIT:
+        if (waited := time.monotonic() - started_at) > LONG_WAIT:
             text = "A task waited %.0f s for a database connection: all %d are in use and %d more task(s) are waiting"
             self._warn(text, waited, self._count, len(self._waiters))
 
-    def _is_stalled(self, begin: float) -> bool:
-        """Return True, and warn, if no permit has changed hands for too long while a task has waited since
-        ``begin``.
-        """
-        if time.monotonic() - max(begin, self._changed_at) < STALL_TIMEOUT:
+    def _is_stalled(self, started_at: float) -> bool:
+        """Return True, and warn, if no permit has changed hands for STALL_TIMEOUT since the wait began."""
+        if time.monotonic() - max(started_at, self._changed_at) < STALL_TIMEOUT:
             return False
         self._warn(
             "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up to %d "
@@ -201,7 +192,7 @@ class DatabasePermits:
         return True
 
     def _borrow(self, permit: DatabasePermit) -> bool:
-        """Try to make ``permit`` the extra one for logging handlers. Fails if the last borrower is still using it."""
+        """Make ``permit`` the logging handlers' extra one. Return False if the last borrower is still using it."""
         self._logging_has_stalled = True
         with self._borrowing:
             if (previous := self.borrowed) is not None:
@@ -218,7 +209,7 @@ class DatabasePermits:
             threading.Thread(target=logger.warning, args=(text, *args), name="database warning", daemon=True).start()
 
     def release(self, permit: DatabasePermit) -> None:
-        """Release ``permit`` if it has no open connections. Does nothing if it is not acquired."""
+        """Release ``permit`` if it has no open connections. Do nothing if it is not acquired."""
         if any(connection.is_open for connection in permit.connections):
             return
         if permit is self.borrowed:
@@ -243,7 +234,7 @@ class DatabasePermits:
                 if self._waiters:
                     self._waiters[0].set()
 
-    def _has_room(self) -> bool:
+    def _has_free_permit(self) -> bool:
         self._released.clear()
         return len(self._acquired) < self._count or any(self._reclaim(permit) for permit in list(self._acquired))
 
@@ -372,7 +363,7 @@ class SharedConnection(DatabaseWrapper):  # type: ignore[misc]
 
 
 def _in_logging_handler() -> bool:
-    """Return whether ``Logger.handle`` or ``LogHandler.handle`` is anywhere on the call stack."""
+    """Return whether ``Logger.handle`` or ``Handler.handle`` is anywhere on the call stack."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return any(frame.f_code.co_name == "handle" and frame.f_globals is vars(logging) for frame in frames)
 

@@ -26,7 +26,7 @@ from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
 from greenworker.bridge.client import CeleryClient
-from greenworker.bridge.plain import PlainTracer, count, is_plain
+from greenworker.bridge.plain import PlainTracer, count_accepted
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
 from greenworker.bridge.results.batched import document_writer
@@ -75,16 +75,16 @@ class CeleryExecutor(TaskExecutor):
     def execute(self, request: Request, run: Run, hooks: HookLists) -> Outcome:
         request.hostname = self._hostname
         CURRENT.set(request)
-        for began in hooks.before_run:
-            began(request)
+        for before in hooks.before_run:
+            before(request)
         outcome = self._trace(cast(CeleryRequest, request), run)
-        for ended in hooks.after_run:
-            ended(request, outcome)
+        for after in hooks.after_run:
+            after(request, outcome)
         return outcome
 
     def _trace(self, request: CeleryRequest, run: Run) -> Outcome:
         tracer = self._tracer(request.task.celery)
-        if type(tracer) is PlainTracer and is_plain(request.message):  # otherwise it is Celery's, or is wrapped
+        if type(tracer) is PlainTracer and not request.message.linked:  # otherwise it is Celery's, or is wrapped
             return self._run_plain(tracer, request, run)
         celery = request.celery
         celery.on_accepted(os.getpid(), time.monotonic())
@@ -103,7 +103,7 @@ class CeleryExecutor(TaskExecutor):
 
     def _run_plain(self, tracer: PlainTracer, request: CeleryRequest, run: Run) -> Outcome:
         request.start_limits = self._start_limits
-        count(request)
+        count_accepted(request)
         try:
             value, info, runtime, _ = tracer.run(request)
         except BaseException as exc:

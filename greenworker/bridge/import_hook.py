@@ -20,7 +20,7 @@ TRACE_MODULE = "celery.app.trace"
 def replace_build_tracer() -> None:
     """Patch ``build_tracer`` to support plain tasks when Celery is imported, or immediately if it already is.
 
-    Does nothing if ``build_tracer`` has already been wrapped.
+    Do nothing if ``build_tracer`` has already been wrapped.
     """
     call_when_imported(TRACE_MODULE, _replace)
 

@@ -1,7 +1,7 @@
 """The fast path for plain tasks of a Celery project. It bypasses Celery's tracer, which costs more than most tasks do.
 
-``reason_for_celery_tracer`` decides which tasks are plain, and ``is_plain`` which of their messages. Everything else
-goes through Celery's tracer.
+``reason_for_celery_tracer`` decides which tasks are plain. All other tasks, and all messages with linked tasks, go
+through Celery's tracer.
 
 Invariants:
 
@@ -86,11 +86,6 @@ def reason_for_celery_tracer(task: Any) -> str:
     return next((reason for reason, applies in reasons.items() if applies), "")
 
 
-def is_plain(message: TaskMessage) -> bool:
-    """Return whether the message has no linked tasks, which only Celery's tracer handles."""
-    return not message.linked
-
-
 class PlainTracer:
     """Replaces ``celery_tracer``, the tracer that Celery built for a plain task."""
 
@@ -102,16 +97,16 @@ class PlainTracer:
         self._body = task.run if type(task).__call__ is BaseTask.__call__ else task
 
     def __call__(self, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        """Trace with Celery's signature. Called by wrappers of the tracer, and for messages that are not plain."""
+        """Trace with Celery's signature. Called by wrappers of the tracer, and for messages with linked tasks."""
         run = CURRENT.get()
-        if isinstance(run, CeleryRequest) and run.is_about_to_run(self._task) and is_plain(run.message):
+        if isinstance(run, CeleryRequest) and run.is_about_to_run(self._task) and not run.message.linked:
             return self.run(run)
         return self._celery_tracer(task_id, args, kwargs, request)
 
     def run(self, request: CeleryRequest) -> Any:
         """Run the task, returning and raising the same as Celery's tracer.
 
-        Returns the value or an ExceptionInfo, a TraceInfo unless the task succeeded, and two fields for events.
+        Return the value or an ExceptionInfo, a TraceInfo unless the task succeeded, and two fields for events.
         """
         task, message = self._task, request.message
         try:
@@ -213,7 +208,7 @@ def _log_success(task: Any, message: TaskMessage, value: Any, seconds: float) ->
     )
 
 
-def count(request: CeleryRequest) -> None:
+def count_accepted(request: CeleryRequest) -> None:
     """Count the request in ``celery.worker.state``, as Celery's Request does when it is accepted."""
     state.total_count[request.message.task] += 1
     state.all_total_count[0] += 1

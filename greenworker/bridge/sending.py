@@ -113,7 +113,7 @@ class ProducerProxy:
         return LazyConnection(self)
 
     def publish(self, body: Any, **options: Any) -> Any:
-        """See kombu.Producer.publish. Raises kombu's OperationalError if the broker does not confirm a task."""
+        """See kombu.Producer.publish. Raise kombu's OperationalError if the broker does not confirm a task."""
         if self._producers.use_publisher:
             if CURRENT.get() is not None and _is_event(body, options):
                 self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})

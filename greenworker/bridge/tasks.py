@@ -1,4 +1,4 @@
-"""Wraps a Celery project's tasks for the worker's registry, and makes their bodies and hooks interruptible."""
+"""Adapts a Celery project's tasks to the worker: registry entries, interruptible bodies, and custom strategies."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ from kombu.utils.imports import symbol_by_name
 from greenworker.app.context import CURRENT
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import HOOKS
-from greenworker.bridge.requests import CeleryRequest, CeleryTask
-from greenworker.bridge.strategies import project_strategy
+from greenworker.bridge.requests import CeleryRequest, CeleryTask, headers_of
+from greenworker.bridge.senders import ConsumerFacade, Facade
+from greenworker.consumer.consumer import Consumer
+from greenworker.consumer.handlers import ReceivedMessage
+from greenworker.consumer.strategy import DefaultStrategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
@@ -32,7 +35,7 @@ NEVER_CALLED = ("execute_using_pool", "execute", "revoked", "maybe_expire", "ter
 def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
     """Return a registry task that wraps the Celery task ``celery`` and copies its options.
 
-    ``name`` is its key in Celery's registry; a task can have several. Raises AppError if the task overrides something
+    ``name`` is its key in Celery's registry; a task can have several. Raise AppError if the task overrides something
     that this worker never calls.
     """
     task = CeleryTask()
@@ -65,7 +68,7 @@ def _placeholder_body() -> None:
 
 
 def _request_class(name: str, celery: Any) -> Any:
-    """Return the task's Celery Request class. Raises AppError if it overrides methods that are never called here."""
+    """Return the task's Celery Request class. Raise AppError if it overrides methods that are never called here."""
     found = symbol_by_name(celery.Request)  # type: ignore[no-untyped-call]
     changed = [each for each in NEVER_CALLED if getattr(found, each) is not getattr(BaseRequest, each)]
     if changed:
@@ -128,3 +131,76 @@ def _with_timeout(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Cal
             logger.warning("Task %s: its hook %s was interrupted: the worker is shutting down", request, name)
 
     return limited
+
+
+# --- custom strategies
+# A task's ``Strategy`` decides what happens to each message. A custom one almost always wraps Celery's default, which
+# logs and announces the message, builds a Request and passes it to the consumer. Here it gets a consumer facade that
+# feeds the request into greenworker's normal path, which handles ETAs, rate limits and revokes itself.
+
+
+class ProjectMessage(ReceivedMessage):
+    """A message whose headers are always in protocol 2 format, as Celery's strategies expect."""
+
+    def __init__(self, received: ReceivedMessage) -> None:
+        super().__init__(received.task_message, received.delivery)
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        return dict(headers_of(self.task_message, self.delivery.envelope))
+
+
+class PrebuiltRequestStrategy(DefaultStrategy):
+    """The default strategy, using a Request that Celery's strategy has already built."""
+
+    def dispatch(self, celery: Any) -> None:
+        """Dispatch the Celery Request ``celery``, whose message is a ProjectMessage."""
+
+        def make_request(*args: Any) -> CeleryRequest:
+            request = CeleryRequest(*args)
+            request.use(celery)
+            return request
+
+        self._request_class = make_request  # type: ignore[assignment]  # safe: the loop handles one message at a time
+        self(celery.message.task_message, celery.message.delivery)
+
+
+class StrategyConsumerFacade(Facade):
+    """The consumer interface that Celery's default strategy uses. Other attributes are delegated to ``facade``."""
+
+    disable_rate_limits = True
+    event_dispatcher = None  # greenworker sends the task-received event
+    connection_errors = ()
+    task_buckets: dict[str, None] = {}  # noqa: RUF012 - never written
+    _limit_task = _limit_post_eta = None
+
+    def __init__(self, facade: ConsumerFacade, dispatch: Callable[[Any], None]) -> None:
+        self._facade = facade
+        self.on_task_request = self.apply_eta_task = dispatch
+        self.timer = self.qos = self.pool = self
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._facade, name)
+
+    def call_at(self, eta: float, call: Callable[..., Any], args: Any = (), **options: Any) -> None:
+        """Stand in for the timer: pass an ETA message on immediately, because greenworker has its own timer."""
+        call(*args)
+
+    def increment_eventually(self, n: int = 1) -> None:
+        """Stand in for the QoS: do nothing, because greenworker manages the prefetch itself."""
+
+    def apply_async(self, *args: Any, **options: Any) -> None:
+        """Stand in for the pool. Never called."""
+
+
+def project_strategy(task: Any, app: Any, consumer: Consumer) -> Callable[..., None]:
+    """Return the handler of the project's strategy for ``task``, a CeleryTask (see consumer/handlers)."""
+    celery = task.celery
+    strategy = PrebuiltRequestStrategy(task, consumer.parts.services)
+    facade = StrategyConsumerFacade(task.app.consumer_for_steps(consumer), strategy.dispatch)
+    handler = celery.start_strategy(celery.app, facade)
+
+    def handle(message: ReceivedMessage, *args: Any) -> None:
+        handler(ProjectMessage(message), *args)
+
+    return handle

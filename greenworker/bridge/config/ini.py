@@ -25,7 +25,7 @@ from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config import conf
 from greenworker.bridge.config.report import customized_names, has_few_slots, likely_typos, without_effect
 from greenworker.bridge.config.servers import LAYOUT, TLS_FILES
-from greenworker.bridge.config.settings import COMBINED, MAPPED, READ_BY_CELERY, from_project
+from greenworker.bridge.config.settings import READ_BY_CELERY, TARGETS, from_project
 from greenworker.bridge.schedules import as_section
 from greenworker.broker.connection import KOMBU_PREFIX
 from greenworker.settings import table
@@ -52,13 +52,13 @@ def for_ini(app: CeleryClient) -> tuple[Settings, Sequence[tuple[str, str]]]:
         remarks.append((name, text))
 
     settings = _portable_settings(app, remark)
-    for word, name, found in (
+    for kind, name, found in (
         ("queue", "task_queues", _queues(app, remark)),
         ("route", "task_routes", _routes(app.celery, remark).items()),
         ("limit", "task_annotations", _limits(app.celery, remark)),
         ("beat", "beat_schedule", _periodic(app, remark)),
     ):
-        settings = _with_sections(settings, word, name, dict(found))
+        settings = _with_sections(settings, kind, name, dict(found))
     settings = _without_unwritable(settings, remark)
     if has_few_slots(settings):
         remark(
@@ -85,9 +85,8 @@ def _default_remark(name: str, settings: Settings, celery: Any) -> str:
         return f"{', '.join(others)}: only read by Celery's own transport" if others else ""
     if reason := without_effect(name):
         return f"no effect: {reason}"
-    targets = COMBINED | {mapping.name: (mapping.section, mapping.key) for mapping in MAPPED}
-    if name in targets:
-        section, key = targets[name]
+    if name in TARGETS:
+        section, key = TARGETS[name]
         is_written = not settings.origin(section, key).is_default or name == "broker_use_ssl"
         return "" if is_written else f"[{section}] {key} cannot express this value, so it stays in the project"
     if any(origin == from_project(name) for origin in settings.origins.values()):
@@ -160,13 +159,13 @@ def _without_unwritable(settings: Settings, remark: Remark) -> Settings:
 # --- named sections, which can occur several times
 
 
-def _with_sections(settings: Settings, word: str, source: str, found: Mapping[str, Any]) -> Settings:
-    """Return ``settings`` with the ``[word NAME]`` sections in ``found`` added. Existing sections take precedence."""
-    section = next(each for each in table.NAMED_SECTIONS if each.name == word)
+def _with_sections(settings: Settings, kind: str, source: str, found: Mapping[str, Any]) -> Settings:
+    """Return ``settings`` with the ``[kind NAME]`` sections in ``found`` added. Existing sections take precedence."""
+    section = next(each for each in table.NAMED_SECTIONS if each.name == kind)
     own = getattr(settings, section.plural)
     new = {name: values for name, values in found.items() if name not in own}
     origins = {
-        (f"{word} {name}", row.key): from_project(source)
+        (f"{kind} {name}", row.key): from_project(source)
         for name, values in new.items()
         for row in section.rows
         if row.value_in(values) != row.default

@@ -32,7 +32,7 @@ _DECLARATION = ("type", "durable", "exchange", "max_priority", "arguments")  # k
 def with_queues(settings: Settings, celery: Any) -> Settings:
     """Return ``settings`` with the queues to consume: those given by -Q, or else the project's.
 
-    Applies -Q, -X and ``worker_direct`` as Celery's worker does, so that ``celery.amqp.queues`` agrees. Raises
+    Applies -Q, -X and ``worker_direct`` as Celery's worker does, so that ``celery.amqp.queues`` agrees. Raise
     SettingsError for a queue that the project neither defines nor may create.
     """
     worker, queues = settings.worker, celery.amqp.queues
@@ -52,7 +52,7 @@ def with_queues(settings: Settings, celery: Any) -> Settings:
 def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:
     """Return the project's definition of a queue, with the overrides from ``[queue NAME]``.
 
-    Raises SettingsError for a queue that the project neither defines nor may create.
+    Raise SettingsError for a queue that the project neither defines nor may create.
     """
     try:
         queue = celery.amqp.queues[name]
@@ -138,7 +138,7 @@ def route(  # noqa: PLR0917 - the arguments of App.prepare plus the routing conf
     """Return a call's ``options`` with the queue (or exchange and routing key) that Celery's client would choose.
 
     In order of precedence: ``options``, the [route PATTERN] ``sections``, the task's own options, ``task_routes``, the
-    default queue. Raises AppError if the queue is unknown and may not be created.
+    default queue. Raise AppError if the queue is unknown and may not be created.
     """
     task = celery.tasks.get(name)
     requested = {**configured_route(sections, name), **options}

@@ -12,9 +12,8 @@ from celery.app.defaults import DEFAULTS
 from greenworker.bridge.config.conf import configured_names, explicit_settings
 from greenworker.bridge.config.settings import (
     CELERY_DEFAULT,
-    COMBINED,
-    MAPPED,
     READ_BY_CELERY,
+    TARGETS,
     WITHOUT_EFFECT,
     from_project,
     pool_name,
@@ -92,11 +91,10 @@ def customized_names(celery: Any) -> Sequence[str]:
 def project_lines(settings: Settings, celery: Any) -> Iterator[str]:
     """Yield report lines that show how each project setting is used in these merged settings."""
     names = customized_names(celery)
-    targets = {**COMBINED, **{each.name: (each.section, each.key) for each in MAPPED}}
     values = shown_values(settings, with_defaults=True)
-    taken = [(name, _describe(settings, *targets[name], values)) for name in names if name in targets]
+    taken = [(name, _describe(settings, *TARGETS[name], values)) for name in names if name in TARGETS]
     yield from _table("taken from the project", taken)
-    used = [name for name in names if name not in targets and is_read_by_celery(name)]
+    used = [name for name in names if name not in TARGETS and is_read_by_celery(name)]
     if used:
         yield f"used by Celery's own code: {', '.join(used)}"
     yield from _table("without effect", [(name, without_effect(name)) for name in names if without_effect(name)])

@@ -189,13 +189,11 @@ def _supports_sentinel_kwargs(celery: Any) -> bool:
 def with_tls(settings: Settings, celery: Any) -> Settings:
     """Return ``settings`` with the TLS options from ``broker_use_ssl`` and the query of the project's broker URL.
 
-    Raises SettingsError if a certificate or key file is missing.
+    Raise SettingsError if a certificate or key file is missing.
     """
     given = celery.connection_for_read().ssl
     url = settings.broker.url[0]
-    if (
-        not given or not driver_class_for(url).uses_url_login
-    ):  # other transports get the project's options through kombu
+    if not given or not driver_class_for(url).uses_url_login:  # other transports get these options through kombu
         return settings
     if is_redis(url) and not isinstance(given, Mapping):  # kombu also connects without TLS in this case
         return settings
@@ -279,7 +277,7 @@ def override_tls(settings: Settings, celery: Any) -> None:
 
 
 def override_results(settings: Settings, celery: Any) -> None:
-    """Make Celery store results in ``[results] url``. Raises SettingsError if Celery has no backend for it."""
+    """Make Celery store results in ``[results] url``. Raise SettingsError if Celery has no backend for it."""
     url = settings.results.url or "disabled"
     if scheme_of(url) == EMBEDDED:
         raise SettingsError(

@@ -83,6 +83,9 @@ COMBINED = {
     "worker_disable_rate_limits": ("limit *", "rate_limit"),
 }
 
+# The greenworker setting for each Celery setting in MAPPED and COMBINED.
+TARGETS: dict[str, tuple[str, str]] = {**COMBINED, **{each.name: (each.section, each.key) for each in MAPPED}}
+
 _BACKEND = "results are stored in Redis or SQLite, or sent over rpc:// ([results] url)"
 _PER_QUEUE = "set it per queue in [queue NAME]"
 _SETTLED = "a failed task is acknowledged; one that raises Reject is not"
@@ -234,7 +237,7 @@ class _Merged:
             self.put(mapping.section, mapping.key, read, from_project(mapping.name))
 
     def result(self) -> Settings:
-        """Return the merged settings with their origins. Raises SettingsError if there were problems."""
+        """Return the merged settings with their origins. Raise SettingsError if there were problems."""
         if self.problems:
             raise SettingsError(self.problems)
         return replace(self.settings, origins=MappingProxyType(self.origins))
@@ -248,7 +251,7 @@ def from_project(name: str) -> Origin:
 def with_project(settings: Settings, celery: Any) -> Settings:
     """Return ``settings`` with the project's values filled in wherever the operator has set nothing.
 
-    If the project sets nothing either, Celery's defaults apply for the broker, the queue and (early) acks. Raises
+    If the project sets nothing either, Celery's defaults apply for the broker, the queue and (early) acks. Raise
     SettingsError listing every unusable project setting.
     """
     project, merged = conf.explicit_settings(celery), _Merged(settings)
@@ -333,7 +336,7 @@ def pool_name(given: Any) -> str:
 def apply_overrides(settings: Settings, celery: Any) -> None:
     """Write the operator's settings into the project's configuration, where Celery's own code reads them.
 
-    Call this before the app is finalized, because its tasks copy some settings then. Raises SettingsError.
+    Call this before the app is finalized, because its tasks copy some settings then. May raise SettingsError.
     """
     servers.apply_cli_variables()
     overridden = [mapping for mapping in MAPPED if settings.origin(mapping.section, mapping.key).is_set_by_operator]

@@ -43,7 +43,7 @@ class ListeningBackend(SyncBackendMixin, SharedBackend):  # type: ignore[misc]
         on_interval: Callable[[], object] | None = None,
         **kwargs: Any,
     ) -> Iterator[tuple[str, Any]]:
-        """Yield (task id, result) for each task. Raises Celery's TimeoutError."""
+        """Yield (task id, result) for each task. Raise Celery's TimeoutError on timeout."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         for task_id in task_ids:
             remaining = None if timeout is None else deadline - time.monotonic()
@@ -200,7 +200,7 @@ class ReplyConsumer(ConsumerMixin):
         return self._backend.app.connection_for_read()
 
     def start(self) -> None:
-        """Start consuming and wait until the queue exists. Raises ResultsError on timeout."""
+        """Start consuming and wait until the queue exists. Raise ResultsError on timeout."""
         if self._ready.is_set():
             return
         self._thread.start()
@@ -223,7 +223,7 @@ class ReplyConsumer(ConsumerMixin):
 
     @contextmanager
     def listening(self, task_id: str) -> Iterator[Pause]:
-        """See ListeningBackend.listening."""
+        """See SharedBackend.listening."""
         arrived = threading.Event()
         arrived.set()  # the reply may have just arrived
         with self._lock:

@@ -28,7 +28,7 @@ from greenworker.protocol.results import READY_STATES
 logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL = 1.0  # seconds between attempts to reach an unavailable backend
-MAX_FAULTS = 3  # if one result fails this often while others are stored, it is not an outage
+MAX_FAILURES = 3  # if one result fails this often while others are stored, it is not an outage
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
 TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 
@@ -80,14 +80,14 @@ class Outage:
         """
         if _TIMED_OUT.get():
             raise Reject("Its result could not be stored", requeue=True)
-        deadline, faults = time.monotonic() + OUTAGE_TIMEOUT.get(), 0
+        deadline, failures = time.monotonic() + OUTAGE_TIMEOUT.get(), 0
         while self._available.is_set() or self._wait(deadline):
             successes = self._successes
             try:
                 value = call()
             except Exception as exc:
-                faults += self._successes != successes
-                if faults == MAX_FAULTS or not is_outage(exc):
+                failures += self._successes != successes
+                if failures == MAX_FAILURES or not is_outage(exc):
                     raise
                 self.begin(exc)
             else:
@@ -172,7 +172,7 @@ class SharedBackend(Backend):  # type: ignore[misc]
         no_ack: bool = True,
         on_interval: Callable[[], object] | None = None,
     ) -> Any:
-        """Wait for a task to finish and return its result. Raises Celery's TimeoutError.
+        """Wait for a task to finish and return its result. Raise Celery's TimeoutError on timeout.
 
         ``interval`` is the maximum delay between polls. ``on_interval`` is called after each poll.
         """

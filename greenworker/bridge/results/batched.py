@@ -114,7 +114,7 @@ class RedisDocuments(BufferedResults):
         return self._backend.client.register_script(_STORE)
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
-        """See writer.Backend."""
+        """See results/writer.BatchSink."""
         keys = [self._backend.get_key_for_task(record.task_id) for record in batch]
         replies = self._script(keys=keys, args=[self._expires, *(record.body for record in batch)])
         return {

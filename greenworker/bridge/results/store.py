@@ -37,7 +37,7 @@ def share_backend(celery: Any, connections: int = CONNECTIONS) -> Any:
     """Make all threads and green threads share one backend instance of the app ``celery``, and return it.
 
     The project's settings limit its connections (``redis_max_connections``, or ``pool_size`` in
-    ``database_engine_options``); otherwise ``connections`` does. Raises SettingsError if the backend cannot be created.
+    ``database_engine_options``); otherwise ``connections`` does. Raise SettingsError if the backend cannot be created.
     """
     wanted = celery.backend_cls or celery.conf.result_backend
     try:

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 
-from greenworker.bridge.due_times import FractionalInterval, PolledSchedule, ZonedCrontab, schedule_of
+from greenworker.bridge.schedules import FractionalInterval, PolledSchedule, ZonedCrontab, schedule_of
 from greenworker.schedules import Schedule, every
 
 BERLIN = ZoneInfo("Europe/Berlin")

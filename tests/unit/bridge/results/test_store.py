@@ -16,7 +16,7 @@ from celery.backends.cache import CacheBackend
 from celery.exceptions import Reject
 
 from greenworker.bridge.results import backends
-from greenworker.bridge.results.backends import MAX_FAULTS, OUTAGE_TIMEOUT, ClientPool, Outage
+from greenworker.bridge.results.backends import MAX_FAILURES, OUTAGE_TIMEOUT, ClientPool, Outage
 from greenworker.bridge.results.store import CeleryResults, share_backend
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 
@@ -81,7 +81,7 @@ def test_a_result_that_the_backend_never_takes_keeps_nobody_waiting() -> None:
 
     with pytest.raises(ConnectionError):
         outage.retry(too_large)
-    assert len(tries) == MAX_FAULTS
+    assert len(tries) == MAX_FAILURES
 
 
 def test_errors_of_the_result_are_raised_at_once() -> None:
