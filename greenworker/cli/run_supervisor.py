@@ -93,7 +93,7 @@ def http_server(settings: Settings, supervisor: Supervisor, environ: Mapping[str
     if settings.http.listen is None:
         yield
         return
-    from greenworker.supervisor.web.setup import open_server  # imported lazily to save memory
+    from greenworker.supervisor.web.routes import open_server  # imported lazily to save memory
 
     server = open_server(settings.http, supervisor, environ)
     server.start()

@@ -25,9 +25,8 @@ logger = logging.getLogger(__name__)
 
 MAX_UNSENT_BYTES = 256 * 1024  # bytes of requests buffered for a worker that is not reading
 BUSY_CPU_FRACTION = 0.1  # a silent process that uses this fraction of a CPU is CPU-bound, not hung
-_REPORT_FIELDS = {
-    field.name for field in fields(Report)
-}  # after an upgrade and a reload, a worker may report more fields
+# After an upgrade and a reload, a worker may report more fields than these.
+_REPORT_FIELDS = {field.name for field in fields(Report)}
 _TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -38,7 +37,7 @@ Spawn = Callable[[Mapping[str, str], Sequence[int]], "subprocess.Popen[bytes]"]
 class Child:
     """A worker process.
 
-    ``report`` is its latest report, and ``measured`` its latest metrics (only with the HTTP server). ``blocked``
+    ``report`` is its latest report, and ``metrics`` its latest metrics (only with the HTTP server). ``blocked``
     describes the task that blocks its event loop, if known. ``stopping`` is set once it has been told to stop or has
     been retired. ``suspected`` is set once it seems hung and has been asked to dump its stacks. Times are monotonic.
 
@@ -51,16 +50,16 @@ class Child:
         count: int,
         spawn: Spawn,
         environ: Mapping[str, str],
-        on_measures: Callable[[Mapping[str, Any]], None] = lambda measures: None,
+        on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None,
     ) -> None:
         """Start the process. Raise OSError if that fails."""
         self.index = index
         self.report = Report()
-        self.measured: Mapping[str, Any] = {}
+        self.metrics: Mapping[str, Any] = {}
         self.blocked: Mapping[str, Any] | None = None
         self.stopping = self.suspected = False
         self.retired_at = math.inf
-        self._on_measures = on_measures
+        self._on_metrics = on_metrics
         self._pending: dict[int, Future[Any]] = {}  # by request id
         self._request_ids = itertools.count()
         self._write_lock = threading.Lock()  # guards closing the socket, and ``_unsent``
@@ -101,32 +100,32 @@ class Child:
 
     def _handle(self, message: dict[str, Any]) -> None:
         if "answer" in message:
-            number, answer = message["answer"]
-            if (future := self._pending.pop(number, None)) is not None:
+            request_id, reply = message["answer"]
+            if (future := self._pending.pop(request_id, None)) is not None:
                 with contextlib.suppress(InvalidStateError):  # the caller has stopped waiting
-                    future.set_result(answer)
+                    future.set_result(reply)
         elif "blocked" in message:
             self.blocked = message["blocked"]
         elif "measures" in message:
-            self.measured = message["measures"]
-            self._on_measures(self.measured)
+            self.metrics = message["measures"]
+            self._on_metrics(self.metrics)
         else:
             known = {name: value for name, value in message.items() if name in _REPORT_FIELDS}
             self.report, self.blocked = Report(**known), None
             self.busy_at = self.reported_at = time.monotonic()
 
-    def ask(self, question: str, **arguments: Any) -> Future[Any]:
+    def ask(self, command: str, /, **arguments: Any) -> Future[Any]:
         """Send the worker a request (see worker/process/inspector.py) and return a future for the reply.
 
         The caller must wait with a timeout. Raise OSError if the worker has exited or has stopped reading.
         """
-        number, future = next(self._request_ids), Future[Any]()
+        request_id, future = next(self._request_ids), Future[Any]()
         with self._write_lock:
             if len(self._unsent) > MAX_UNSENT_BYTES:
                 raise OSError(f"{self} is not reading requests")
-            self._pending[number] = future
-            future.add_done_callback(lambda _: self._pending.pop(number, None))
-            self._unsent += json.dumps([number, question, arguments]).encode() + b"\n"
+            self._pending[request_id] = future
+            future.add_done_callback(lambda _: self._pending.pop(request_id, None))
+            self._unsent += json.dumps([request_id, command, arguments]).encode() + b"\n"
         try:
             self._flush()
         except OSError:

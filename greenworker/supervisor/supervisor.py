@@ -74,7 +74,7 @@ class Supervisor:
     on_ready: Callable[[], None]
     later_environ: dict[str, str]
     service: SystemdNotifier
-    on_measures: Callable[[Mapping[str, Any]], None] = lambda measures: None  # see Child
+    on_metrics: Callable[[Mapping[str, Any]], None] = lambda metrics: None  # see Child
     last_report: Report = field(default_factory=Report)  # this and the next two may be read by any thread
     last_iteration_at: float = 0.0
     exits: int = 0  # worker processes that have exited
@@ -98,6 +98,13 @@ class Supervisor:
     _postponed: bool = False  # the next recycle waits for a draining worker, and this was logged
     _ignored_max_memory: int | None = None  # the limit that was logged as too low
 
+    def __post_init__(self) -> None:
+        # Without [worker] processes, the supervisor exists only to serve HTTP, and its single worker behaves as if it
+        # were unsupervised: it keeps its name, restarts in its own process, and its exit code becomes ours. It is still
+        # replaced if it dies. A reload does not change this mode.
+        self._single_worker = self.settings.worker.processes is None
+        self._records = [WorkerRecord() for _ in range(self._count)]
+
     def run(self) -> int:
         """Run until shutdown, and return the exit code."""
         self._stop_on_hangup = on_terminal()  # check now: the terminal may be gone later
@@ -116,8 +123,8 @@ class Supervisor:
             self._reload()
         readers: list[Any] = [signal_fd, *(child.socket for child in self._children)]
         if signal_fd in select.select(readers, [], [], POLL_INTERVAL)[0]:
-            for number in os.read(signal_fd, 64):
-                self.handle_signal(signal.Signals(number))
+            for signum in os.read(signal_fd, 64):
+                self.handle_signal(signal.Signals(signum))
         for child in tuple(self._children):
             was_ready = child.report.ready
             child.read()
@@ -125,13 +132,6 @@ class Supervisor:
                 child.send_signal(signal.SIGTSTP)
             if child.exit_code is not None:
                 self._on_exit(child, child.exit_code)
-
-    def __post_init__(self) -> None:
-        # Without [worker] processes, the supervisor exists only to serve HTTP, and its single worker behaves as if it
-        # were unsupervised: it keeps its name, restarts in its own process, and its exit code becomes ours. It is still
-        # replaced if it dies. A reload does not change this mode.
-        self._single_worker = self.settings.worker.processes is None
-        self._records = [WorkerRecord() for _ in range(self._count)]
 
     @property
     def _count(self) -> int:
@@ -183,7 +183,6 @@ class Supervisor:
     # --- signals --------------------------------------------------------------------------------------------------
 
     def handle_signal(self, signum: signal.Signals) -> None:
-        """Handle a signal."""
         if signum in FORWARDED_SIGNALS:
             self._signal_all(signum)
             self._paused = signum is signal.SIGTSTP or (self._paused and signum is not signal.SIGCONT)
@@ -219,7 +218,7 @@ class Supervisor:
             return
         logger.warning("Reloading: replacing the workers one at a time")
         self._records += [WorkerRecord() for _ in range(self._count - len(self._records))]
-        self._recycle_queue = deque(number for number, record in enumerate(self._records) if record.child is not None)
+        self._recycle_queue = deque(index for index, record in enumerate(self._records) if record.child is not None)
         self._outdated = tuple(self._children)
 
     # --- worker exits ---------------------------------------------------------------------------------------------
@@ -233,16 +232,12 @@ class Supervisor:
         self.exits += 1
         self._started_by_exited += child.report.started
         record = self._records[child.index] if child.index < len(self._records) else WorkerRecord()
-        record.exits, record.last_exit = (
-            record.exits + 1,
-            f"{_describe_exit(code)}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC",
-        )
+        record.exits += 1
+        record.last_exit = f"{_describe_exit(code)}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
         if child is record.successor and not self._stopping:
             record.successor = None
             record.failures += 1
-            record.start_at = time.monotonic() + min(
-                MAX_RESTART_DELAY, 2.0**record.failures
-            )  # delays the next attempt, if any
+            record.start_at = time.monotonic() + _backoff(record.failures)  # delays the next attempt, if any
             self._recycle_queue.clear()
             self._outdated = ()
             logger.error("The new %s exited during start-up (%s); keeping the old workers", child, _describe_exit(code))
@@ -266,7 +261,7 @@ class Supervisor:
         now = time.monotonic()
         record.child, record.successor = record.successor, None
         record.failures = 0 if now - child.started_at > STABLE_AFTER else record.failures + 1
-        delay = 0.0 if record.failures < 2 else min(MAX_RESTART_DELAY, 2.0 ** (record.failures - 2))
+        delay = 0.0 if record.failures < 2 else _backoff(record.failures - 2)
         record.start_at = now + delay
         when = f"in {format_duration(delay)} ({record.failures} consecutive crashes)" if delay else "now"
         logger.error("The %s exited (%s). Restarting %s", child, _describe_exit(code), when)
@@ -281,19 +276,19 @@ class Supervisor:
         for child in self._children:
             if child.drained:
                 child.stop()
-        for number, record in enumerate(self._records):
+        for index, record in enumerate(self._records):
             if record.child is None and now >= record.start_at:
-                record.child = self._start(number, record)
+                record.child = self._start(index, record)
             elif record.successor is not None:
-                self._hand_over(record, record.successor, now)
+                self._promote_if_ready(record, record.successor, now)
             elif (
                 record.child is not None
-                and number not in self._recycle_queue
+                and index not in self._recycle_queue
                 and now >= record.start_at
                 and (reason := self._recycle_reason(record.child, now))
             ):
                 logger.info("The %s %s; recycling it", record.child, reason)
-                self._recycle_queue.append(number)
+                self._recycle_queue.append(index)
         if not self._ready and all(record.child is not None and record.child.report.ready for record in self._records):
             self._ready = True
             self._report_at = now  # systemd may be waiting for readiness
@@ -307,7 +302,7 @@ class Supervisor:
             self._recycle(self._recycle_queue.popleft())
 
     def _may_recycle(self) -> bool:
-        """Whether the next worker may be replaced now. Draining workers use memory, so their number is limited."""
+        """Return whether the next worker may be replaced now. Draining workers are limited, as they use memory."""
         draining = [child for child in self._children if child.draining]
         if len(draining) < self._count or self._recycle_queue[0] >= self._count:  # removing a worker starts no process
             self._postponed = False
@@ -321,11 +316,11 @@ class Supervisor:
             )
         return False
 
-    def _start(self, number: int, record: WorkerRecord) -> Child | None:
+    def _start(self, index: int, record: WorkerRecord) -> Child | None:
         try:
-            later = self.later_environ if self._children or self._ready else {}
+            environ = self.later_environ if self._children or self._ready else {}
             count = 0 if self._single_worker else self._count
-            child = Child(number, count, self.spawn, {FAMILY_VARIABLE: self._family, **later}, self.on_measures)
+            child = Child(index, count, self.spawn, {FAMILY_VARIABLE: self._family, **environ}, self.on_metrics)
         except OSError as exc:
             record.failures += 1
             record.start_at = time.monotonic() + MAX_RESTART_DELAY
@@ -334,10 +329,10 @@ class Supervisor:
         self._children.append(child)
         return child
 
-    def _recycle(self, number: int) -> None:
-        record = self._records[number]
-        if number < self._count:
-            record.successor = self._start(number, record)
+    def _recycle(self, index: int) -> None:
+        record = self._records[index]
+        if index < self._count:
+            record.successor = self._start(index, record)
             return
         for surplus in self._records[self._count :]:  # the reload lowered the number of processes
             if surplus.child is not None:
@@ -345,7 +340,7 @@ class Supervisor:
         del self._records[self._count :]
         self._recycle_queue.clear()  # the surplus indexes were last in the queue
 
-    def _hand_over(self, record: WorkerRecord, successor: Child, now: float) -> None:
+    def _promote_if_ready(self, record: WorkerRecord, successor: Child, now: float) -> None:
         if successor.report.ready:
             if record.child is not None:
                 logger.info("The %s has replaced %s, which will exit when its tasks finish", successor, record.child)
@@ -366,11 +361,11 @@ class Supervisor:
             return f"has run {child.report.started:,} tasks"
         if worker.max_age is not None and age >= worker.max_age:
             return f"is {format_duration(round(age))} old"
-        if worker.max_memory is not None and child.report.ready and self._has_outgrown(child, worker.max_memory):
+        if worker.max_memory is not None and child.report.ready and self._exceeds_memory(child, worker.max_memory):
             return f"uses more than {format_size(worker.max_memory)}"
         return ""
 
-    def _has_outgrown(self, child: Child, max_memory: int) -> bool:
+    def _exceeds_memory(self, child: Child, max_memory: int) -> bool:
         """Return whether the worker exceeds ``max_memory`` and a fresh process would not."""
         fresh = child.report.fresh_memory
         if fresh + MEMORY_HEADROOM <= max_memory:
@@ -408,6 +403,11 @@ class Supervisor:
                 *(child, format_duration(round(silent))),
             )
             child.send_signal(signal.SIGUSR1)
+
+
+def _backoff(exponent: int) -> float:
+    """Return the restart delay in seconds. The power is an integer, because a float overflows in a long crash loop."""
+    return float(min(MAX_RESTART_DELAY, 2**exponent))
 
 
 def _describe_exit(code: int) -> str:

@@ -1,15 +1,25 @@
-"""The table of metrics: what each means and where its value comes from. ``exposition`` renders them.
+"""The table of metrics, and their rendering in Prometheus' exposition formats.
 
 The number of time series is bounded however many task names there are: see MAX_SERIES in protocol/metrics.
+
+The official client negotiates the format and renders each metric once, with placeholders for labels and numbers. Each
+scrape then fills in these templates. Letting the client render every scrape took 90 ms for 200 tasks.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from itertools import accumulate
 from operator import itemgetter
+from types import SimpleNamespace
 from typing import Any
+
+from prometheus_client import Metric
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
 import greenworker
 from greenworker.base.records import record
@@ -19,7 +29,6 @@ from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
 # A subset of the buckets, because each one is a time series for every task.
 EXPORTED_BOUNDS = (0.01, 0.05, 0.2, 1.0, 5.0, 20.0, 100.0, 1_000.0)
 _exported = itemgetter(*map(BOUNDS.index, EXPORTED_BOUNDS), -1)
-TASK_METRIC_PREFIX = "greenworker_task_"  # prefix of the metrics that come from Totals.tasks and Totals.failures
 
 Labels = tuple[str, ...]
 # One tuple for each time series: its label values, then its value. A histogram has the cumulative count for each of
@@ -48,15 +57,15 @@ def _histogram(start: int, sum_at: int) -> Callable[[Overview], Values]:
 
 def _per_process(key: str) -> Callable[[Overview], Values]:
     """Return a reader for a value that each process reports."""
-    return lambda overview: [((name_of(each),), each.measured[key]) for each in overview.workers if each.measured]
+    return lambda overview: [((name_of(each),), each.metrics[key]) for each in overview.workers if each.metrics]
 
 
 def _sum(key: str) -> Callable[[Overview], Values]:
-    return lambda overview: [((), sum(each.measured.get(key, 0) for each in overview.workers))]
+    return lambda overview: [((), sum(each.metrics.get(key, 0) for each in overview.workers))]
 
 
 def _free_slots(overview: Overview) -> Values:
-    yield (), sum(max(0, each.measured.get("slots", 0) - each.report.running) for each in overview.workers)
+    yield (), sum(max(0, each.metrics.get("slots", 0) - each.report.running) for each in overview.workers)
 
 
 def _total(key: str) -> Callable[[Overview], Values]:
@@ -78,7 +87,7 @@ def _failures(overview: Overview) -> Values:
 def _running(overview: Overview) -> Values:
     running = Counter(dict.fromkeys(list(overview.totals.tasks), 0))
     for child in overview.workers:
-        running.update(child.measured.get("running", {}))
+        running.update(child.metrics.get("running", {}))
     return (((task,), count) for task, count in running.items())
 
 
@@ -126,26 +135,10 @@ METRICS = (
         _failures,
     ),
     MetricRow("greenworker_tasks_running", "gauge", "Running tasks.", ("task",), _running),
+    MetricRow("greenworker_slots_free", "gauge", "Slots without a running task.", (), _free_slots),
+    MetricRow("greenworker_slots", "gauge", "Slots: the maximum number of concurrent tasks.", (), _sum("slots")),
     MetricRow(
-        "greenworker_slots_free",
-        "gauge",
-        "Slots without a running task.",
-        (),
-        _free_slots,
-    ),
-    MetricRow(
-        "greenworker_slots",
-        "gauge",
-        "Slots: the maximum number of concurrent tasks.",
-        (),
-        _sum("slots"),
-    ),
-    MetricRow(
-        "greenworker_tasks_prefetched",
-        "gauge",
-        "Prefetched tasks that have not started.",
-        (),
-        _sum("prefetched"),
+        "greenworker_tasks_prefetched", "gauge", "Prefetched tasks that have not started.", (), _sum("prefetched")
     ),
     MetricRow("greenworker_results_waiting", "gauge", "Results waiting to be stored.", (), _sum("results_waiting")),
     MetricRow("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
@@ -187,13 +180,7 @@ METRICS = (
         (),
         _total("blocked_seconds"),
     ),
-    MetricRow(
-        "greenworker_reconnects_total",
-        "counter",
-        "Reconnections to the broker.",
-        (),
-        _total("reconnects"),
-    ),
+    MetricRow("greenworker_reconnects_total", "counter", "Reconnections to the broker.", (), _total("reconnects")),
     MetricRow(
         "greenworker_process_memory_bytes",
         "gauge",
@@ -202,11 +189,7 @@ METRICS = (
         lambda overview: [((name_of(each),), each.memory()) for each in overview.workers],
     ),
     MetricRow(
-        "greenworker_cpu_seconds_total",
-        "counter",
-        "CPU time of all worker processes.",
-        (),
-        _total("cpu_seconds"),
+        "greenworker_cpu_seconds_total", "counter", "CPU time of all worker processes.", (), _total("cpu_seconds")
     ),
     MetricRow(
         "greenworker_process_ends_total",
@@ -216,3 +199,95 @@ METRICS = (
         lambda overview: [((), overview.exits)],
     ),
 )
+
+
+# --- rendering
+
+OPENMETRICS = "application/openmetrics-text; version=1.0.0"
+END = b"# EOF\n"  # the last line in that format
+FORMAT_CACHE_SIZE = 8  # distinct Accept headers
+LABEL_CACHE_SIZE = 4_096  # series whose escaped labels are cached
+_PLACEHOLDER = re.compile(rb'(?<=")@(\d+)@(?=")|(?<= )(\d+)(?:\.0)?$', re.MULTILINE)  # placeholder of a label or number
+
+Encode = Callable[[Any], bytes]
+
+
+@record
+class MetricTemplate:
+    """The template of one metric.
+
+    ``head`` has its HELP and TYPE lines. ``lines`` is the ``%`` format of one time series, and ``pick`` selects the
+    arguments for it from the series' label values and numbers.
+    """
+
+    row: MetricRow
+    head: bytes
+    lines: bytes
+    pick: Callable[[Sequence[Any]], Any]
+
+
+@record
+class ExpositionFormat:
+    """The templates of all metrics in one exposition format, and its trailer."""
+
+    content_type: str
+    templates: Sequence[MetricTemplate]
+    end: bytes
+
+
+def render_metrics(overview: Overview, accept: str) -> tuple[bytes, str]:
+    """Return the metrics in the best format that the Accept header allows, and its content type."""
+    chosen, parts = _format(accept), []
+    for template in chosen.templates:
+        lines, pick, series = template.lines, template.pick, template.row.read(overview)
+        parts.append(template.head)
+        parts += [lines % pick((*_escaped(each[0]), *each[1:-1], float(each[-1]))) for each in series]
+    return b"".join((*parts, chosen.end)), chosen.content_type
+
+
+@lru_cache(LABEL_CACHE_SIZE)
+def _escaped(labels: Labels) -> tuple[bytes, ...]:
+    """Escape label values. All formats do this the same way."""
+    escaped = (each.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"") for each in labels)
+    return tuple(each.encode(errors="replace") for each in escaped)
+
+
+@lru_cache(FORMAT_CACHE_SIZE)
+def _format(accept: str) -> ExpositionFormat:
+    encode, content_type = choose_encoder(accept)
+    try:
+        return ExpositionFormat(content_type, [_template(row, encode) for row in METRICS], _render(encode))
+    except NotImplementedError:  # the client negotiated an OpenMetrics version that it cannot render yet
+        return _format(OPENMETRICS)
+
+
+def _template(row: MetricRow, encode: Encode) -> MetricTemplate:
+    lines = _render(encode, _with_placeholders(row)).removesuffix(END).splitlines(keepends=True)
+    head = b"".join(line for line in lines if line.startswith(b"#"))
+    samples = b"".join(line for line in lines if not line.startswith(b"#"))
+    indexes = [int(label or number) for label, number in _PLACEHOLDER.findall(samples)]
+
+    def specifier(placeholder: re.Match[bytes]) -> bytes:
+        """Return the ``%`` specifier. All numbers but the last are integers, which format three times faster."""
+        return b"%b" if placeholder[1] else b"%a" if int(placeholder[2]) == max(indexes) else b"%d.0"
+
+    return MetricTemplate(row, head, _PLACEHOLDER.sub(specifier, samples), itemgetter(*indexes))
+
+
+def _with_placeholders(row: MetricRow) -> Metric:
+    """Return the metric with one time series, in which each label and number is its own index."""
+    labels, first = [f"@{index}@" for index in range(len(row.labels))], len(row.labels)
+    if row.kind == "histogram":
+        buckets = [(bound, index) for index, bound in enumerate([*map(str, EXPORTED_BOUNDS), "+Inf"], first)]
+        histogram = HistogramMetricFamily(row.name, row.help, labels=row.labels)
+        histogram.add_metric(labels, buckets, first + len(buckets))
+        return histogram
+    family = (CounterMetricFamily if row.kind == "counter" else GaugeMetricFamily)(
+        row.name, row.help, labels=row.labels
+    )
+    family.add_metric(labels, first)
+    return family
+
+
+def _render(encode: Encode, *metrics: Metric) -> bytes:
+    return encode(SimpleNamespace(collect=lambda: metrics))

@@ -1,26 +1,27 @@
-"""What the supervisor knows about its workers without asking them: their latest reports and metrics.
+"""What the supervisor knows about its workers without asking them: their latest reports, and their summed metrics.
 
-Its size is bounded however many tasks, queues and processes there are. Everything here runs in the HTTP server's
-thread, and only reads what the supervisor's loop writes.
+Its size is bounded however many tasks, queues and processes there are. The supervisor's loop writes ``Totals``, and
+``Overview`` reads it in the HTTP server's thread. A task's numbers are an immutable tuple that is replaced as a whole,
+so readers need no lock and never see a partial update.
 """
 
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from operator import add, sub
 from typing import TYPE_CHECKING, Any
 
 import greenworker
-from greenworker.protocol.metrics import TaskNumbers, quantiles, sum_metrics
+from greenworker.base.records import record
+from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, quantile, quantiles, sum_metrics
 from greenworker.service.ipc import REPORT_INTERVAL
-from greenworker.supervisor.web.totals import POINT_INTERVAL
 
 if TYPE_CHECKING:
     from greenworker.supervisor.child import Child
     from greenworker.supervisor.supervisor import Supervisor
-    from greenworker.supervisor.web.totals import Totals
 
 SILENCE_TIMEOUT = 2.5 * REPORT_INTERVAL  # a worker that is silent for longer counts as blocked, even without a cause
 BLOCKED_TIMEOUT = 10.0  # seconds; a worker that is blocked for longer is not ready
@@ -28,6 +29,102 @@ STALL_TIMEOUT = 10.0  # seconds without a loop iteration after which the supervi
 QUANTILES = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
 MAX_QUEUES = 500
 NO_RUNS = TaskNumbers(sum_metrics(()))
+
+RECENT_WINDOW = 60.0  # seconds that count as recent
+SNAPSHOT_INTERVAL = 10.0  # seconds between the snapshots from which recent values are computed
+POINT_INTERVAL = 5.0  # seconds between two points of the history
+HISTORY = 15 * 60.0  # seconds
+
+
+@record
+class Failures:
+    """How often a task has raised one exception class, with the time and, if known, the message of the latest."""
+
+    count: int
+    last_at: float
+    text: str | None
+
+
+@record
+class Point:
+    """One point of the history: the POINT_INTERVAL that ended at ``time`` (Unix time)."""
+
+    time: float
+    ended: int
+    failed: int
+    run_p95: float | None  # seconds, like the next field; None if no task finished
+    wait_p95: float | None
+    running: int
+    waiting: int | None  # messages in the queues; None while they are not being polled
+
+
+class Totals:
+    """Metrics summed over all workers since the supervisor started, including workers that have exited.
+
+    ``tasks`` is described in protocol/metrics. ``failures`` is keyed by exception and task. ``counts`` has the workers'
+    counters, such as ``reconnects``. ``history`` has the latest points, oldest first.
+    """
+
+    def __init__(self) -> None:
+        self.tasks: dict[str, tuple[float, ...]] = {}
+        self.failures: dict[tuple[str, str], Failures] = {}
+        self.counts: Counter[str] = Counter()
+        self.history: deque[Point] = deque(maxlen=int(HISTORY / POINT_INTERVAL))
+        self._point_at = time.monotonic() + POINT_INTERVAL
+        self._at_last_point = sum_metrics(())
+        self._snapshots: deque[tuple[float, dict[str, tuple[float, ...]]]] = deque([(time.monotonic(), {})])
+
+    def add(self, metrics: Mapping[str, Any]) -> None:
+        """Add a worker's metrics (``WorkerInspector.measures``)."""
+        for name, numbers in metrics["tasks"].items():
+            if len(numbers) != LENGTH:
+                continue  # after an upgrade and a reload, the worker is newer than this process
+            task = self._bounded_key(self.tasks, name, OTHER)
+            self.tasks[task] = tuple(map(add, self.tasks.get(task, (0,) * LENGTH), numbers))
+        for exception, name, count, last_at, text in metrics["failures"]:
+            pair = self._bounded_key(self.failures, (exception, name), (OTHER, OTHER))
+            before = self.failures.get(pair)
+            self.failures[pair] = Failures(count + (before.count if before else 0), last_at, text)
+        self.counts.update(metrics["added"])
+        self._snapshot()
+
+    def record_point(self, running: int, waiting: int | None = None) -> None:
+        """Add a point to the history if one is due. Call at least every POINT_INTERVAL."""
+        if time.monotonic() < self._point_at:
+            return
+        self._point_at = time.monotonic() + POINT_INTERVAL
+        now = sum_metrics(self.tasks.values())
+        new, self._at_last_point = TaskNumbers(list(map(sub, now, self._at_last_point))), now
+        point = Point(
+            time=time.time(),
+            ended=int(sum(new.run)),
+            failed=new.outcomes["failed"],
+            run_p95=quantile(new.run, 0.95),
+            wait_p95=quantile(new.wait, 0.95),
+            running=running,
+            waiting=waiting,
+        )
+        self.history.append(point)
+
+    def recent(self) -> dict[str, TaskNumbers]:
+        """Return the numbers of the tasks that finished in about the last minute."""
+        before = self._snapshots[0][1]
+        return {
+            name: TaskNumbers(tuple(map(sub, numbers, before.get(name, (0,) * LENGTH))))
+            for name, numbers in list(self.tasks.items())
+            if numbers is not before.get(name)
+        }
+
+    def _snapshot(self) -> None:
+        now = time.monotonic()
+        if now - self._snapshots[-1][0] >= SNAPSHOT_INTERVAL:
+            self._snapshots.append((now, dict(self.tasks)))
+        while len(self._snapshots) > 1 and now - self._snapshots[1][0] > RECENT_WINDOW:
+            self._snapshots.popleft()
+
+    @staticmethod
+    def _bounded_key(series: Mapping[Any, object], name: Any, other: Any) -> Any:
+        return name if name in series or len(series) < MAX_SERIES else other
 
 
 class Overview:
@@ -43,8 +140,6 @@ class Overview:
         self.backlog_error = ""
         self._supervisor = supervisor
         self._started_at = time.time()
-        self._cached: tuple[list[dict[str, Any]], dict[str, Any]] = ([], {})  # see ``_task_stats``
-        self._cache_key: object = None
 
     @property
     def workers(self) -> Sequence[Child]:
@@ -53,7 +148,7 @@ class Overview:
 
     def responsive(self) -> list[Child]:
         """Return the workers that can answer requests now."""
-        return [child for child in self.workers if child.measured and not blocked_for(child)]
+        return [child for child in self.workers if child.metrics and not blocked_for(child)]
 
     @property
     def exits(self) -> int:
@@ -85,11 +180,11 @@ class Overview:
         """Return the body of /status."""
         workers = sorted(self.workers, key=lambda child: (len(name_of(child)), name_of(child)))  # shop, shop-2, shop-10
         reason = self.readiness_problem()
-        measured = [child.measured for child in workers]
+        metrics = [child.metrics for child in workers]
         running: Counter[str] = Counter()
-        for each in measured:
+        for each in metrics:
             running.update(each.get("running", {}))
-        tasks, together = self._task_stats(dict(running))
+        tasks, task_totals = self._task_stats(running)
         queues = self.queues()
         return {
             "name": name_of(workers[0]) if workers else "",
@@ -102,10 +197,10 @@ class Overview:
             "may_change": detailed,
             "totals": {
                 "running": sum(child.report.running for child in workers),
-                "slots": sum(each.get("slots", 0) for each in measured),
-                "prefetched": sum(each.get("prefetched", 0) for each in measured),
-                "results_waiting": sum(each.get("results_waiting", 0) for each in measured),
-                **together,
+                "slots": sum(each.get("slots", 0) for each in metrics),
+                "prefetched": sum(each.get("prefetched", 0) for each in metrics),
+                "results_waiting": sum(each.get("results_waiting", 0) for each in metrics),
+                **task_totals,
             },
             "processes": [self.process(child) for child in workers],
             "tasks": tasks,
@@ -130,29 +225,22 @@ class Overview:
         return {"interval": POINT_INTERVAL, "points": [asdict(point) for point in list(self.totals.history)]}
 
     def _task_stats(self, running: Mapping[str, int]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """Return the statistics of each task, with the timings of the last minute, and their totals.
-
-        This takes 5 ms for 200 tasks, so the result is cached until a task starts or finishes.
-        """
-        state = self.totals.version, running
-        if state != self._cache_key:
-            all_time = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
-            last_minute = self.totals.recent()
-            tasks = [
-                _task(name, all_time.get(name, NO_RUNS), last_minute.get(name, NO_RUNS), running.get(name, 0))
-                for name in {**all_time, **running}
-            ]
-            recent = TaskNumbers(sum_metrics(each.numbers for each in last_minute.values()))
-            sums = {key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")}
-            self._cached = tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
-            self._cache_key = state
-        return self._cached
+        """Return the statistics of each task, with the timings of the last minute, and their totals."""
+        all_time = {name: TaskNumbers(numbers) for name, numbers in list(self.totals.tasks.items())}
+        last_minute = self.totals.recent()
+        tasks = [
+            _task(name, all_time.get(name, NO_RUNS), last_minute.get(name, NO_RUNS), running.get(name, 0))
+            for name in {**all_time, **running}
+        ]
+        recent = TaskNumbers(sum_metrics(each.numbers for each in last_minute.values()))
+        sums = {key: sum(task[key] for task in tasks) for key in ("started", "succeeded", "failed", "retried")}
+        return tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
 
     def queues(self) -> list[dict[str, Any]]:
         """Return the queues of all workers."""
         paused: dict[str, str | None] = {}
         for child in self.workers:
-            paused.update(child.measured.get("queues", {}))
+            paused.update(child.metrics.get("queues", {}))
         depths, ages = self.backlog.get("depths", {}), self.backlog.get("ages", {})
         return [
             {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "paused_since": since}
@@ -161,17 +249,17 @@ class Overview:
 
     def process(self, child: Child) -> dict[str, Any]:
         """Return the status of one worker process."""
-        now, report, measured = time.monotonic(), child.report, child.measured
-        renewals, last_end = self._supervisor.history(child)
+        now, report, metrics = time.monotonic(), child.report, child.metrics
+        exits, last_exit = self._supervisor.history(child)
         return {
             "number": child.index,
             "name": name_of(child),
             "pid": child.pid,
             "state": _state_of(child),
-            "idle_because": measured.get("idle_because", ""),
+            "idle_because": metrics.get("idle_because", ""),
             "running": report.running,
-            "slots": measured.get("slots"),
-            "prefetched": measured.get("prefetched"),
+            "slots": metrics.get("slots"),
+            "prefetched": metrics.get("prefetched"),
             "started": report.started,
             "late": report.late,
             "blocked_for": blocked_for(child),
@@ -180,8 +268,8 @@ class Overview:
             "memory_bytes": child.memory(),
             "cpu_seconds": child.cpu_time(),
             "started_at": time.time() - (now - child.started_at),
-            "renewals": renewals,
-            "last_end": last_end,
+            "renewals": exits,
+            "last_end": last_exit,
         }
 
     def _state(self, reason: str) -> str:
@@ -210,7 +298,7 @@ def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -
 
 def name_of(child: Child) -> str:
     """Return the worker's node name, or its pid until it has reported the name."""
-    return str(child.measured.get("node", child))
+    return str(child.metrics.get("node", child))
 
 
 def blocked_for(child: Child) -> float:
@@ -232,7 +320,7 @@ def _readiness_problem(child: Child) -> str:
     if blocked_for(child) > BLOCKED_TIMEOUT:
         by = f" by {child.blocked['name'] or 'code outside any task'}" if child.blocked else ""
         return f"it has been blocked for {blocked_for(child):.0f} s{by}"
-    return str(child.measured.get("idle_because", ""))
+    return str(child.metrics.get("idle_because", ""))
 
 
 def _quantiles(histogram: Sequence[float]) -> dict[str, float | None]:

@@ -1,4 +1,4 @@
-"""The HTTP routes: the dashboard, health checks, metrics, status, and requests that are forwarded to workers.
+"""The HTTP server's setup and routes: dashboard, health checks, metrics, status, and requests forwarded to workers.
 
 A blocked worker cannot answer. Workers that have not reported recently are therefore not asked, and the response says
 so at once.
@@ -18,11 +18,15 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
+from greenworker.errors import SettingsError
+from greenworker.settings.credentials import resolve_secret
+from greenworker.settings.model import HttpSettings
 from greenworker.supervisor.child import Child
+from greenworker.supervisor.supervisor import Supervisor
 from greenworker.supervisor.web.access import Access
-from greenworker.supervisor.web.exposition import Exposition
-from greenworker.supervisor.web.overview import Overview, blocked_for, name_of
-from greenworker.supervisor.web.server import BadRequestError, HttpRequest, HttpResponse
+from greenworker.supervisor.web.metrics import render_metrics
+from greenworker.supervisor.web.overview import Overview, Totals, blocked_for, name_of
+from greenworker.supervisor.web.server import BadRequestError, Certificate, HttpRequest, HttpResponse, HttpServer
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +36,7 @@ BROKER_TIMEOUT = 10.0  # seconds for a request that involves the broker or other
 BACKLOG_INTERVAL = 5.0  # minimum seconds between polls of the queue depths
 BACKLOG_PAUSE_FACTOR = 30  # pause this many times as long as a poll took: a worker may have hundreds of queues
 BACKLOG_IDLE_TIMEOUT = 120.0  # seconds after the last client request at which polling stops
+MIN_TOKEN_LENGTH = 16
 MAX_RUNNING = 1_000
 MAX_DEAD_LETTERS = 500
 SECURITY_HEADERS = {
@@ -46,6 +51,32 @@ DENY_ALL = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ances
 RouteHandler = Callable[[HttpRequest, bool], Awaitable[Any]]
 
 
+def open_server(http: HttpSettings, supervisor: Supervisor, environ: Mapping[str, str]) -> HttpServer:
+    """Return a server for ``[http] listen`` that has not been started. Raise SettingsError if a setting is invalid."""
+    assert http.listen is not None
+
+    def find_token() -> str | None:
+        given = supervisor.settings.http.token  # as of the last reload
+        return None if given is None else resolve_secret("[http] token", given, environ)
+
+    token = find_token()
+    if token is not None and len(token) < MIN_TOKEN_LENGTH:
+        raise SettingsError([f"[http] token: expected {MIN_TOKEN_LENGTH} characters or more, got {len(token)}"])
+    certificate = None if http.tls_cert is None else Certificate(http.tls_cert, http.tls_key)
+    if not http.listen.is_local and certificate is None:
+        logger.warning("[http] token is sent unencrypted: set tls_cert, or terminate TLS in a proxy")
+    totals = Totals()
+    overview = Overview(supervisor, totals)
+
+    def on_metrics(metrics: Mapping[str, Any]) -> None:
+        totals.add(metrics)
+        totals.record_point(sum(child.report.running for child in supervisor.workers), overview.waiting)
+
+    supervisor.on_metrics = on_metrics
+    routes = HttpRoutes(overview, Access(http.listen, find_token), supervisor.request_reload)
+    return HttpServer(http.listen, routes.answer, None if certificate is None else certificate.context)
+
+
 class HttpRoutes:
     """Request handlers, which run in the HTTP server's thread. ``request_reload`` replaces all workers."""
 
@@ -53,12 +84,11 @@ class HttpRoutes:
         self._overview = overview
         self._access = access
         self._request_reload = request_reload
-        self._exposition = Exposition(overview)
         self._backlog_poller: asyncio.Task[None] | None = None
         self._wanted_at = 0.0  # monotonic; when a client last needed the queue depths
-        page = DASHBOARD.read_bytes()
-        headers = {**SECURITY_HEADERS, "Content-Security-Policy": content_security_policy(page)}
-        self._dashboard = HttpResponse(page, "text/html; charset=utf-8", headers=headers)
+        html = DASHBOARD.read_bytes()
+        headers = {**SECURITY_HEADERS, "Content-Security-Policy": content_security_policy(html)}
+        self._dashboard = HttpResponse(html, "text/html; charset=utf-8", headers=headers)
         self._reads: Mapping[str, RouteHandler] = {
             "/status": self._status,
             "/history": self._history,
@@ -82,15 +112,15 @@ class HttpRoutes:
         is_read = request.method in ("GET", "HEAD")
         if is_read and request.path in plain:
             return plain[request.path](request)
-        answers = self._reads if is_read else self._writes
-        if request.path not in answers or (not is_read and request.method != "POST"):
+        handlers = self._reads if is_read else self._writes
+        if request.path not in handlers or (not is_read and request.method != "POST"):
             known = {*plain, *self._reads} if is_read else self._writes
             raise BadRequestError(HTTPStatus.NOT_FOUND, f"expected one of {', '.join(known)}, got {request.path:.100}")
         if not is_read:
             logger.info("HTTP: %s by %s: %r", request.path, request.client, request.body[:500])
-        return _json(await answers[request.path](request, trusted))
+        return _json(await handlers[request.path](request, trusted))
 
-    # --- static page, health checks and metrics ---------------------------------------------------------------------
+    # --- dashboard, health checks and metrics ---------------------------------------------------------------------
 
     def _show_dashboard(self, request: HttpRequest) -> HttpResponse:
         return self._dashboard
@@ -103,7 +133,7 @@ class HttpRoutes:
 
     def _metrics(self, request: HttpRequest) -> HttpResponse:
         self._want_backlog()
-        text, content_type = self._exposition.text(request.headers.get("accept", ""))
+        text, content_type = render_metrics(self._overview, request.headers.get("accept", ""))
         return HttpResponse(text, content_type, headers=SECURITY_HEADERS)
 
     # --- the dashboard's data ---------------------------------------------------------------------------------------
@@ -191,19 +221,19 @@ class HttpRoutes:
 
     # --- requests to workers ----------------------------------------------------------------------------------------
 
-    async def _ask_each(self, workers: Sequence[Child], question: str, **arguments: Any) -> list[tuple[Child, Any]]:
+    async def _ask_each(self, workers: Sequence[Child], command: str, **arguments: Any) -> list[tuple[Child, Any]]:
         """Ask all responsive workers, and return the replies."""
 
         async def ask(child: Child) -> tuple[Child, Any] | None:
             try:
-                return child, await _ask(child, ANSWER_TIMEOUT, question, arguments)
+                return child, await _ask(child, ANSWER_TIMEOUT, command, arguments)
             except BadRequestError:  # the caller reports this worker as silent
                 return None
 
         responsive = [child for child in self._overview.responsive() if child in workers]
         return [answer for answer in await asyncio.gather(*map(ask, responsive)) if answer is not None]
 
-    async def _ask_one(self, question: str, **arguments: Any) -> Any:
+    async def _ask_one(self, command: str, /, **arguments: Any) -> Any:
         """Ask any one responsive worker, about state that they all share."""
         responsive = self._overview.responsive()
         if not responsive:
@@ -211,7 +241,7 @@ class HttpRoutes:
             raise BadRequestError(
                 HTTPStatus.SERVICE_UNAVAILABLE, f"no worker can answer now: {silent or 'none is running'}"
             )
-        return await _ask(responsive[0], BROKER_TIMEOUT, question, arguments)
+        return await _ask(responsive[0], BROKER_TIMEOUT, command, arguments)
 
     def _silent(self, workers: Sequence[Child], answered: Sequence[Child]) -> list[str]:
         return [
@@ -261,14 +291,14 @@ class HttpRoutes:
 
 def _last_known(child: Child, task: str | None) -> int:
     """Return how many tasks with this name, or with any, were running at the worker's last report."""
-    return child.report.running if task is None else int(child.measured.get("running", {}).get(task, 0))
+    return child.report.running if task is None else int(child.metrics.get("running", {}).get(task, 0))
 
 
-async def _ask(child: Child, timeout: float, question: str, arguments: Mapping[str, Any]) -> Any:
+async def _ask(child: Child, timeout: float, command: str, arguments: Mapping[str, Any]) -> Any:
     """Return a worker's reply. Raise BadRequestError on a timeout or an error."""
     try:
         async with asyncio.timeout(timeout):
-            answer = await asyncio.wrap_future(child.ask(question, **arguments))
+            answer = await asyncio.wrap_future(child.ask(command, **arguments))
     except TimeoutError:
         late = f"{name_of(child)} has not answered within {timeout:g} s, but may still carry out the request"
         raise BadRequestError(HTTPStatus.GATEWAY_TIMEOUT, late) from None
@@ -279,13 +309,13 @@ async def _ask(child: Child, timeout: float, question: str, arguments: Mapping[s
     return answer
 
 
-def content_security_policy(page: bytes) -> str:
-    """Return the Content-Security-Policy: only the page's inline scripts and styles, and requests to its origin."""
+def content_security_policy(html: bytes) -> str:
+    """Return the Content-Security-Policy: only the inline scripts and styles, and same-origin requests."""
     allowed = [DENY_ALL, "connect-src 'self'", "img-src data:"]
     for tag in "script", "style":
-        contents = re.findall(rb"<%b\b[^>]*>(.*?)</%b>" % (tag.encode(), tag.encode()), page, re.DOTALL | re.IGNORECASE)
+        contents = re.findall(rb"<%b\b[^>]*>(.*?)</%b>" % (tag.encode(), tag.encode()), html, re.DOTALL | re.IGNORECASE)
         hashes = [f"'sha256-{base64.b64encode(hashlib.sha256(each).digest()).decode()}'" for each in contents]
-        allowed.append(f"{tag}-src {' '.join(hashes) or chr(39) + 'none' + chr(39)}")
+        allowed.append(" ".join([f"{tag}-src", *(hashes or ["'none'"])]))
     return "; ".join(allowed)
 
 

@@ -29,6 +29,7 @@ from urllib.parse import parse_qsl, urlsplit
 import h11
 
 from greenworker.base.records import record
+from greenworker.errors import SettingsError
 from greenworker.settings.kinds import SocketAddress
 
 logger = logging.getLogger(__name__)
@@ -80,6 +81,39 @@ def error_response(status: int, text: str) -> HttpResponse:
     """Return a JSON error response."""
     headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
     return HttpResponse(json.dumps({"error": text}).encode() + b"\n", "application/json", status, headers)
+
+
+class Certificate:
+    """The server's TLS certificate. It is reloaded when its file changes, since certificates are renewed often."""
+
+    def __init__(self, certificate: str, key: str | None) -> None:
+        """Load the certificate and key. Raise SettingsError if they are unusable."""
+        self._files = (certificate, key)
+        try:
+            self._changed_at = self._last_change()
+            self._context = self._read()
+        except (OSError, ssl.SSLError) as exc:
+            names = " and ".join(filter(None, self._files))
+            raise SettingsError([f"[http] tls_cert: expected a certificate and its key in {names}: {exc}"]) from None
+
+    def context(self) -> ssl.SSLContext:
+        """Return the SSL context for the next connection."""
+        try:
+            if self._changed_at != (changed_at := self._last_change()):
+                self._changed_at = changed_at
+                self._context = self._read()
+                logger.info("Reloaded [http] tls_cert")
+        except (OSError, ssl.SSLError) as exc:  # perhaps only one of the two files has been replaced so far
+            logger.warning("[http] tls_cert has changed but cannot be loaded; keeping the old certificate: %s", exc)
+        return self._context
+
+    def _read(self) -> ssl.SSLContext:
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        context.load_cert_chain(*self._files)
+        return context
+
+    def _last_change(self) -> float:
+        return max(Path(file).stat().st_mtime for file in self._files if file is not None)
 
 
 class HttpServer:
@@ -295,7 +329,7 @@ def _bind(address: SocketAddress) -> socket.socket:
 
 
 def _bind_unix(path: str) -> socket.socket:
-    # Connecting to another kind of file is refused, just like a stale socket
+    # Check first: connecting to a regular file fails with the same error as a stale socket, which is deleted below.
     if Path(path).exists() and not Path(path).is_socket():
         raise OSError(
             errno.ENOTSOCK, "expected a socket or nothing at this path, found another file: choose another path"

@@ -51,10 +51,9 @@ from greenworker.service.ipc import Report
 from greenworker.settings import load_settings
 from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web.access import Access
-from greenworker.supervisor.web.overview import Overview
+from greenworker.supervisor.web.overview import Overview, Totals
 from greenworker.supervisor.web.routes import HttpRoutes
 from greenworker.supervisor.web.server import HttpServer
-from greenworker.supervisor.web.totals import Totals
 
 ACCEPT = ("json", "yaml", "msgpack")  # all formats that cannot execute code
 LIMITS = Limits(max_body_bytes=100_000, max_headers=100, max_depth=50)

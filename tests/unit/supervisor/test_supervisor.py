@@ -103,6 +103,15 @@ def test_workers_that_die_again_and_again_have_to_wait(workers, heard, caplog) -
     assert "(by SIGKILL). Restarting now" in caplog.text
 
 
+def test_a_crash_loop_that_has_lasted_a_day_still_restarts_the_worker(workers, heard, caplog) -> None:
+    ready: list[str] = []
+    supervisor = supervisor_of(workers, ready, processes=1)
+    turn_until(supervisor, heard, lambda: ready)
+    supervisor._records[0].failures = 2_879
+    workers.started[0].kill()
+    turn_until(supervisor, heard, lambda: "Restarting in 30s (2880 consecutive crashes)" in caplog.text)
+
+
 def test_a_worker_that_comes_later_is_quiet_as_the_others_are(workers, heard) -> None:
     ready: list[str] = []
     workers.code = "signal.signal(signal.SIGTSTP, lambda *_: os._exit(5))"

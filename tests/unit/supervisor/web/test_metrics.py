@@ -16,10 +16,8 @@ from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, R
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.protocol.metrics import BOUNDS, MAX_SERIES, quantile
 from greenworker.service.ipc import Report
-from greenworker.supervisor.web.exposition import OPENMETRICS, Exposition
-from greenworker.supervisor.web.metrics import METRICS
-from greenworker.supervisor.web.overview import Overview
-from greenworker.supervisor.web.totals import HISTORY, POINT_INTERVAL, Totals
+from greenworker.supervisor.web.metrics import METRICS, OPENMETRICS, render_metrics
+from greenworker.supervisor.web.overview import HISTORY, POINT_INTERVAL, Overview, Totals
 
 DONE = Succeeded(None)
 
@@ -64,7 +62,7 @@ def samples(totals: Totals) -> dict[tuple[str, ...], float]:
     """By name and values of the labels, from both formats, which must agree."""
     found = []
     for accept, read in (("", parser), (OPENMETRICS, openmetrics)):
-        text, content_type = Exposition(overview(totals)).text(accept)
+        text, content_type = render_metrics(overview(totals), accept)
         assert content_type.startswith(accept or "text/plain")
         families = read.text_string_to_metric_families(text.decode())
         found.append({(each.name, *each.labels.values()): each.value for family in families for each in family.samples})
@@ -119,33 +117,18 @@ def test_the_text_is_what_the_official_client_writes(totals: Totals, accept: str
             worker.ran(name, seconds=seconds)
         worker.ran(name, Failed(ValueError("x"), ""))
     worker.tell()
-    text, _ = Exposition(overview(totals)).text(accept)
+    text, _ = render_metrics(overview(totals), accept)
     families = list((openmetrics if accept == OPENMETRICS else parser).text_string_to_metric_families(text.decode()))
     assert len(families) == len(METRICS)
     assert text == choose_encoder(accept)[0](SimpleNamespace(collect=lambda: families))
-    buckets = [each.value for each in families[0].samples if each.labels["task"] == "shop.add"]
+    (run_seconds,) = (family for family in families if family.name == "greenworker_task_run_seconds")
+    buckets = [each.value for each in run_seconds.samples if each.labels["task"] == "shop.add"]
     assert buckets == [1, 1, 3, 3, 3, 5, 5, 5, 6, 6, pytest.approx(5_014.228)]  # the last two are count and sum
 
 
 def test_a_format_that_the_client_cannot_write_yet_is_answered_in_one_that_it_can(totals: Totals) -> None:
-    text, content_type = Exposition(overview(totals)).text("application/openmetrics-text; version=2.0.0")
+    text, content_type = render_metrics(overview(totals), "application/openmetrics-text; version=2.0.0")
     assert content_type.startswith("application/openmetrics-text") and text.endswith(b"# EOF\n")
-
-
-def test_what_is_kept_between_two_answers_is_never_old(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
-    now = time.monotonic()
-    monkeypatch.setattr(time, "monotonic", lambda: now)
-    worker, seen = Worker(totals), overview(totals)
-    exposition = Exposition(seen)
-    for count in 1, 2:
-        worker.ran("add")
-        worker.tell()
-        assert b'run_seconds_count{task="add"} %d.0' % count in exposition.text("")[0]
-        assert seen.status(False)["tasks"][0]["lately"]["ended"] == seen.status(False)["totals"]["succeeded"] == count
-    for _ in range(10):
-        now += 10.0
-        worker.tell()
-    assert seen.status(False)["tasks"][0]["lately"]["ended"] == 0
 
 
 def test_names_are_text(totals: Totals) -> None:

@@ -17,8 +17,7 @@ import pytest
 from greenworker.errors import SettingsError
 from greenworker.settings.kinds import SocketAddress
 from greenworker.supervisor.web import server as serving
-from greenworker.supervisor.web.server import HttpRequest, HttpResponse, HttpServer
-from greenworker.supervisor.web.setup import Certificate
+from greenworker.supervisor.web.server import Certificate, HttpRequest, HttpResponse, HttpServer
 from tests.support import amqp_certificates
 from tests.support.polling import wait_until
 
