@@ -122,7 +122,7 @@ class LimitBrokerError(LimitStoreError, PublishError):
 
 
 class StateFolderError(GreenworkerError):
-    """A file in the state folder cannot be opened. The message says which user has access and how to fix it."""
+    """A file in the state directory cannot be opened. The message says which user has access and how to fix it."""
 
     exit_code = EXIT_UNAVAILABLE
 

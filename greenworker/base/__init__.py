@@ -1,1 +1,1 @@
-"""Utilities that know nothing about tasks or brokers: time, units, threads, stacks, memory and cgroups."""
+"""Utilities that know nothing about tasks or brokers: time, units, threads, records, memory and cgroups."""

@@ -12,9 +12,9 @@ GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
 def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:
     """Yield the memory limits, in bytes, of this process's cgroup and its ancestors."""
-    for folder in _folders("memory", groups, root):
+    for directory in _directories("memory", groups, root):
         for name in ("memory.max", "memory.limit_in_bytes"):
-            limit = _read(folder / name)
+            limit = _read(directory / name)
             if limit.isdigit():  # otherwise "max", or the file is missing
                 yield int(limit)
 
@@ -22,16 +22,16 @@ def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:
 def cpu_count(groups: Path = GROUPS, root: Path = ROOT) -> int:
     """Return the number of CPUs this process can use, rounded up."""
     shares = [float(len(os.sched_getaffinity(0)))]
-    for folder in _folders("cpu", groups, root):
-        quota, period = (*_read(folder / "cpu.max").split(), "", "")[:2]
+    for directory in _directories("cpu", groups, root):
+        quota, period = (*_read(directory / "cpu.max").split(), "", "")[:2]
         if not quota:
-            quota, period = _read(folder / "cpu.cfs_quota_us"), _read(folder / "cpu.cfs_period_us")
+            quota, period = _read(directory / "cpu.cfs_quota_us"), _read(directory / "cpu.cfs_period_us")
         if quota.isdigit() and period.isdigit():  # otherwise "max" or -1
             shares.append(int(quota) / int(period))
     return max(1, math.ceil(min(shares)))
 
 
-def _folders(controller: str, groups: Path, root: Path) -> Iterator[Path]:
+def _directories(controller: str, groups: Path, root: Path) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors, for cgroups v1 and v2.
 
     Inside a container the cgroup path may be the host's. The container's own limit is then found at the root.

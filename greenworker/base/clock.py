@@ -127,9 +127,7 @@ class LogThrottle:
         self._started_at = self._due_at = clock.monotonic()
 
     def is_due(self) -> bool:
-        """Return True if the failure should be logged now. The caller must then log it: the next interval starts
-        here.
-        """
+        """Return True if the failure should be logged now, and if so start the next interval."""
         now = self._clock.monotonic()
         if now < self._due_at:
             return False

@@ -36,10 +36,10 @@ def _methods(cls: Any) -> dict[str, Callable[..., Any]]:
     def equals(self: Any, other: object) -> bool:
         return values(self) == values(other) if other.__class__ is self.__class__ else NotImplemented
 
-    def digest(self: Any) -> int:
+    def hash_values(self: Any) -> int:
         return hash(values(self))
 
-    def text(self: Any) -> str:
+    def represent(self: Any) -> str:
         return f"{self.__class__.__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
-    return {"__eq__": equals, "__hash__": digest, "__repr__": text}
+    return {"__eq__": equals, "__hash__": hash_values, "__repr__": represent}

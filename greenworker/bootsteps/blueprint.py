@@ -194,9 +194,7 @@ class Blueprint(Generic[Parent]):
                 self._guarded("close", step, parent)
 
     def stop(self, parent: Parent) -> None:
-        """Stop every started step in reverse order, and wait. A failing step does not prevent the rest from
-        stopping.
-        """
+        """Stop every started step in reverse order, and wait. If one fails, the rest are still stopped."""
         self._stop_steps(parent, "stop")
 
     def terminate(self, parent: Parent) -> None:

@@ -11,6 +11,7 @@ import importlib
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from typing import Any, TypeVar
 
 from greenworker.base.records import record
@@ -125,9 +126,7 @@ def order_steps(blueprint: str, builtin: Sequence[StepClass], users: Sequence[St
     """
     steps = [*builtin, *(step for step in users if step not in builtin)]
     problems = list(_duplicate_names(blueprint, steps))
-    predecessors = dict(
-        zip(builtin[1:], ({step} for step in builtin), strict=False)
-    )  # the steps that must start before each
+    predecessors = {later: {earlier} for earlier, later in pairwise(builtin)}  # the steps that must start before each
     for step in steps:
         problems += _add_constraints(step, steps, predecessors, blueprint)
     if problems:
@@ -171,7 +170,7 @@ def _add_constraints(
 
 
 def _positions(builtin: Sequence[StepClass], steps: Sequence[StepClass]) -> dict[StepClass, _Position]:
-    """Return each step's preferred position: whole numbers for built-in steps, with user steps in between."""
+    """Return each step's preferred position: integers for built-in steps, with user steps in between."""
     positions: dict[StepClass, _Position] = {
         step: (_END + number,) if step.last else (float(number),) for number, step in enumerate(builtin)
     }
@@ -245,9 +244,7 @@ def _duplicate_names(blueprint: str, steps: Sequence[StepClass]) -> Iterator[str
 
 
 def _cycle_message(blueprint: str, cycle: Sequence[StepClass], builtin: Sequence[StepClass]) -> str:
-    """Format a dependency cycle. Each step in ``cycle`` must start before the next; the first is repeated at the
-    end.
-    """
+    """Format a dependency cycle. Each step in ``cycle`` must start before the next, and the last is the first."""
     user_defined = "; ".join(dict.fromkeys(describe_step(step) for step in cycle if step not in builtin))
     return (
         f"{blueprint} blueprint: circular dependency between steps: "

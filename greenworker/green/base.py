@@ -13,8 +13,9 @@ runs on gevent, eventlet and native threads. A Backend adds the parts that diffe
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any, Protocol, TypeVar
 
@@ -110,37 +111,39 @@ class HubCaller(Protocol):
         """Close the caller's file descriptors. Idempotent."""
 
 
-class Backend(Protocol):
-    """A concurrency backend: gevent, eventlet or native threads."""
+class Backend:
+    """A concurrency backend: gevent, eventlet or native threads. The default methods suit native threads."""
 
     name: str  # "gevent", "eventlet" or "native"
     green: bool
 
     def make_waiter(self) -> LoopWaiter:
         """Create a waiter for the calling loop."""
+        raise NotImplementedError
 
     def make_runner(self) -> SlotRunner:
         """Create a runner whose slots run in the calling thread's hub."""
+        raise NotImplementedError
 
     def make_caller(self) -> HubCaller:
-        """Create a HubCaller for the calling thread's hub."""
+        """Create a HubCaller for the calling thread's hub. Only green backends have a hub."""
+        raise NotImplementedError
 
     def original(self, module: str, name: str) -> Any:
         """Return the unpatched ``module.name``."""
-
-    def current(self) -> Any:
-        """Return the current greenlet, or None with native threads. While it waits, ``gr_frame`` is its top frame."""
+        return getattr(importlib.import_module(module), name)
 
     def hub(self) -> Any:
         """Return the greenlet of the calling thread's hub, or None with native threads."""
 
     def run_soon(self, function: Callable[[], object]) -> None:
         """Schedule ``function``, which must not block, in this thread's hub. With native threads, call it at once."""
+        function()
 
     def allow_nested_greenlets(self) -> None:
         """Make a nested greenlet return to its parent even after it has waited in the hub.
 
-        SQLAlchemy's asyncio support runs its synchronous code in such greenlets.
+        SQLAlchemy's asyncio support runs its synchronous code in such greenlets. Only eventlet needs a patch for this.
         """
 
     def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
@@ -148,6 +151,7 @@ class Backend(Protocol):
 
         Return a context manager that each native thread must enter while it works.
         """
+        return nullcontext
 
     def track_timeouts(self) -> None:
         """Start recording each timeout on the greenlet that starts it, for ``SlotHandle.clean``.

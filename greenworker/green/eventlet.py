@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from types import FrameType
 from typing import Any
 
 import eventlet.greenthread
@@ -26,13 +25,18 @@ import eventlet.lock
 import eventlet.queue
 import eventlet.semaphore
 from eventlet import patcher
-from greenlet import GreenletExit, getcurrent
+from greenlet import getcurrent
 
-from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.base import Backend, HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 from greenworker.green.patching import inherit_context_in_threads
-from greenworker.green.run_queue import RunQueue
-from greenworker.green.timeouts import TIMEOUTS, cancel_pending, tracking_start
-from greenworker.green.waiting import HubWaiter
+from greenworker.green.shared import (
+    TIMEOUTS,
+    GreenSlot,
+    HubWaiter,
+    RunQueue,
+    cancel_pending,
+    track_timeouts,
+)
 
 
 class HubWakeup:
@@ -92,7 +96,7 @@ class EventletWaiter(HubWaiter):
             timeout = 0.0
         timer = listener = None
         try:
-            listener = self._hub.add(self._hub.READ, fd, self._on_readable, self._on_closed, None)
+            listener = self._hub.add(self._hub.READ, fd, self._on_readable, self._on_readable, None)
             timer = self._hub.schedule_call_global(max(0.0, timeout), self._end_wait)
             while self._waiting is not None:
                 self._hub.switch()
@@ -125,23 +129,19 @@ class EventletWaiter(HubWaiter):
         poll.register(fd, self._poll_in)
         return bool(poll.poll(0))
 
-    def _on_readable(self, _fd: int) -> None:
-        self._readable = True
-        self._end_wait()
-
-    def _on_closed(self, *_exc_info: Any) -> None:
-        """Handle the descriptor being closed during a wait. The next read will raise."""
+    def _on_readable(self, *_details: Any) -> None:
+        """End the wait. Also called if the descriptor is closed during it, in which case the next read will raise."""
         self._readable = True
         self._end_wait()
 
 
-class EventletSlot:
+class EventletSlot(GreenSlot):
     """A SlotHandle backed by a GreenThread.
 
     Not a raw greenlet: in one, ``threading.current_thread()``, which every log line calls, is 50 times slower.
     """
 
-    __slots__ = ("_greenlet", "_hub", "_parked", "_run_queue", "run")
+    __slots__ = ()
 
     def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
         self.run = run
@@ -152,43 +152,10 @@ class EventletSlot:
         # Like eventlet.spawn, but through the run queue.
         run_queue.add(partial(self._greenlet.switch, body, (owner, self), {}))
 
-    def park(self) -> bool:
-        """Wait for ``wake``. Return False if the greenlet was killed."""
-        self._parked = True
-        try:
-            self._hub.switch()
-        except GreenletExit:
-            return False
-        finally:
-            self._parked = False
-        return True
-
-    def wake(self) -> None:
-        self._run_queue.add(self._wake_now)
-
-    def throw(self, exc: BaseException, still_wanted: Callable[[], bool]) -> bool:
-        self._hub.schedule_call_global(0, self._throw_now, exc, still_wanted)
-        return True
-
-    def frame(self) -> FrameType | None:
-        return self._greenlet.gr_frame  # type: ignore[no-any-return]
-
-    def reset_context(self) -> bool:
-        self._greenlet.gr_context = contextvars.Context()
-        return True
-
     def clean(self) -> bool:
         """Always return True. Leaks cannot be detected, because eventlet stores values on the ``threading.local``."""
         cancel_pending(self._greenlet.__dict__.pop(TIMEOUTS, ()))
         return True
-
-    def _wake_now(self) -> None:
-        if self._parked:  # see GeventSlot
-            self._greenlet.switch()
-
-    def _throw_now(self, exc: BaseException, still_wanted: Callable[[], bool]) -> None:
-        if still_wanted():
-            self._greenlet.throw(exc)
 
 
 class EventletRunner:
@@ -223,7 +190,7 @@ class EventletCaller:
             self._calls.popleft()()
 
 
-class EventletBackend:
+class EventletBackend(Backend):
     """The Backend for eventlet."""
 
     name = "eventlet"
@@ -240,9 +207,6 @@ class EventletBackend:
 
     def original(self, module: str, name: str) -> Any:
         return getattr(patcher.original(module), name)
-
-    def current(self) -> Any:
-        return getcurrent()
 
     def hub(self) -> Any:
         return eventlet.hubs.get_hub().greenlet
@@ -267,8 +231,7 @@ class EventletBackend:
         return _own_hub
 
     def track_timeouts(self) -> None:
-        if not hasattr(eventlet.Timeout.start, "greenworker_tracks"):
-            eventlet.Timeout.start = tracking_start(eventlet.Timeout.start, eventlet.getcurrent)
+        track_timeouts(eventlet.Timeout)
 
     def install_context_inheritance(self) -> None:
         """Wrap the two functions that every spawn goes through, since eventlet has no spawn hook. Idempotent."""

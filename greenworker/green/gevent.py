@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from types import FrameType
 from typing import Any
 
 import gevent
@@ -26,13 +25,19 @@ import gevent.subprocess
 import gevent.thread
 from gevent import get_hub
 from gevent._hub_local import set_hub
-from greenlet import GreenletExit, getcurrent, greenlet
+from greenlet import getcurrent, greenlet
 
-from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.base import Backend, HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 from greenworker.green.patching import inherit_context_in_threads
-from greenworker.green.run_queue import TIME_SLICE, RunQueue
-from greenworker.green.timeouts import TIMEOUTS, cancel_pending, tracking_start
-from greenworker.green.waiting import HubWaiter
+from greenworker.green.shared import (
+    TIME_SLICE,
+    TIMEOUTS,
+    GreenSlot,
+    HubWaiter,
+    RunQueue,
+    cancel_pending,
+    track_timeouts,
+)
 
 READ = 1  # libev's EV_READ
 MIN_WAIT = 1e-6  # seconds; a repeating timer of 0 would never fire
@@ -127,42 +132,18 @@ class GeventWaiter(HubWaiter):
         self._end_wait()
 
 
-class GeventSlot:
+class GeventSlot(GreenSlot):
     """A SlotHandle backed by a raw greenlet, which takes half the memory and time of a gevent.Greenlet."""
 
-    __slots__ = ("_greenlet", "_parked", "_run_queue", "run")
+    __slots__ = ()
 
     def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
         self.run = run
+        self._hub = hub
         self._greenlet = greenlet(body, hub)
         self._run_queue = run_queue
         self._parked = False
         run_queue.add(partial(self._greenlet.switch, owner, self))
-
-    def park(self) -> bool:
-        """Wait for ``wake``. Return False if the greenlet was killed."""
-        self._parked = True
-        try:
-            self._greenlet.parent.switch()  # the hub
-        except GreenletExit:
-            return False
-        finally:
-            self._parked = False
-        return True
-
-    def wake(self) -> None:
-        self._run_queue.add(self._wake_now)
-
-    def throw(self, exc: BaseException, still_wanted: Callable[[], bool]) -> bool:
-        self._greenlet.parent.loop.run_callback(self._throw_now, exc, still_wanted)
-        return True
-
-    def frame(self) -> FrameType | None:
-        return self._greenlet.gr_frame  # type: ignore[no-any-return]
-
-    def reset_context(self) -> bool:
-        self._greenlet.gr_context = contextvars.Context()
-        return True
 
     def clean(self) -> bool:
         attributes = self._greenlet.__dict__
@@ -173,25 +154,13 @@ class GeventSlot:
         # greenlet.
         return not attributes
 
-    def _wake_now(self) -> None:
-        # A stale switch, meant for an earlier wait, may already have woken the slot. It is then running a job, and
-        # switching to it would interrupt that job's own wait.
-        if self._parked:
-            self._greenlet.switch()
-
-    def _throw_now(self, exc: BaseException, still_wanted: Callable[[], bool]) -> None:
-        if still_wanted():
-            self._greenlet.throw(exc)
-
 
 class GeventRunner:
     """The SlotRunner for gevent."""
 
     def __init__(self) -> None:
         self._hub = get_hub()
-        self._after_poll: Any = self._hub.loop.async_(
-            ref=False
-        )  # runs together with the poll's events: see GeventWaiter
+        self._after_poll: Any = self._hub.loop.async_(ref=False)  # runs with the poll's events: see GeventWaiter
         # Run after ready timers and sockets, or each of them would have to wait for one more CPU-bound task.
         self._after_poll.priority = self._hub.loop.MINPRI
         self._run_queue = RunQueue(self._hub.loop.run_callback, self._run_after_poll)
@@ -217,7 +186,7 @@ class GeventCaller:
         """There is nothing to close."""
 
 
-class GeventBackend:
+class GeventBackend(Backend):
     """The Backend for gevent."""
 
     name = "gevent"
@@ -235,9 +204,6 @@ class GeventBackend:
     def original(self, module: str, name: str) -> Any:
         return gevent.monkey.get_original(module, name)
 
-    def current(self) -> Any:
-        return getcurrent()
-
     def hub(self) -> Any:
         return get_hub()
 
@@ -248,9 +214,6 @@ class GeventBackend:
         # gevent stores spawn callbacks in a set, so this is idempotent. gevent.spawn_raw does not call them.
         gevent.Greenlet.add_spawn_callback(inherit_context)
         inherit_context_in_threads()
-
-    def allow_nested_greenlets(self) -> None:
-        """gevent supports this natively."""
 
     def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
         hub = get_hub()
@@ -268,13 +231,12 @@ class GeventBackend:
         share(gevent.selectors.GeventSelector, "select")
         share(threading.Event, "wait", "set", "clear")
         share(queue.SimpleQueue, "get", "put")
-        for kind in queue.Queue, queue.LifoQueue, queue.PriorityQueue:
-            share(kind, "get", "put", "join", "task_done")
+        for queue_class in queue.Queue, queue.LifoQueue, queue.PriorityQueue:
+            share(queue_class, "get", "put", "join", "task_done")
         return partial(_use_hub, hub)
 
     def track_timeouts(self) -> None:
-        if not hasattr(gevent.Timeout.start, "greenworker_tracks"):
-            gevent.Timeout.start = tracking_start(gevent.Timeout.start, getcurrent)
+        track_timeouts(gevent.Timeout)
 
 
 @contextlib.contextmanager

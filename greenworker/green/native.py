@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import select
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any
 
 from greenworker.base.threads import without_gc
-from greenworker.green.base import HubCaller, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.base import Backend, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
 
 
 class NativeWaiter:
-    """A LoopWaiter built on poll() and an eventfd. See waiting.py for ``_notified``."""
+    """A LoopWaiter built on poll() and an eventfd. See HubWaiter in green/shared.py for ``_notified``."""
 
     def __init__(self) -> None:
         self._notified = False
@@ -105,17 +103,7 @@ class NativeRunner:
         return NativeSlot(body, owner, run)
 
 
-class NativeCaller:
-    """The HubCaller for native threads. There is no hub, so functions run in the calling thread."""
-
-    def call(self, function: Callable[[], object]) -> None:
-        function()
-
-    def close(self) -> None:
-        """There is nothing to close."""
-
-
-class NativeBackend:
+class NativeBackend(Backend):
     """The Backend for native threads."""
 
     name = "native"
@@ -126,34 +114,6 @@ class NativeBackend:
 
     def make_runner(self) -> SlotRunner:
         return NativeRunner()
-
-    def make_caller(self) -> HubCaller:
-        return NativeCaller()
-
-    def original(self, module: str, name: str) -> Any:
-        return getattr(importlib.import_module(module), name)
-
-    def current(self) -> Any:
-        return None
-
-    def hub(self) -> Any:
-        return None
-
-    def run_soon(self, function: Callable[[], object]) -> None:
-        function()
-
-    def allow_nested_greenlets(self) -> None:
-        """Do nothing: there is no hub."""
-
-    def share_with_threads(self, share: Callable[..., None]) -> Callable[[], AbstractContextManager[None]]:
-        """Share nothing: all threads are native."""
-        return nullcontext
-
-    def track_timeouts(self) -> None:
-        """Do nothing: native threads have no such timeouts."""
-
-    def install_context_inheritance(self) -> None:
-        """Do nothing. A thread starts with an empty context; a task that starts one must pass its own along."""
 
 
 BACKEND = NativeBackend()

@@ -92,7 +92,9 @@ def patch(pool: str) -> PatchReport:
     findings += _patch_gevent() if pool == "gevent" else _patch_eventlet()
     findings += _capture_findings(before, unpatched)
     call_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
-    _patch_processes(pool)
+    from greenworker.green.processes import patch_processes  # must not be imported before patching
+
+    patch_processes(pool, call_when_imported)
     call_when_imported("uvloop", _replace_uvloop)
     call_when_imported("trio", _refuse_trio)
     return PatchReport(pool, tuple(findings), tuple(name for name in unpatched if name not in ALWAYS_LOADED))
@@ -157,7 +159,7 @@ def _patch_gevent() -> list[PatchFinding]:
         with cached_entry_points():
             monkey.patch_all()
     _subclass_c_classes()
-    _patch_psycopg2()
+    call_when_imported("psycopg2", _enable_psycogreen)  # importing it here would cost every worker 5 MB
     return [
         PatchFinding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught
@@ -223,15 +225,8 @@ def _patch_join() -> None:
     thread._ThreadHandle.join = join_without_raising
 
 
-def _patch_psycopg2() -> None:
-    """Make psycopg2 cooperative under gevent, through the wait callback that psycogreen provides.
-
-    Either package may be missing. Importing psycopg2 eagerly would cost every worker 5 MB, and most never use it.
-    """
-    call_when_imported("psycopg2", _enable_psycogreen)
-
-
 def _enable_psycogreen() -> None:
+    """Make psycopg2 cooperative under gevent, through the wait callback of psycogreen, if that is installed."""
     try:
         from psycogreen.gevent import patch_psycopg
     except ImportError:
@@ -244,12 +239,6 @@ def _patch_asyncio(pool: str) -> None:
     from greenworker.green.backends import get_backend
 
     patch_asyncio(get_backend(pool))
-
-
-def _patch_processes(pool: str) -> None:
-    from greenworker.green.processes import patch_processes
-
-    patch_processes(pool, call_when_imported)
 
 
 def _replace_uvloop() -> None:
@@ -340,7 +329,7 @@ def _capture_findings(
         for name, old in names.items()
         if callable(old) and vars(before[module]).get(name) is not old
     }
-    lock_types = _native_lock_types(unpatched)
+    lock_types = unpatched["_thread"]["LockType"], unpatched["_thread"]["RLock"]
     for module_name, module in sorted(before.items()):
         if _is_exempt(module_name) or not isinstance(module, ModuleType):
             continue
@@ -351,11 +340,6 @@ def _capture_findings(
             elif isinstance(value, lock_types):
                 problem = f"was imported before patching and holds the native lock {name!r}, which blocks every task"
                 yield PatchFinding(module_name, problem, "import it after patching")
-
-
-def _native_lock_types(unpatched: Mapping[str, Mapping[str, Any]]) -> tuple[type, ...]:
-    names = unpatched["_thread"]
-    return tuple(names[name] for name in ("LockType", "RLock") if isinstance(names.get(name), type))
 
 
 def _is_exempt(module: str) -> bool:

@@ -30,10 +30,11 @@ Wait = Callable[[Any], object]
 
 def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], None]], None]) -> None:
     """Patch ``os`` now, and ``multiprocessing`` through ``call_when_imported``, since most workers never import it."""
-    main_thread = _native_ident(pool)()
+    thread_ident = _native_ident(pool)
+    main_thread = thread_ident()
 
     def is_main_thread() -> bool:
-        return bool(_native_ident(pool)() == main_thread)
+        return bool(thread_ident() == main_thread)
 
     os.register_at_fork(after_in_child=partial(_abandon_greenlets, pool))
     os.system = partial(_system, is_main_thread)

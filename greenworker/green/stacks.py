@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 _PACKAGE_PREFIX = __name__.partition(".")[0] + "."
 STANDARD_ERROR = 2
-FULL_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
+WRITE_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
 
 
 def thread_stack(thread: int) -> list[FrameType]:
@@ -128,7 +128,7 @@ def log_without_locks(
     poller.register(file, select.POLLOUT)
     with contextlib.suppress(OSError):
         # Write in chunks that fit into any writable pipe. A larger write could block forever.
-        while line and poller.poll(FULL_TIMEOUT * 1e3):
+        while line and poller.poll(WRITE_TIMEOUT * 1e3):
             written = posix.write(file, line[: select.PIPE_BUF])  # not os.write, which eventlet patches
             line = line[written:]
 

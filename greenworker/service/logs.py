@@ -52,7 +52,7 @@ class Journal:
         self._socket.setblocking(False)
         self._lost = 0
 
-    def take(
+    def write(
         self, text: str, record: logging.LogRecord, task: tuple[str, str] | None, *, may_lose: bool = True
     ) -> bool:
         """Write ``text``, the formatted ``record``. Return False if the caller must write it elsewhere.
@@ -110,13 +110,10 @@ class LogHandler(logging.StreamHandler[TextIO]):
             super().emit(record)
 
     def to_journal(self, record: logging.LogRecord, *, may_lose: bool = True) -> bool:
-        """Write to the journal, without blocking or locking. Return False if the line must be written elsewhere.
-
-        With ``may_lose``, a line that does not fit into the journal's socket is dropped and counted instead.
-        """
+        """Write to the journal, without blocking or locking. Return False if the line must be written elsewhere."""
         if self._journal is None:
             return False
-        return self._journal.take(self.format(record), record, task_of(record), may_lose=may_lose)
+        return self._journal.write(self.format(record), record, task_of(record), may_lose=may_lose)
 
     def createLock(self) -> None:  # noqa: N802 - logging's name
         self.lock = self._make_lock()
@@ -170,7 +167,9 @@ class TextFormatter(_Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         at = datetime.fromtimestamp(record.created).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-        message = _message(self, record)
+        message = self.message_of(record)
+        if record.exc_info:
+            message += f"\n{self.formatException(record.exc_info)}"
         task = task_of(record)
         named = f"{task[0]}[{task[1]}]" if task is not None else ""
         label = "" if named in message else f" [{named}]"
@@ -203,13 +202,6 @@ def task_of(record: logging.LogRecord) -> tuple[str, str] | None:
     return (getattr(record, "task_name", None) or "?", task_id) if task_id else None
 
 
-def _message(formatter: _Formatter, record: logging.LogRecord) -> str:
-    text = formatter.message_of(record)
-    if record.exc_info:
-        text = f"{text}\n{formatter.formatException(record.exc_info)}"
-    return text
-
-
 class _AlwaysEnabled:
     """A logger mixin that prevents ``logging.config`` from disabling the logger.
 
@@ -229,9 +221,9 @@ def _always_enabled(logger_class: Any) -> Any:
 
 def _make_logger(name: str) -> logging.Logger:
     logger_class: Any = logging.getLoggerClass()
-    logger: logging.Logger = (_always_enabled(logger_class) if name.partition(".")[0] in OWN_LOGGERS else logger_class)(
-        name
-    )
+    if name.partition(".")[0] in OWN_LOGGERS:
+        logger_class = _always_enabled(logger_class)
+    logger: logging.Logger = logger_class(name)
     return logger
 
 

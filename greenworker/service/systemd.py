@@ -36,15 +36,15 @@ class SystemdNotifier:
         """Create a notifier for the socket that systemd named in the environment."""
         return cls(environ.get(SOCKET_VARIABLE, ""))
 
-    def start(self, get_report: Callable[[], Report], is_watched: Callable[[], bool], library: Backend) -> None:
+    def start(self, get_report: Callable[[], Report], is_watched: Callable[[], bool], backend: Backend) -> None:
         """Start a native thread that sends the result of ``get_report`` to systemd every second.
 
         ``is_watched`` returns whether a hung loop would be detected. Both functions are called in that thread.
         """
         if not self.address:
             return
-        self._make_socket = library.original("socket", "socket")
-        sleep = library.original("time", "sleep")
+        self._make_socket = backend.original("socket", "socket")
+        sleep = backend.original("time", "sleep")
 
         def serve() -> None:
             while True:
@@ -52,7 +52,7 @@ class SystemdNotifier:
                 self.notify(report, alive=is_watched())
                 sleep(report.interval)
 
-        library.original("_thread", "start_new_thread")(run_with_restart_native, (library, "systemd", serve))
+        backend.original("_thread", "start_new_thread")(run_with_restart_native, (backend, "systemd", serve))
 
     def notify(self, report: Report, *, alive: bool = True) -> None:
         """Send the status, and with ``alive`` ping systemd's watchdog. Call this every second."""

@@ -1,1 +1,1 @@
-"""The Worker blueprint: the parts that start once and outlive every broker connection, one file per step."""
+"""The Worker blueprint: the parts that start once and outlive every broker connection."""

@@ -44,7 +44,7 @@ class FileWatcher:
     """Detects changes to the project's files."""
 
     def __init__(self) -> None:
-        self._folders: set[str] = set()
+        self._directories: set[str] = set()
         self._changes: Iterator[Any] = iter(())
 
     def poll(self, *, new_modules: bool = False) -> set[str]:
@@ -54,32 +54,32 @@ class FileWatcher:
         RuntimeError if the OS does not allow watching.
         """
         files = project_files()
-        folders = {os.path.dirname(file) for file in files}  # noqa: PTH120 - a thousand Paths cost 5 ms
-        if not folders <= self._folders:  # a task has imported more modules
-            self._folders = folders
-            existing = [folder for folder in folders if os.path.isdir(folder)]  # noqa: PTH112
+        directories = {os.path.dirname(file) for file in files}  # noqa: PTH120 - a thousand Paths cost 5 ms
+        if not directories <= self._directories:  # a task has imported more modules
+            self._directories = directories
+            existing = [directory for directory in directories if os.path.isdir(directory)]  # noqa: PTH112
             self._changes = _watch(*existing, watch_filter=None, recursive=False)
         changed = {path for _, path in next(self._changes)}
         return {path for path in changed if path in files or (new_modules and path.endswith(".py"))}
 
 
-def watch_tree(folder: str) -> Iterator[Any]:
-    """Watch the Python files under ``folder``. Each item is the set of changes since the previous one, maybe empty.
+def watch_tree(directory: str) -> Iterator[Any]:
+    """Watch the Python files under ``directory``. Each item is the set of changes since the previous one, maybe empty.
 
     Raise OSError or RuntimeError if the OS does not allow watching.
     """
     from watchfiles import PythonFilter
 
-    changes = _watch(folder, watch_filter=PythonFilter())
+    changes = _watch(directory, watch_filter=PythonFilter())
     next(changes)  # start watching
     return changes
 
 
-def _watch(*folders: str, **options: Any) -> Iterator[Any]:
+def _watch(*directories: str, **options: Any) -> Iterator[Any]:
     """Return watchfiles' iterator of changes, set to poll for 1 ms (``rust_timeout``) instead of blocking."""
     from watchfiles import watch
 
-    return watch(*folders, debounce=1, step=1, rust_timeout=1, yield_on_timeout=True, **options)
+    return watch(*directories, debounce=1, step=1, rust_timeout=1, yield_on_timeout=True, **options)
 
 
 class Autoreload(Step["WorkController"]):

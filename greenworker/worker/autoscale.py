@@ -10,15 +10,13 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from greenworker.base.clock import Ticker, Timer
-from greenworker.bootsteps import StartStopStep
-from greenworker.pool.base import Pool
-from greenworker.pool.size import PoolSize
+from greenworker.base.clock import Ticker
+from greenworker.bootsteps import Step
 from greenworker.settings.kinds import SlotRange
 from greenworker.watchdog.lag import percentile
-from greenworker.watchdog.loop_monitor import LoopWatch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,50 +55,35 @@ class ScalingRule:
         return enough if enough <= slots * SHRINK_THRESHOLD else slots
 
 
-class Autoscaler:
-    """Resizes the pool according to a ScalingRule, from the timer's greenlet."""
-
-    def __init__(self, pool: Pool, size: PoolSize, watch: LoopWatch, timer: Timer) -> None:
-        self._pool = pool
-        self._size = size
-        self._watch = watch
-        self._timer = timer
-        self._rule = ScalingRule()
-        self._ticker: Ticker | None = None
-
-    def start(self) -> None:
-        """Start resizing. Idempotent."""
-        if self._ticker is None:
-            self._ticker = Ticker(self._timer, CHECK_INTERVAL, self._check)
-
-    def stop(self) -> None:
-        """Stop resizing. Idempotent, and safe before ``start``."""
-        ticker, self._ticker = self._ticker, None
-        if ticker is not None:
-            ticker.stop()
-
-    def _check(self) -> None:
-        size, span = self._size, self._size.span
-        assert span is not None  # the step is included only if a range is set
-        if size.ceiling is None or size.wanted < size.ceiling:  # otherwise the throttle agent is capping the pool
-            lag = percentile(self._watch.lag.delays(1.0), 0.5)
-            slots = self._rule.slots_for(size.wanted, self._pool.busy + self._pool.waiting, lag, span)
-            if slots != size.wanted:
-                logger.debug("Autoscale: from %d slots to %d", size.wanted, slots)
-                size.set_wanted(slots)
-
-
-class Autoscale(StartStopStep["WorkController"]):
-    """Resizes the pool to match its load, with ``--autoscale``."""
+class Autoscale(Step["WorkController"]):
+    """Resizes the pool to match its load, with ``--autoscale``. It runs in the timer's greenlet."""
 
     name: ClassVar[str] = "autoscale"
     requires: ClassVar[tuple[str, ...]] = ("timer", "pool")
+    _ticker: Ticker | None = None
 
     def include_if(self, parent: WorkController) -> bool:
         return parent.settings.worker.autoscale is not None
 
-    def make(self, parent: WorkController) -> Autoscaler:
-        return Autoscaler(parent.pool, parent.pool_size, parent.loop_watch, parent.timer)
+    def start(self, parent: WorkController) -> None:
+        if self._ticker is None:
+            self._ticker = Ticker(parent.timer, CHECK_INTERVAL, partial(_resize, parent, ScalingRule()))
+
+    def stop(self, parent: WorkController) -> None:
+        ticker, self._ticker = self._ticker, None
+        if ticker is not None:
+            ticker.stop()
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {} if parent.pool_size.span is None else parent.pool_size.span._asdict()
+
+
+def _resize(worker: WorkController, rule: ScalingRule) -> None:
+    size = worker.pool_size
+    assert size.span is not None  # the step is included only if a range is set
+    if size.ceiling is None or size.wanted < size.ceiling:  # otherwise the throttle agent is capping the pool
+        lag = percentile(worker.loop_watch.lag.delays(1.0), 0.5)
+        slots = rule.slots_for(size.wanted, worker.pool.busy + worker.pool.waiting, lag, size.span)
+        if slots != size.wanted:
+            logger.debug("Autoscale: from %d slots to %d", size.wanted, slots)
+            size.set_wanted(slots)

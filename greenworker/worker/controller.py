@@ -88,7 +88,7 @@ class WorkController:
     consumer: Consumer
     running: RunningTasks
     dispatcher: Dispatcher
-    blame: Callable[[str], None]
+    blame: Callable[[str], None]  # see Execution.blame
     recover: Callable[[], None]
 
     def __init__(
@@ -141,7 +141,7 @@ class WorkController:
         self.blueprint: Blueprint[WorkController] = Blueprint(
             "Worker", steps, load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
         )
-        self.occupant = Blocker()
+        self.blocker = Blocker()
         self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy
         self.report_now: Callable[[], None] = lambda: None  # reports to the supervisor, if there is one
         http = settings.http
@@ -164,7 +164,8 @@ class WorkController:
         freeze_and_trim_memory()
         hangup = () if self._hangup is HangupAction.IGNORED else (signal.SIGHUP,)
         signals = (*SHUTDOWN_SIGNALS, *PAUSE_SIGNALS, *hangup)
-        with preemption(self.is_ending, self.occupant), SignalListener(signals, self._handle_signal, self.guardian):
+        listener = SignalListener(signals, self._handle_signal, self.guardian)
+        with preemption(lambda: self.guardian.has_deadline, self.blocker), listener:
             exit_code = self.work()
             if not self.restart_wanted:  # after exit code 0, systemd would not replace a hung restart
                 self.guardian.exit_code = exit_code
@@ -267,8 +268,7 @@ class WorkController:
         ).start()
 
     def _grace_period(self, signum: signal.Signals) -> float | None:
-        """Return the seconds that the guardian allows the process after ``signum``, or None if it is no shutdown
-        signal.
+        """Return the seconds that the process has left after ``signum``, or None if that is not a shutdown signal.
 
         The guardian counts signals itself, because a task may be blocking the signal listener.
         """
@@ -287,19 +287,11 @@ class WorkController:
         if self._announce is not None:
             self._announce(self.hostname)
 
-    def blame_task(self, task_id: str) -> None:
-        """Record that the process is exiting because this task blocks it. Called from a native thread."""
-        self.blame(task_id)
-
     def _acked_timeout(self) -> float:
         """Return how long a warm shutdown waits for early-acked tasks, which are lost if they do not finish."""
         timeout = self.settings.worker.shutdown_timeout
         is_set = not self.settings.origin("worker", "shutdown_timeout").is_default
         return timeout if is_set else max(timeout, self.engine.acked_timeout)
-
-    def is_ending(self) -> bool:
-        """Return True if a signal or remote control has asked the process to shut down."""
-        return self.guardian.has_deadline
 
     def keep_alive(self) -> None:
         """Send the broker a heartbeat. Called from a native thread while the loop is blocked."""

@@ -64,7 +64,7 @@ def waiter_factory(backend: Backend, hub: Any) -> Callable[[], LoopWaiter]:
 
 
 class KombuWaiter:
-    """A LoopWaiter that waits by running kombu's Hub. See green/waiting.py for ``_notified``."""
+    """A LoopWaiter that waits by running kombu's Hub. See HubWaiter in green/shared.py for ``_notified``."""
 
     def __init__(self, hub: Any) -> None:
         self._hub = hub

@@ -69,7 +69,11 @@ class PoolStep(Step["WorkController"]):
         )
         parent.pool_size = PoolSize(parent.pool, worker.autoscale, parent.wake)
         hang_after = parent.settings.guardian.hang_after
-        hangs = HangWatch(parent.backend, hang_after, parent.occupant, parent.blame_task)
+
+        def blame(task_id: str) -> None:
+            parent.blame(task_id)  # not set until the consumer step is created
+
+        hangs = HangWatch(parent.backend, hang_after, parent.blocker, blame)
 
         def on_sample(thread: int, now: float, due: float) -> None:
             parent.on_block(thread, now, due)
@@ -77,15 +81,15 @@ class PoolStep(Step["WorkController"]):
 
         def expire(request: Request | None) -> bool:
             expired = parent.shutdown.expire(request)
-            parent.occupant.expired = expired and request is None
+            parent.blocker.expired = expired and request is None
             return expired
 
         block_policy = BlockPolicy(
             block_after=parent.settings.guardian.block_after,
             expire=expire,
             keep_alive=parent.keep_alive,
-            held_limit=2
-            * (parent.settings.broker.heartbeat or DEFAULT_HEARTBEAT),  # the broker has disconnected us by then
+            # After two missed heartbeats, the broker has closed the connection.
+            held_limit=2 * (parent.settings.broker.heartbeat or DEFAULT_HEARTBEAT),
             on_held=parent.on_gil_held,
             on_sample=on_sample,
         )

@@ -86,9 +86,8 @@ class Shutdown:
         now = time.monotonic()
         if now < self._deadline(acked=False):
             return False
-        if now < self._deadline(
-            acked=self._count_acked() > 0 if request is None else request.delivery.settled is not None
-        ):
+        acked = self._count_acked() > 0 if request is None else request.delivery.settled is not None
+        if now < self._deadline(acked=acked):
             return False
         if request is not None and not isinstance(request.stopping, Requeued):
             request.stopping = Requeued()

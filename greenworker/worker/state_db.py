@@ -1,6 +1,6 @@
 """The StateDB step, which persists the node's remote-control state so that it survives restarts and SIGKILL.
 
-There is one SQLite file per node name, in the state folder. Rules:
+There is one SQLite file per node name, in the state directory. Rules:
 
 * A change is on disk by the time the call that makes it returns. It is written in the caller's greenlet, because a row
   takes 50 us, less than handing it to another thread. Writes of thousands of rows yield between chunks.
@@ -61,9 +61,9 @@ SCHEMA = Schema(
 )
 
 
-def state_file(folder: Path, hostname: str) -> Path:
+def state_file(directory: Path, hostname: str) -> Path:
     """Return the path of the state file for the node ``hostname``."""
-    return folder / f"{quote(hostname, safe='@')}.state.db"
+    return directory / f"{quote(hostname, safe='@')}.state.db"
 
 
 class StateFile:
@@ -104,12 +104,12 @@ class StateFile:
             database.close()
 
     def _load(self) -> None:
-        opening = DatabaseOptions(STATE_FILE, SCHEMA, StateFolderError, create=True, lock_timeout=LOCK_TIMEOUT)
-        database = Database(self.path, opening)
+        options = DatabaseOptions(STATE_FILE, SCHEMA, StateFolderError, create=True, lock_timeout=LOCK_TIMEOUT)
+        database = Database(self.path, options)
         try:
-            (verdict,) = database.read("PRAGMA quick_check(1)")[0]
-            if verdict != "ok":
-                raise ValueError(verdict)
+            (result,) = database.read("PRAGMA quick_check(1)")[0]
+            if result != "ok":
+                raise ValueError(result)
             entries: dict[str, dict[str, Any]] = {name: {} for name in self._tables}
             for name, key, value in database.read("SELECT name, key, value FROM kept ORDER BY position"):
                 entries.setdefault(name, {})[key] = json.loads(value)
@@ -164,7 +164,7 @@ class StateFile:
 
 
 def _is_corruption(exc: Exception) -> bool:
-    """Return True if the error means corrupt content, rather than a folder, disk or version problem."""
+    """Return True if the error means corrupt content, rather than a directory, disk or version problem."""
     error = exc if isinstance(exc, sqlite3.Error) else exc.__cause__
     # 0 is not an SQLite code: the sqlite3 module reports it for text that is not UTF-8.
     return isinstance(exc, ValueError) or (isinstance(error, sqlite3.Error) and primary_code(error) in {0, *DAMAGED})

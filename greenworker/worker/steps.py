@@ -1,4 +1,4 @@
-"""The worker's boot steps, in order. Each starts once. All but the two defined here have a file of their own."""
+"""The worker's boot steps, in order. Each starts once. The larger ones have a file of their own."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from greenworker.app.app import App
 from greenworker.app.periodic import OtherSchedulerError
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
-from greenworker.broker.delivery import QueueSpec
+from greenworker.consumer.consumer import Consumer
+from greenworker.consumer.control import ConsumerNode
+from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.errors import SettingsError
 from greenworker.settings import Settings
 from greenworker.worker.autoreload import Autoreload
 from greenworker.worker.autoscale import Autoscale
-from greenworker.worker.consumer import ConsumerBootStep
 from greenworker.worker.controller import WorkController
-from greenworker.worker.hub import HubStep
+from greenworker.worker.execution import Execution
+from greenworker.worker.hub import HubStep, waiter_factory
 from greenworker.worker.pool import PoolStep
 from greenworker.worker.state_db import StateDB
 from greenworker.worker.timer import TimerStep
@@ -29,26 +31,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def consumed_queues(app: App, settings: Settings) -> dict[str, QueueSpec]:
-    """Return ``[worker] queues`` minus the excluded ones, in order. Raise SettingsError if none remain."""
-    wanted = settings.worker.consumed_queues
-    if not wanted:
-        raise SettingsError(
-            [
-                f"[worker] queues: expected at least one queue, got {', '.join(settings.worker.queues) or 'none'} "
-                f"excluding {', '.join(settings.worker.exclude_queues) or 'nothing'}"
-            ]
-        )
-    return {name: app.queue_spec(name) for name in wanted}
-
-
 class QueuesStep(Step[WorkController]):
-    """Resolves the queues to consume, as ``worker.queues``."""
+    """Provides ``worker.queues``: ``[worker] queues`` minus the excluded ones, in order."""
 
     name: ClassVar[str] = "queues"
 
     def create(self, parent: WorkController) -> None:
-        parent.queues = consumed_queues(parent.app, parent.settings)
+        worker = parent.settings.worker
+        if not worker.consumed_queues:
+            got = f"{', '.join(worker.queues) or 'none'} excluding {', '.join(worker.exclude_queues) or 'nothing'}"
+            raise SettingsError([f"[worker] queues: expected at least one queue, got {got}"])
+        parent.queues = {name: parent.app.queue_spec(name) for name in worker.consumed_queues}
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {name: queue.type for name, queue in parent.queues.items()}
@@ -80,6 +73,73 @@ def _can_send(app: App) -> bool:
         logger.error("This worker will not send periodic tasks despite -B: %s", exc)
         return False
     return True
+
+
+class ConsumerBootStep(Step[WorkController]):
+    """Provides ``worker.consumer``, which owns the Consumer blueprint and runs once all worker steps have started."""
+
+    name: ClassVar[str] = "consumer"
+    requires: ClassVar[tuple[str, ...]] = ("timer", "hub", "queues", "pool", "state_db")
+
+    def create(self, parent: WorkController) -> None:
+        self._execution = Execution(parent)
+        parent.running = self._execution.running
+        parent.dispatcher = self._execution.tasks.dispatcher
+        parent.blame = self._execution.blame
+        parent.recover = self._execution.recover
+
+        def on_ready(consumer: Consumer) -> None:
+            self._execution.connected()
+            parent.on_ready(consumer)
+
+        parent.consumer = Consumer(
+            _worker_parts(parent, self._execution),
+            CONSUMER_STEPS,
+            make_node=ConsumerNode,
+            user_steps=parent.consumer_steps,
+            on_ready=on_ready,
+        )
+
+    def start(self, parent: WorkController) -> None:
+        self._execution.start()
+
+    def close(self, parent: WorkController) -> None:
+        parent.consumer.close()
+
+    def stop(self, parent: WorkController) -> None:
+        parent.consumer.stop()
+        parent.consumer.shared_revokes.finish()
+        self._execution.stop()
+
+    def info(self, parent: WorkController) -> Mapping[str, Any]:
+        return parent.consumer.blueprint.info(parent.consumer)
+
+
+def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
+    """Return the parts of the worker that the consumer may use."""
+    return WorkerParts(
+        app=worker.app,
+        settings=worker.settings,
+        hostname=worker.hostname,
+        worker=worker,
+        timer=worker.timer,
+        hub=worker.hub,
+        make_waiter=waiter_factory(worker.backend, worker.hub),
+        pool=worker.pool,
+        pool_size=worker.pool_size,
+        loop_watch=worker.loop_watch,
+        prefetch_bytes=worker.prefetch_bytes,
+        queues=worker.queues,
+        services=execution.tasks,
+        results=execution.results,
+        revocations=worker.revocations,
+        paused_queues=worker.paused_queues,
+        changed_at=worker.changed_at,
+        task_limits=execution.task_limits,
+        logical_clock=worker.logical_clock,
+        broadcasts=execution.broadcasts,
+        events=execution.events,
+    )
 
 
 def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, Iterable[Any]] | None = None) -> None:

@@ -157,10 +157,10 @@ class HeapTimer(UserTimer):
             if thread.is_alive():
                 logger.warning("A timer callback is still running after %g s; not waiting for it", STOP_TIMEOUT)
 
-    def run_due(self, at_most: int = BATCH_SIZE) -> int:
-        """Run up to ``at_most`` due calls in order, and return how many ran."""
+    def run_due(self, limit: int = BATCH_SIZE) -> int:
+        """Run up to ``limit`` due calls in order, and return how many ran."""
         count = 0
-        while count < at_most and (call := self._take_due()) is not None:
+        while count < limit and (call := self._take_due()) is not None:
             count += 1
             try:
                 call()

@@ -25,11 +25,10 @@ class HubCalls:
 
     def __init__(self, backend: Backend) -> None:
         """Must be called in the hub's thread."""
-        self._green = backend.green
         self._thread_ident = backend.original("_thread", "get_ident")
         self._make_lock = backend.original("_thread", "allocate_lock")
         self._hub_thread = self._thread_ident()
-        self._caller = backend.make_caller()
+        self._caller = backend.make_caller() if backend.green else None
         self._runner = backend.make_runner()
         self._closed = False
 
@@ -38,7 +37,7 @@ class HubCalls:
 
         It runs in a new greenlet, with the caller's contextvars.
         """
-        if self._can_call_directly():
+        if self._caller is None or self._thread_ident() == self._hub_thread:
             return function()
         call = _ForwardedCall(partial(contextvars.copy_context().run, function), self._make_lock())
         self._check_open()
@@ -51,19 +50,19 @@ class HubCalls:
 
     def proxy(self, get: Callable[[], Returned]) -> Returned:
         """Return the result of ``get()``. Native threads get a proxy whose methods are called in the hub."""
-        return get() if self._can_call_directly() else cast(Returned, _HubProxy(self.call(get), self.call))
+        if self._caller is None or self._thread_ident() == self._hub_thread:
+            return get()
+        return cast(Returned, _HubProxy(self.call(get), self.call))
 
     def close(self) -> None:
         """Make further calls from native threads raise RuntimeError. Idempotent."""
         self._closed = True
-        self._caller.close()
+        if self._caller is not None:
+            self._caller.close()
 
     def _check_open(self) -> None:
         if self._closed:
             raise RuntimeError("the worker has shut down: its App can no longer be used")
-
-    def _can_call_directly(self) -> bool:
-        return not self._green or self._thread_ident() == self._hub_thread
 
     def share(self, owner: Any, *names: str) -> None:
         """Patch the named functions or methods of ``owner`` so that they always run in the hub."""

@@ -37,7 +37,7 @@ import greenlet
 
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend
-from greenworker.green.run_queue import TIME_SLICE
+from greenworker.green.shared import TIME_SLICE
 
 logger = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ def _selector_class(backend: Backend, switcher: StateSwitcher) -> Any:
 
         def _wait(self, timeout: float) -> None:
             state = None
-            # Otherwise this loop runs inside another loop's step, and _on_switch saves the state
+            # Otherwise this loop runs inside another loop's step, and _on_switch saves the state.
             if switcher.waiting_loop is None:
                 state = AsyncioState.suspend()
                 switcher.unwatch()
@@ -252,10 +252,9 @@ def patch_asyncio(backend: Backend) -> None:
     policy._loop_factory = GreenEventLoop
     # Make asyncio.set_event_loop local to the green thread, even if asyncio was imported before patching.
     policy._Local = type("_Local", (threading.local,), {"_loop": None, "_set_called": False})
-    if sys.version_info < (3, 14):
-        policy.get_event_loop = _get_event_loop
     _wait_for_children_by_waitpid()
     if sys.version_info < (3, 14):
+        policy.get_event_loop = _get_event_loop
         _track_tasks_per_loop()
 
 
@@ -303,9 +302,7 @@ class NativeExecutor:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._start_thread = backend.original("_thread", "start_new_thread")
-        self._thread_context: Callable[[], AbstractContextManager[None]] | None = (
-            None  # set when the first thread starts
-        )
+        self._thread_context: Callable[[], AbstractContextManager[None]] | None = None  # set on first use
         self._lock = backend.original("_thread", "allocate_lock")()  # guards the next two
         self._calls: deque[Callable[[], None]] = deque()
         self._count = 0

@@ -3,12 +3,12 @@
 The first is ``greenworker@HOST``, the next ``greenworker-2@HOST``. An instance of a systemd template is
 ``INSTANCE@HOST``. Rules:
 
-* Workers that share a state folder claim names by locking files in it. The kernel releases a lock when its process
+* Workers that share a state directory claim names by locking files in it. The kernel releases a lock when its process
   exits, however that happens.
-* The broker has the final say, since it also knows the nodes of other users, folders, containers and hosts. If one of
-  them has the name (consumer/control.py), this worker restarts with the next one.
-* Names that have state in the folder are preferred, and a worker that has to change its name moves its state along. The
-  next start therefore picks the same name straight away.
+* The broker has the final say, since it also knows the nodes of other users, directories, containers and hosts. If one
+  of them has the name (consumer/control.py), this worker restarts with the next one.
+* Names that have state in the directory are preferred, and a worker that has to change its name moves its state along.
+  The next start therefore picks the same name straight away.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 NAME_VARIABLE = "_GREENWORKER_NAME"  # environment variable passed across exec: pid, lock, conflicts, name
 DEFAULT_NAME = "greenworker"
-MAX_NUMBER = 1_000  # automatically named workers per state folder
+MAX_NUMBER = 1_000  # automatically named workers per state directory
 MAX_CONFLICTS = 12  # consecutive name conflicts on the broker before giving up
 
 
@@ -69,9 +69,9 @@ class NodeName:
             if int(lock) >= 0:
                 os.set_inheritable(int(lock), False)
             return cls(name, settings=settings, lock=int(lock) if int(lock) >= 0 else None, conflicts=int(conflicts))
-        folder = state_directory(settings, environ)
-        names = list(_names(settings, folder, environ))
-        free = next(_lock_free_names(folder, names), (names[0], None))
+        directory = state_directory(settings, environ)
+        names = list(_names(settings, directory, environ))
+        free = next(_lock_free_names(directory, names), (names[0], None))
         return cls(free[0], settings=settings, lock=free[1], conflicts=0)
 
     @property
@@ -88,33 +88,33 @@ class NodeName:
         lock = -1 if self._lock is None else self._lock
         return {NAME_VARIABLE: f"{os.getpid()} {lock} {self._conflicts} {self.name}"}
 
-    def after_conflict(self, refusal: NameTakenError, environ: Mapping[str, str]) -> NodeName:
+    def after_conflict(self, conflict: NameTakenError, environ: Mapping[str, str]) -> NodeName:
         """Return another name, because the broker refused this one. Call after the worker's state file is closed.
 
-        Raise ``refusal`` if the name was configured, or if there have been too many conflicts.
+        Raise ``conflict`` if the name was configured, or if there have been too many conflicts.
         """
         if self._conflicts is None or self._conflicts >= MAX_CONFLICTS:
-            raise refusal
-        folder = state_directory(self._settings, environ)
-        names = _names(self._settings, folder, environ)
-        free = [name for name in names if name != self.name and name not in refusal.nodes]
+            raise conflict
+        directory = state_directory(self._settings, environ)
+        names = _names(self._settings, directory, environ)
+        free = [name for name in names if name != self.name and name not in conflict.nodes]
         # Workers that start together would keep colliding, so each retry picks at random from a larger set.
         first = free[: 2 ** min(self._conflicts, 6)]
         random.shuffle(first)
-        name, lock = next(_lock_free_names(folder, [*first, *free]), (first[0], None))
+        name, lock = next(_lock_free_names(directory, [*first, *free]), (first[0], None))
         if self._lock is not None and lock is not None:
-            _move_state(state_file(folder, self.name), state_file(folder, name))
-        logger.warning("%s. This worker has no configured name, so it continues as %s", refusal.reason, name)
+            _move_state(state_file(directory, self.name), state_file(directory, name))
+        logger.warning("%s. This worker has no configured name, so it continues as %s", conflict.reason, name)
         return NodeName(name, settings=self._settings, lock=lock, conflicts=self._conflicts + 1)
 
 
-def _names(settings: Settings, folder: Path, environ: Mapping[str, str]) -> Iterator[str]:
+def _names(settings: Settings, directory: Path, environ: Mapping[str, str]) -> Iterator[str]:
     """Return the candidate names, best first."""
     host = socket.gethostname()
     if not settings.origin("worker", "name").is_default:
         given, _, host = node_name(settings.worker.name, host).partition("@")
         return iter(_numbered(given, host))
-    with_state = _with_state(folder)
+    with_state = _with_state(directory)
     names = _numbered(environ.get(INSTANCE_VARIABLE, "").replace("@", "-") or DEFAULT_NAME, host)
     known = [name for name in names if name in with_state]
     if not known:  # the instance may have run before its unit passed it a name
@@ -126,19 +126,19 @@ def _numbered(name: str, host: str) -> list[str]:
     return [f"{name}@{host}", *(f"{name}-{number}@{host}" for number in range(2, MAX_NUMBER + 1))]
 
 
-def _with_state(folder: Path) -> Collection[str]:
-    """Return the names that have state in ``folder``."""
-    suffix = state_file(folder, "").name
+def _with_state(directory: Path) -> Collection[str]:
+    """Return the names that have state in ``directory``."""
+    suffix = state_file(directory, "").name
     try:
-        return {unquote(file.name.removesuffix(suffix)) for file in folder.iterdir() if file.name.endswith(suffix)}
-    except OSError:  # the folder does not exist yet, or is not readable
+        return {unquote(file.name.removesuffix(suffix)) for file in directory.iterdir() if file.name.endswith(suffix)}
+    except OSError:  # the directory does not exist yet, or is not readable
         return ()
 
 
-def _lock_free_names(folder: Path, names: Collection[str]) -> Iterator[tuple[str, int]]:
-    """Lock and yield each free name with its descriptor. Stop early if the folder does not support locks."""
+def _lock_free_names(directory: Path, names: Collection[str]) -> Iterator[tuple[str, int]]:
+    """Lock and yield each free name with its descriptor. Stop early if the directory does not support locks."""
     for name in names:
-        path = folder / f"{quote(name, safe='@')}.lock"
+        path = directory / f"{quote(name, safe='@')}.lock"
         try:
             create_files(path, STATE_FILE, None)
         except StateFolderError:

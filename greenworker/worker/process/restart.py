@@ -44,9 +44,9 @@ class Preflight:
             return f"cannot start a process to check them: {exc}"
         try:
             stderr = process.communicate(timeout=PREFLIGHT_TIMEOUT)[1]
-            return (
-                stderr.rstrip() or f"the process exited with code {process.returncode}" if process.returncode else None
-            )
+            if process.returncode == 0:
+                return None
+            return stderr.rstrip() or f"the process exited with code {process.returncode}"
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait(STOP_TIMEOUT)  # not communicate(): a subprocess of the app may hold the pipe open

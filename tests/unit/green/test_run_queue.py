@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.green.run_queue import TIME_SLICE, RunQueue
+from greenworker.green.shared import TIME_SLICE, RunQueue
 from tests.support.greenproc import GREEN_POOLS, run_patched
 from tests.support.programs import load_program
 

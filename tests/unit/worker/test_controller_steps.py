@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from greenworker.worker.consumer import ConsumerBootStep
 
 from greenworker.app.app import App
 from greenworker.bootsteps import Step
@@ -24,7 +25,6 @@ from greenworker.pool.base import PoolClosedError
 from greenworker.settings import load_settings
 from greenworker.signals import worker_shutting_down
 from greenworker.worker.autoreload import Autoreload
-from greenworker.worker.consumer import ConsumerBootStep
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import HubStep
 from greenworker.worker.pool import PoolStep
