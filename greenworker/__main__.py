@@ -16,7 +16,7 @@ from greenworker.cli.order import command_first
 from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:
-    from greenworker.green.patching import PatchReport
+    from greenworker.green.patching import PatchFinding
 
 # Allocations between young-generation collections; Python's default is 700 or 2,000. A single batch of messages
 # allocates more than that, and it all stays alive until the tasks have run, so collecting that often took a sixth of a
@@ -27,7 +27,7 @@ GC_THRESHOLD = 10_000
 def main() -> int:
     """Run the command line and return the exit code."""
     _replace_closed_streams()
-    report = None
+    findings = None
     arguments = command_first(sys.argv[1:])
     if arguments[:1] == ["worker"]:
         # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
@@ -38,26 +38,26 @@ def main() -> int:
         from greenworker.settings.early import find_pool, is_supervised, wants_supervisor
 
         if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
-            report = _patch(find_pool(arguments[1:], os.environ))
+            findings = _patch(find_pool(arguments[1:], os.environ))
     try:
         from greenworker.cli.main import run
 
-        return run(arguments, report)
+        return run(arguments, findings)
     except KeyboardInterrupt:  # may arrive during the imports, which dominate a short command's run time
         from greenworker.errors import EXIT_INTERRUPTED
 
         return EXIT_INTERRUPTED
 
 
-def _patch(pool: str) -> PatchReport:
+def _patch(pool: str) -> tuple[PatchFinding, ...]:
     from greenworker.green.patching import cached_entry_points, patch
 
-    report = patch(pool)
+    findings = patch(pool)
     with cached_entry_points():
         importlib.import_module("greenworker.cli.run_worker")  # also imports kombu, which looks for plugins
     # Everything imported so far is permanent. Freezing it saves 20 ms in the collection that follows the app's import.
     gc.freeze()
-    return report
+    return findings
 
 
 def _replace_closed_streams() -> None:

@@ -17,7 +17,7 @@ from greenworker.errors import EXIT_OK, EXIT_USAGE, GreenworkerError, SettingsEr
 from greenworker.settings.command_line import parse_arguments
 
 if TYPE_CHECKING:
-    from greenworker.green.patching import PatchReport
+    from greenworker.green.patching import PatchFinding
 
 COMMANDS = {
     "worker": "greenworker.cli.commands.worker",
@@ -46,15 +46,15 @@ class Parser(argparse.ArgumentParser):
         raise SystemExit(EXIT_USAGE)
 
 
-def run(arguments: Sequence[str], audit: PatchReport | None = None) -> int:
-    """Run ``greenworker ARGUMENTS`` and return the exit code. ``audit`` is the worker's report from monkey-patching."""
-    return run_and_flush(lambda: _run(command_first(arguments), audit))
+def run(arguments: Sequence[str], findings: Sequence[PatchFinding] | None = None) -> int:
+    """Run ``greenworker ARGUMENTS`` and return the exit code. ``findings`` come from monkey-patching a worker."""
+    return run_and_flush(lambda: _run(command_first(arguments), findings))
 
 
-def _run(arguments: Sequence[str], audit: PatchReport | None) -> int:
+def _run(arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> int:
     name = arguments[0] if arguments else ""
     if name in COMMANDS:
-        return _run_command(name, arguments[1:], audit)
+        return _run_command(name, arguments[1:], findings)
     if name in {"-V", "--version"}:
         print(f"greenworker {greenworker.__version__}")
         return EXIT_OK
@@ -73,10 +73,10 @@ def _unknown_command(name: str) -> str:
     return f"unknown command {name!r}; {hint}"
 
 
-def _run_command(name: str, arguments: Sequence[str], audit: PatchReport | None) -> int:
+def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> int:
     command = importlib.import_module(COMMANDS[name])
     namespace = parse(name, command, arguments)
-    namespace.audit = audit
+    namespace.patch_findings = findings
     try:
         return int(command.run(namespace))
     except SettingsError as exc:

@@ -31,7 +31,7 @@ from greenworker.cli.project import (
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
-from greenworker.green.patching import PatchReport, blocking_drivers, check
+from greenworker.green.patching import PatchFinding, blocking_drivers, check
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
@@ -98,7 +98,7 @@ def _run(
     settings = app.begin_worker(settings)
     if identity is not None:  # only now, because a Celery project may have its own settings
         settings = identity.apportion(settings)
-    _report_unpatched(namespace.audit, settings)
+    _report_unpatched(namespace.patch_findings, settings)
     _raise_open_file_limit(settings.worker.slots.maximum)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
     controller = WorkController(
@@ -149,7 +149,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     app = _load(settings)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
-    check((*namespace.audit.findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
+    check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 
 def _load(settings: Settings) -> App:
@@ -213,12 +213,10 @@ def _raise_open_file_limit(slots: int) -> None:
         )
 
 
-def _report_unpatched(audit: PatchReport, settings: Settings) -> None:
+def _report_unpatched(patch_findings: Iterable[PatchFinding], settings: Settings) -> None:
     """Log anything that may block the event loop. With ``[worker] strict``, raise PatchError instead."""
-    findings = (*audit.findings, *blocking_drivers(settings.worker.pool))
+    findings = (*patch_findings, *blocking_drivers(settings.worker.pool))
     check(findings, settings.worker.strict)
-    if audit.early:
-        logger.debug("Imported before patching, and patched in place: %s", ", ".join(audit.early))
     for finding in findings:
         logger.warning("Incompatible with green threads: %s", finding)
 

@@ -12,8 +12,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from greenworker.base.memory import resident_bytes
 from greenworker.base.records import record
+from greenworker.base.resources import resident_bytes
 from greenworker.consumer.actor import Actor
 from greenworker.watchdog.lag import percentile
 

@@ -23,7 +23,7 @@ from kombu.entity import Exchange, Queue
 
 import greenworker
 from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
-from greenworker.base.memory import resident_bytes
+from greenworker.base.resources import resident_bytes
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec

@@ -1,6 +1,6 @@
 """Early acks: a task starts only after its message is in the in-flight file and the broker has stored the ack.
 
-A crash of the process therefore neither runs the task twice nor loses it silently (see worker/recovery.py). The
+A crash of the process therefore neither runs the task twice nor loses it silently (see worker/execution.py). The
 consumer loop acks for all waiting slots at once, at the cost of one round trip per batch.
 
 If the connection is lost while an ack is in transit, it is unknown whether the broker still has the message. The task

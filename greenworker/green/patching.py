@@ -37,14 +37,6 @@ class PatchFinding(NamedTuple):
         return f"{self.module}: {self.problem}; {self.remedy}"
 
 
-class PatchReport(NamedTuple):
-    """The result of ``patch``. ``early`` lists standard modules imported before patching, which is harmless."""
-
-    pool: str
-    findings: tuple[PatchFinding, ...] = ()
-    early: tuple[str, ...] = ()
-
-
 class BlockingDriver(NamedTuple):
     """A library that does network I/O in C, where monkey-patching has no effect.
 
@@ -77,15 +69,15 @@ BLOCKING_DRIVERS = (
 )
 
 
-def patch(pool: str) -> PatchReport:
-    """Monkey-patch the process for the pool named ``pool``, and return a report of what was imported too early.
+def patch(pool: str) -> tuple[PatchFinding, ...]:
+    """Monkey-patch the process for the pool named ``pool``, and return the problems caused by earlier imports.
 
     Do nothing for pools without green threads. Raise ValueError if there is no such pool.
     """
     if pool not in POOLS:
         raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(POOLS)}")
     if pool not in GREEN_POOLS:
-        return PatchReport(pool)
+        return ()
     before = dict(sys.modules)
     unpatched = {name: dict(vars(before[name])) for name in PATCHED_MODULES if name in before}
     findings = list(_thread_findings(before))
@@ -97,7 +89,7 @@ def patch(pool: str) -> PatchReport:
     patch_processes(pool, call_when_imported)
     call_when_imported("uvloop", _replace_uvloop)
     call_when_imported("trio", _refuse_trio)
-    return PatchReport(pool, tuple(findings), tuple(name for name in unpatched if name not in ALWAYS_LOADED))
+    return tuple(findings)
 
 
 @contextlib.contextmanager
@@ -122,10 +114,6 @@ def _entry_points() -> Any:
     from importlib import metadata
 
     return metadata.entry_points()
-
-
-# The interpreter imports these before any of our code runs.
-ALWAYS_LOADED = ("_thread", "os", "time")
 
 
 def blocking_drivers(pool: str) -> tuple[PatchFinding, ...]:

@@ -1,6 +1,6 @@
 """The pool interface, and the capabilities of each kind of pool.
 
-Pools are created in ``worker/pool.py``. A job is a callable that receives its own Run; pools know nothing about tasks
+Pools are created in ``worker/steps.py``. A job is a callable that receives its own Run; pools know nothing about tasks
 or messages.
 """
 

@@ -28,7 +28,7 @@ JOURNAL_STREAM_VARIABLE = "JOURNAL_STREAM"  # device and inode of the stream con
 JOURNAL_PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}  # syslog's; default 7
 
 
-def leads_to_journal(stream: TextIO, environ: Mapping[str, str]) -> bool:
+def is_journal_stream(stream: TextIO, environ: Mapping[str, str]) -> bool:
     """Return True if ``stream`` is connected to the journal."""
     try:
         found = os.fstat(stream.fileno())
@@ -268,7 +268,7 @@ def set_up(settings: LogSettings, backend: Backend, stream: TextIO | None = None
     make_lock = backend.original("_thread", "RLock")
     logging._lock = make_lock()  # type: ignore[attr-defined]  # shared by all loggers
     as_text = settings.format == "text" or (settings.format == "auto" and stream.isatty())
-    to_journal = leads_to_journal(stream, os.environ)
+    to_journal = is_journal_stream(stream, os.environ)
     handler = LogHandler(stream, make_lock, Journal(backend.original("socket", "socket")) if to_journal else None)
     handler.setFormatter(TextFormatter(color=use_color(settings, stream)) if as_text else JsonFormatter())
     handler.addFilter(TaskFilter())

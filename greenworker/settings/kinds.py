@@ -16,8 +16,8 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from greenworker.base import units
-from greenworker.base.cgroups import cpu_count
 from greenworker.base.records import record
+from greenworker.base.resources import cpu_count
 
 T = TypeVar("T")
 

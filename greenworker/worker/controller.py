@@ -17,7 +17,7 @@ from kombu.clocks import LamportClock
 
 from greenworker.app.app import App
 from greenworker.base.clock import Clock, SystemClock, Timer
-from greenworker.base.memory import available_bytes, resident_bytes
+from greenworker.base.resources import available_bytes, resident_bytes
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.order import load_user_steps
 from greenworker.broker.delivery import QueueSpec

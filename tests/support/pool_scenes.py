@@ -6,7 +6,7 @@ import threading
 
 from greenworker.green.backends import get_backend
 from greenworker.pool.base import Pool
-from greenworker.worker.pool import make_pool
+from greenworker.worker.steps import make_pool
 
 
 def started_pool(name: str, size: int, *, reuse: bool = True) -> Pool:

@@ -93,7 +93,7 @@ def _serve(app: App, preflight: Preflight) -> bool:
     restart = False
     while not restart:
         signum = signal.Signals(signal.sigwait(handled))
-        if signum in _EXIT_SIGNALS or (signum is signal.SIGHUP and hangup is HangupAction.ENDS):
+        if signum in _EXIT_SIGNALS or (signum is signal.SIGHUP and hangup is HangupAction.SHUTS_DOWN):
             logger.info("Beat: stopping on %s", signum.name)
             break
         if signum is signal.SIGHUP:

@@ -52,7 +52,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Run until a signal stops the process. A process that was not monkey-patched is a supervisor."""
-    if namespace.audit is None:
+    if namespace.patch_findings is None:
         from greenworker.cli import run_supervisor
 
         return run_supervisor.run(namespace)

@@ -56,7 +56,7 @@ class HangupAction(enum.Enum):
     """What to do on SIGHUP."""
 
     IGNORED = "ignored"  # as under ``nohup``
-    ENDS = "ends"  # the terminal has closed
+    SHUTS_DOWN = "shuts down"  # the terminal has closed
     RESTARTS = "restarts"  # a request to reload code and settings, or to reopen log files
 
     @classmethod
@@ -64,7 +64,7 @@ class HangupAction(enum.Enum):
         """Return the action for this process. Call it at startup, because the terminal may be gone later."""
         if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
             return cls.IGNORED
-        return cls.ENDS if on_terminal() else cls.RESTARTS
+        return cls.SHUTS_DOWN if on_terminal() else cls.RESTARTS
 
 
 class ShutdownSignals:
@@ -80,7 +80,7 @@ class ShutdownSignals:
 
     def mode_for(self, signum: signal.Signals) -> ShutdownMode | None:
         """Return the shutdown mode that ``signum`` requests, or None."""
-        if signum is signal.SIGHUP and self._hangup is HangupAction.ENDS:
+        if signum is signal.SIGHUP and self._hangup is HangupAction.SHUTS_DOWN:
             return ShutdownMode.WARM
         if signum not in SHUTDOWN_SIGNALS:
             return None

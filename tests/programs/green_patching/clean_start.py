@@ -6,10 +6,11 @@ said = io.StringIO()
 with contextlib.redirect_stderr(said):
     from greenworker.green.patching import patch
 
-    light = set(sys.modules) & {"socket", "ssl", "threading", "select", "queue", "selectors", "logging"}
-    audit = patch(sys.argv[1])
-assert not light, light
-assert audit.findings == () and audit.early == (), audit
+    too_early = {"socket", "ssl", "threading", "select", "queue", "selectors", "signal", "subprocess", "logging"}
+    imported = set(sys.modules) & too_early
+    findings = patch(sys.argv[1])
+assert not imported, imported
+assert findings == (), findings
 import ssl
 import socket
 import threading

@@ -7,5 +7,5 @@ class Context(ssl.SSLContext):
 
 from greenworker.green.patching import patch
 
-for finding in patch("gevent").findings:
+for finding in patch("gevent"):
     print(finding.module, finding.problem)

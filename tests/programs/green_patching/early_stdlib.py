@@ -4,6 +4,5 @@ import threading
 import queue
 from greenworker.green.patching import patch
 
-audit = patch(sys.argv[1])
-assert {"socket", "threading", "queue"} <= set(audit.early), audit
-assert audit.findings == (), audit
+findings = patch(sys.argv[1])
+assert findings == (), findings

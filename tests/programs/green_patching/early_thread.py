@@ -6,5 +6,5 @@ thread = threading.Thread(target=stop.wait, args=(5,), name="sampler", daemon=Tr
 thread.start()
 from greenworker.green.patching import patch
 
-for finding in patch(sys.argv[1]).findings:
+for finding in patch(sys.argv[1]):
     print(finding)

@@ -1,7 +1,7 @@
 import time
 
 from greenworker.green.backends import get_backend
-from greenworker.worker.pool import make_pool
+from greenworker.worker.steps import make_pool
 from tests.support.patched import POOL
 
 ends, going_on = [], True

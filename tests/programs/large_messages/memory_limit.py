@@ -1,6 +1,6 @@
 import resource
 
-from greenworker.base.memory import available_bytes
+from greenworker.base.resources import available_bytes
 
 before = available_bytes()
 resource.setrlimit(resource.RLIMIT_AS, (1_000_000_000, 1_000_000_000))

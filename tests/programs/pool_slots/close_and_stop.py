@@ -2,7 +2,7 @@ import threading
 
 from greenworker.green.backends import get_backend
 from greenworker.pool.base import PoolClosedError, RunState
-from greenworker.worker.pool import make_pool
+from greenworker.worker.steps import make_pool
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 from tests.support.pool_scenes import Gate

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
-from greenworker.base.memory import resident_bytes
+from greenworker.base.resources import resident_bytes
 from greenworker.consumer import actor as actor_module
 from greenworker.consumer.actor import BUILTIN_AGENTS, Actor, ActorThread, Agent, find_agent
 from greenworker.consumer.consumer import Consumer

@@ -76,7 +76,7 @@ def test_psycopg2_is_made_green(pool: str) -> None:
 
 @pytest.mark.parametrize("pool", ["threads", "solo"])
 def test_pools_without_green_threads_patch_nothing(pool: str) -> None:
-    assert patch(pool).findings == ()
+    assert patch(pool) == ()
     assert blocking_drivers(pool) == ()
     assert "gevent" not in sys.modules
     assert "eventlet" not in sys.modules

@@ -8,7 +8,7 @@ from greenworker.green.backends import get_backend
 from greenworker.pool.base import CAPABILITIES
 from greenworker.pool.size import PoolSize, ResizeError
 from greenworker.settings.kinds import SlotRange
-from greenworker.worker.pool import make_pool
+from greenworker.worker.steps import make_pool
 
 Bench = tuple[PoolSize, list[int]]
 

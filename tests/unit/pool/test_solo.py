@@ -11,7 +11,7 @@ import pytest
 from greenworker.errors import StopTask
 from greenworker.green.backends import get_backend
 from greenworker.pool.base import Pool, PoolClosedError, Run, RunState
-from greenworker.worker.pool import make_pool
+from greenworker.worker.steps import make_pool
 
 
 @pytest.fixture

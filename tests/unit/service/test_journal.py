@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from greenworker.service.logs import Journal, LogHandler, TextFormatter, leads_to_journal
+from greenworker.service.logs import Journal, LogHandler, TextFormatter, is_journal_stream
 
 
 @pytest.fixture
@@ -86,6 +86,6 @@ def test_lines_that_the_journal_cannot_take_go_to_the_stream(journal):
 def test_only_a_stream_that_leads_there_counts(tmp_path):
     with (tmp_path / "log").open("w") as stream:
         stat = (tmp_path / "log").stat()
-        assert leads_to_journal(stream, {"JOURNAL_STREAM": f"{stat.st_dev}:{stat.st_ino}"})
-        assert not leads_to_journal(stream, {"JOURNAL_STREAM": "8:1"})
-        assert not leads_to_journal(stream, {})
+        assert is_journal_stream(stream, {"JOURNAL_STREAM": f"{stat.st_dev}:{stat.st_ino}"})
+        assert not is_journal_stream(stream, {"JOURNAL_STREAM": "8:1"})
+        assert not is_journal_stream(stream, {})

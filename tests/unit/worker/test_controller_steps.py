@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from greenworker.worker.consumer import ConsumerBootStep
 
 from greenworker.app.app import App
 from greenworker.bootsteps import Step
@@ -27,8 +26,7 @@ from greenworker.signals import worker_shutting_down
 from greenworker.worker.autoreload import Autoreload
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import HubStep
-from greenworker.worker.pool import PoolStep
-from greenworker.worker.steps import STEPS, Beat, QueuesStep
+from greenworker.worker.steps import STEPS, Beat, ConsumerBootStep, PoolStep, QueuesStep
 from greenworker.worker.timer import TimerStep
 from tests.support.execution import make_request
 from tests.support.polling import wait_until

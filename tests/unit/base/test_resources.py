@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.base.cgroups import cpu_count, memory_limits
+from greenworker.base.resources import cpu_count, memory_limits
 
 VERSION_2 = "0::/kubepods/pod/container\n"
 VERSION_1 = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n"
