@@ -182,7 +182,7 @@ def decode_node_event(payload: Any) -> NodeEvent:
 def _count(payload: Mapping[str, Any], name: str) -> int:
     value = payload.get(name) or 0  # old nodes send neither pid nor clock
     if type(value) is not int or not 0 <= value <= MAX_CLOCK:
-        raise invalid(name, "a whole number", value)
+        raise invalid(name, "an integer", value)
     return value
 
 

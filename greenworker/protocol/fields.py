@@ -16,7 +16,7 @@ from greenworker.protocol.display import preview
 
 MAX_ID_BYTES = 255  # the limit of an AMQP correlation id, which carries the task id in replies
 MAX_RECEIVED_ID_BYTES = 4_096  # other brokers allow longer ids, but a worker keeps thousands of them in memory
-MAX_WHOLE_NUMBER = 2**31 - 1  # fits every broker and database
+MAX_INTEGER = 2**31 - 1  # fits every broker and database
 MAX_CLOCK = 2**53  # the largest integer that is safe in JSON; a larger logical clock would stick on all nodes forever
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 MAX_SECONDS = 1_000_000_000  # thirty years
@@ -69,17 +69,17 @@ def required_text(value: Any, name: str, max_bytes: int | None = None) -> str:
     return found
 
 
-def whole_number(value: Any, name: str) -> int | None:
-    """Return None or an integer from 0 to MAX_WHOLE_NUMBER. Booleans are rejected."""
-    if value is None or (type(value) is int and 0 <= value <= MAX_WHOLE_NUMBER):
+def integer(value: Any, name: str) -> int | None:
+    """Return None or an integer from 0 to MAX_INTEGER. Booleans are rejected."""
+    if value is None or (type(value) is int and 0 <= value <= MAX_INTEGER):
         return value
-    raise invalid(name, f"a whole number from 0 to {MAX_WHOLE_NUMBER}", value)
+    raise invalid(name, f"an integer from 0 to {MAX_INTEGER}", value)
 
 
 def priority_of(value: Any) -> int | None:
     """Return a priority as kombu parses it for Redis: anything ``int`` accepts, otherwise None. Brokers clamp it."""
     try:
-        return None if value is None else max(-MAX_WHOLE_NUMBER, min(int(value), MAX_WHOLE_NUMBER))
+        return None if value is None else max(-MAX_INTEGER, min(int(value), MAX_INTEGER))
     except (TypeError, ValueError, OverflowError):
         return None  # the message is already delivered, so a bad priority is no reason to reject it
 

@@ -27,6 +27,7 @@ from greenworker.protocol.fields import (
     MAX_RECEIVED_ID_BYTES,
     expiry,
     flag,
+    integer,
     invalid,
     keyword_arguments,
     mapping,
@@ -37,7 +38,6 @@ from greenworker.protocol.fields import (
     signatures,
     text,
     time_limits,
-    whole_number,
 )
 from greenworker.protocol.serialization import (
     JSON,
@@ -378,10 +378,10 @@ _OPTIONAL: Sequence[tuple[str, Callable[[Any, str], Any]]] = (
     ("argsrepr", text),
     ("kwargsrepr", text),
     ("shadow", text),
-    ("retries", whole_number),
+    ("retries", integer),
     ("eta", point_in_time),
-    ("group_index", whole_number),
-    ("replaced_task_nesting", whole_number),
+    ("group_index", integer),
+    ("replaced_task_nesting", integer),
     ("stamped_headers", sequence),
     ("stamps", mapping),
 )

@@ -95,7 +95,7 @@ def _clock(value: Any) -> int:
         return 0
     if type(value) is int and 0 <= value <= fields.MAX_CLOCK:
         return value
-    raise fields.invalid("clock", f"a whole number from 0 to {fields.MAX_CLOCK}", value)
+    raise fields.invalid("clock", f"an integer from 0 to {fields.MAX_CLOCK}", value)
 
 
 def _expires(value: Any) -> float:

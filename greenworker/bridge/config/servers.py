@@ -295,7 +295,8 @@ def override_results(settings: Settings, celery: Any) -> None:
 
 def _results_for_celery(url: str, settings: Settings, celery: Any) -> str:
     from greenworker.broker.redis.address import parse_address
-    from greenworker.broker.redis.kombu import kombu_redis_url, sentinel_options, tls_options
+    from greenworker.broker.redis.connection import tls_options
+    from greenworker.broker.redis.kombu import kombu_redis_url, sentinel_options
 
     address = parse_address(url)
     if address.tls:

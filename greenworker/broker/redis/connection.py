@@ -1,6 +1,6 @@
 """A single pipelining connection to Redis, and readable explanations of Redis errors.
 
-redis-py connects, authenticates and writes the commands; ``replies`` reads the replies. redis-py's clients are not used
+redis-py connects, authenticates and writes the commands; ReplyReader reads the replies. redis-py's clients are not used
 because they reconnect and retry on their own: a script that takes messages would then run twice.
 """
 
@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from redis.backoff import NoBackoff
-from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
+from redis.connection import Connection, DefaultParser, SSLConnection, UnixDomainSocketConnection
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
@@ -38,7 +38,6 @@ from greenworker.broker.connection import (
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout
-from greenworker.broker.redis.replies import ReplyReader
 from greenworker.broker.redis.scripts import Argument, ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
@@ -68,6 +67,14 @@ _ADVICE = {
 # Codes of errors that are transient, or that an operator can fix. The command is retried.
 TRANSIENT_CODES = frozenset({"OOM", "READONLY", "MISCONF", "NOREPLICAS", "BUSY", "MASTERDOWN", "TRYAGAIN"})
 _CODE_BY_CLASS = {OutOfMemoryError: "OOM", ReadOnlyError: "READONLY", NoPermissionError: "NOPERM"}
+
+CHUNK_BYTES = 65_536
+MAX_LINE_BYTES = 1024 * 1024  # the longest lines are errors, which may quote a command
+MAX_DEPTH = 16  # levels of nested arrays; our scripts return two
+
+_END = b"\r\n"
+_BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
+_parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
 
 
 def error_code(error: ResponseError) -> str:
@@ -255,8 +262,8 @@ def _connection(address: RedisAddress, options: ConnectionOptions) -> Any:
     if address.path is not None:
         return UnixDomainSocketConnection(path=address.path, **arguments)  # type: ignore[no-untyped-call, abstract]
     host, port = address.hosts[0] if address.master_name is None else _discover_master(address, options)
-    kind = SSLConnection if address.tls else Connection
-    return kind(host=host, port=port, socket_keepalive=True, **arguments, **_tls_arguments(address, options))
+    kind, tls = (SSLConnection, tls_options(options)) if address.tls else (Connection, {})
+    return kind(host=host, port=port, socket_keepalive=True, **arguments, **tls)
 
 
 def _connect_arguments(options: ConnectionOptions, login: Login) -> dict[str, Any]:
@@ -269,11 +276,10 @@ def _connect_arguments(options: ConnectionOptions, login: Login) -> dict[str, An
     }
 
 
-def _tls_arguments(address: RedisAddress, options: ConnectionOptions) -> dict[str, Any]:
-    if not address.tls:
-        return {}
+def tls_options(options: ConnectionOptions) -> dict[str, Any]:
+    """Return the TLS options for redis-py, which kombu's transport and Celery's result backend pass on to it."""
     return {
-        "ssl_cert_reqs": "required" if options.tls_verify else "none",
+        "ssl_cert_reqs": ssl.CERT_REQUIRED if options.tls_verify else ssl.CERT_NONE,
         "ssl_check_hostname": options.tls_verify,
         "ssl_ca_certs": options.tls_ca,  # None: the system's CA certificates
         "ssl_certfile": options.tls_cert,
@@ -284,13 +290,9 @@ def _tls_arguments(address: RedisAddress, options: ConnectionOptions) -> dict[st
 def _discover_master(address: RedisAddress, options: ConnectionOptions) -> tuple[str, int]:
     """Ask the sentinels for the master's host and port."""
     assert address.master_name is not None
-    arguments = {
-        **_connect_arguments(options, address.sentinel_login),
-        **_tls_arguments(address, options),
-        "protocol": 2,
-    }
+    arguments = {**_connect_arguments(options, address.sentinel_login), "protocol": 2}
     if address.tls:
-        arguments["ssl"] = True
+        arguments |= {"ssl": True, **tls_options(options)}
     sentinel = _Sentinel(address.hosts, sentinel_kwargs=arguments)
     try:
         host, port = sentinel.discover_master(address.master_name)
@@ -323,3 +325,107 @@ def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     if "closed by server" in str(exc):
         cause = ConnectionResetError("no answer")
     return describe_connect_error(cause if isinstance(cause, OSError) else exc, section)
+
+
+class ReplyReader:
+    """Reads RESP2 replies from a socket, for one caller at a time. After an exception, its position is undefined.
+
+    redis-py's parser is not used: without hiredis it takes 40 % longer for a batch of messages, and twice as long for a
+    small reply.
+    """
+
+    def __init__(self, socket: Any) -> None:
+        self._socket = socket
+        self._data = b""
+        self._offset = 0  # read offset in ``_data``
+
+    def wait_readable(self, timeout: float) -> bool:
+        """Return whether the next reply starts to arrive within ``timeout`` seconds. Raises like ``read``."""
+        if self._offset == len(self._data):
+            previous = self._socket.gettimeout()
+            self._socket.settimeout(timeout)
+            try:
+                self._data, self._offset = self._receive(), 0
+            except TimeoutError as exc:
+                if exc.errno is not None:  # the kernel's ETIMEDOUT: the connection is dead
+                    raise
+                return False
+            finally:
+                self._socket.settimeout(previous)
+        return True
+
+    def read(self, depth: int = 0) -> Any:
+        """Return the next reply: bytes, an integer, None, a ResponseError, or a list of these.
+
+        Raise TimeoutError if the socket times out, or another OSError, InvalidResponse, or redis-py's ConnectionError.
+        The latter includes the error replies that redis-py classifies as such, like LOADING.
+        """
+        line = self._line()
+        kind = line[0] if line else None
+        if kind == _STATUS:
+            return line[1:]
+        if kind == _ERROR:
+            return _error(line[1:])
+        try:
+            number = int(line[1:])
+        except ValueError:
+            raise _invalid(line) from None
+        if kind == _BULK:
+            return None if number < 0 else self._bulk(number)
+        if kind == _INTEGER:
+            return number
+        if kind == _ARRAY and depth < MAX_DEPTH:
+            return None if number < 0 else [self.read(depth + 1) for _ in range(number)]
+        raise _invalid(line)
+
+    def _line(self) -> bytes:
+        while (end := self._data.find(_END, self._offset)) < 0:
+            if len(self._data) - self._offset > MAX_LINE_BYTES:
+                raise _invalid(self._data[self._offset :])
+            self._data, self._offset = self._data[self._offset :] + self._receive(), 0
+        line, self._offset = self._data[self._offset : end], end + len(_END)
+        return line
+
+    def _bulk(self, size: int) -> bytes:
+        start, end = self._offset, self._offset + size
+        if self._data.startswith(_END, end):
+            self._offset = end + len(_END)
+            return self._data[start:end]
+        text = b"".join(self._chunks(size))
+        if more := self._line():
+            raise InvalidResponse(f"expected the end of a string of {size} bytes, got {more[:50]!r}")
+        return text
+
+    def _chunks(self, size: int) -> Iterator[memoryview]:
+        """Yield the next ``size`` bytes as they arrive."""
+        while size > (buffered := len(self._data) - self._offset):
+            yield memoryview(self._data)[self._offset :]
+            size -= buffered
+            self._data, self._offset = self._receive(), 0
+        start, self._offset = self._offset, self._offset + size
+        yield memoryview(self._data)[start : self._offset]
+
+    def _receive(self) -> bytes:
+        try:
+            chunk: bytes = self._socket.recv(CHUNK_BYTES)
+        except OSError as exc:
+            # No errno means the socket's own timeout, which green TLS sockets raise as an SSLError.
+            if isinstance(exc, (BlockingIOError, ssl.SSLWantReadError)) or (
+                exc.errno is None and "timed out" in str(exc)
+            ):
+                raise TimeoutError("timed out waiting for Redis") from None
+            raise
+        if not chunk:
+            raise RedisConnectionError("Redis closed the connection")
+        return chunk
+
+
+def _error(text: bytes) -> ResponseError:
+    error = _parse_error(text.decode(errors="replace"))
+    if not isinstance(error, ResponseError):
+        raise error
+    return error
+
+
+def _invalid(line: bytes) -> InvalidResponse:
+    return InvalidResponse(f"expected a Redis reply, got {line[:50]!r}")

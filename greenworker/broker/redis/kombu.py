@@ -1,9 +1,8 @@
-"""kombu connections to Redis, for everything that goes through kombu: purging, remote control and events."""
+"""kombu connections to Redis, for everything that goes through kombu: remote control, events and custom consumers."""
 
 from __future__ import annotations
 
 import json
-import ssl
 import time
 from collections.abc import Sequence
 from queue import Empty
@@ -17,7 +16,7 @@ from greenworker.broker.connection import ConnectionOptions, with_url_parameters
 from greenworker.broker.driver import KombuAddress
 from greenworker.broker.listening import POLL_TIMEOUT, ListeningConnection
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
-from greenworker.broker.redis.connection import connect_error, open_redis_connection
+from greenworker.broker.redis.connection import connect_error, open_redis_connection, tls_options
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
 
@@ -209,17 +208,6 @@ def _user_part(login: Login) -> str:
 
 def _in_url(host: str) -> str:
     return f"[{host}]" if ":" in host else host
-
-
-def tls_options(options: ConnectionOptions) -> dict[str, Any]:
-    """Return the TLS options for kombu's Redis transport."""
-    return {
-        "ssl_cert_reqs": ssl.CERT_REQUIRED if options.tls_verify else ssl.CERT_NONE,
-        "ssl_check_hostname": options.tls_verify,
-        "ssl_ca_certs": options.tls_ca,
-        "ssl_certfile": options.tls_cert,
-        "ssl_keyfile": options.tls_key,
-    }
 
 
 def _transport_options(address: RedisAddress, options: ConnectionOptions) -> dict[str, Any]:

@@ -33,9 +33,8 @@ from greenworker.broker.amqp.beat import stock_message
 from greenworker.broker.amqp.channel import Settlements, _QueueSink
 from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import AmqpConnection
-from greenworker.broker.redis.connection import CONNECTION_ERRORS
+from greenworker.broker.redis.connection import CONNECTION_ERRORS, ReplyReader
 from greenworker.broker.redis.message import entry_end, pack, read_entry, unpack
-from greenworker.broker.redis.replies import ReplyReader
 from greenworker.control.command_table import COMMANDS, CURRENT
 from greenworker.control.mailbox import is_for
 from greenworker.errors import MalformedMessage, ResultsError, SettingsError, UnsignedMessage

@@ -224,7 +224,7 @@ def test_the_broker_keeps_what_is_due_much_later(app: App, publisher: RecordingP
         ),
         ({"expires": 1_800_000_000}, ValueError, "looks like a Unix time"),
         ({"eta": datetime.max.replace(tzinfo=timezone(timedelta(hours=-5)))}, ValueError, "within range in UTC"),
-        ({"retries": -1}, ValueError, "retries: expected a whole number from 0 to"),
+        ({"retries": -1}, ValueError, "retries: expected an integer from 0 to"),
         ({"ignore_result": 1}, ValueError, "ignore_result: expected true or false, got 1"),
         ({"shadow": 5}, ValueError, "shadow: expected text, got 5"),
         ({"time_limit": True}, ValueError, "time_limit: expected seconds from 0 to 1000000000, got True"),

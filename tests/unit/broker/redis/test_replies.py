@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from redis.exceptions import BusyLoadingError, InvalidResponse, NoScriptError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from greenworker.broker.redis.replies import ReplyReader
+from greenworker.broker.redis.connection import ReplyReader
 
 REPLIES = st.recursive(
     st.none() | st.integers() | st.binary(max_size=8) | st.sampled_from([b"\r\n", b"\r", b"$1\r\n"]),
