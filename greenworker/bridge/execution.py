@@ -53,7 +53,7 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import UNSENDABLE, Operation, Settler
 from greenworker.middleware.hooks import HOOK_TIMEOUT
-from greenworker.middleware.task_log import TaskLog
+from greenworker.middleware.reporting import TaskLog
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage

@@ -8,7 +8,7 @@ for a slot, or got one since the last measurement, determines the age. The send 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, ClassVar
 
@@ -17,7 +17,7 @@ from greenworker.base.records import record
 from greenworker.broker.connection import queue_depth
 from greenworker.broker.drivers import open_any
 from greenworker.consumer.actor import Actor
-from greenworker.execution.request import Request, Stage
+from greenworker.execution.request import Stage
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +82,9 @@ class Backlog(Actor):
         now = clock.monotonic()
         wall_clock_offset = clock.utcnow().timestamp() - now
         ages: dict[str, float | None] = dict.fromkeys(queues)
-        for request in self._recent():
+        for request in self.consumer.parts.services.ledger.at(Stage.WAITING, Stage.RUNNING):
+            if request.stage is Stage.RUNNING and request.started_at <= self._measured_at:
+                continue  # an earlier measurement covered it
             sent_at = request.message.sent_at
             if isinstance(sent_at, (int, float)) and request.message.eta is None:
                 until = now if request.stage is Stage.WAITING else request.started_at
@@ -90,9 +92,3 @@ class Backlog(Actor):
                 ages[queue] = round(max(ages.get(queue) or 0.0, until + wall_clock_offset - sent_at), 1)
         self._measured_at = now
         return ages
-
-    def _recent(self) -> Iterator[Request]:
-        """Yield the requests that are waiting for a slot or got one since the last measurement."""
-        for request in self.consumer.parts.services.ledger.at(Stage.WAITING, Stage.RUNNING):
-            if request.stage is Stage.WAITING or request.started_at > self._measured_at:
-                yield request

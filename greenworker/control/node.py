@@ -49,7 +49,7 @@ class QueuesView(Protocol):
 
 
 class ControlStateView(Protocol):
-    """The persisted cluster-wide commands about queues and limits (see consumer/control_state)."""
+    """The persisted cluster-wide commands about queues and limits (see ControlState in consumer/consumer)."""
 
     @property
     def known(self) -> Sequence[PersistedCommand]: ...

@@ -2,7 +2,7 @@
 
 Finished tasks. Brokers do not confirm acks. When the connection breaks, acks in transit are lost, and the broker
 redelivers messages whose tasks have finished. The ledger therefore remembers recently finished tasks, and after a lost
-connection such a redelivery is acked without running. Tasks that finished more than ``unproven_age`` before the loss
+connection such a redelivery is acked without running. Tasks that finished more than ``unconfirmed_age`` before the loss
 are not remembered: a dead connection is noticed within three heartbeats, so their acks have arrived. The same applies
 to messages that were moved to another queue or parked. To distinguish a redelivery from the moved copy, the ledger also
 remembers the source queue, and whether the broker had delayed the message.
@@ -36,9 +36,9 @@ from greenworker.execution.request import Identity, Request, Stage
 
 # How many acks of a classic queue RabbitMQ may lose when it is killed. It keeps them in memory until there are this
 # many (queue_index_max_journal_entries), or until it is idle.
-FORGOTTEN_ACKS = 32_768
+MAX_LOST_ACKS = 32_768
 REDELIVERY_TIMEOUT = 600.0  # seconds; a broker may need three heartbeats to notice that the old connection is dead
-UNPROVEN_AGE = 120.0  # seconds; enough for heartbeats of up to 40 s
+UNCONFIRMED_AGE = 120.0  # seconds; enough for heartbeats of up to 40 s
 DELAYED_HEADER = "x-death"  # the header that RabbitMQ adds in its delay queues
 _UNKNOWN = object()
 
@@ -46,21 +46,21 @@ _UNKNOWN = object()
 class Ledger:
     """The requests that this worker holds, by identity and by stage.
 
-    ``unproven_limit`` is how many finished requests are remembered. Only a hash of each is kept, which takes 120 bytes.
-    ``unproven_age`` is how many seconds an ack may be in transit before a dead connection is noticed.
+    ``unconfirmed_limit`` is how many finished requests are remembered. Each is kept as a hash, which takes 120 bytes.
+    ``unconfirmed_age`` is how many seconds an ack may be in transit before a dead connection is noticed.
 
     ``worked`` is set when a request is added, and cleared by the loop monitor. ``on_work``, if set, is called once, for
     the next request.
     """
 
-    def __init__(self, unproven_limit: int = FORGOTTEN_ACKS, unproven_age: float = UNPROVEN_AGE) -> None:
+    def __init__(self, unconfirmed_limit: int = MAX_LOST_ACKS, unconfirmed_age: float = UNCONFIRMED_AGE) -> None:
         self.worked = False
         self.on_work: Callable[[], None] | None = None
-        self._unproven_age = unproven_age
-        self._limit = unproven_limit
+        self._unconfirmed_age = unconfirmed_age
+        self._limit = unconfirmed_limit
         # Finished on the current connection: finish time, hash of the identity, and send time of the message.
-        self._unproven: deque[tuple[float, int, Any]] = deque(maxlen=unproven_limit)
-        # The hashes in ``_unproven``, plus some that were evicted from it. Built on demand, since it takes 2 MB.
+        self._unconfirmed: deque[tuple[float, int, Any]] = deque(maxlen=unconfirmed_limit)
+        # The hashes in ``_unconfirmed``, plus some that were evicted from it. Built on demand, since it takes 2 MB.
         self._index: set[int] | None = None
         # Finished on lost connections, oldest first: hash -> send time of the message.
         self._expected: OrderedDict[int, Any] = OrderedDict()
@@ -252,15 +252,15 @@ class Ledger:
         hashed, index = hash(identity), self._index
         if index is None:
             index = self._index = set()  # before filling it, so that concurrent additions are not missed
-            index.update(each for _, each, _ in list(self._unproven))
+            index.update(each for _, each, _ in list(self._unconfirmed))
         return identity in self._by_identity or hashed in self._expected or hashed in index
 
     def connection_lost(self, now: float) -> None:
         """Expect redeliveries of recently finished tasks, because a connection or channel was lost."""
         self._index = None
-        while self._unproven:
-            finished_at, hashed, sent_at = self._unproven.popleft()
-            if now - finished_at <= self._unproven_age:
+        while self._unconfirmed:
+            finished_at, hashed, sent_at = self._unconfirmed.popleft()
+            if now - finished_at <= self._unconfirmed_age:
                 self._expect_redelivery(hashed, sent_at)
 
     def connection_restored(self) -> Callable[[], None]:
@@ -275,7 +275,7 @@ class Ledger:
         if delivery.channel.closed:
             self._expect_redelivery(hashed, sent_at)
         else:
-            self._unproven.append((now, hashed, sent_at))
+            self._unconfirmed.append((now, hashed, sent_at))
             if (index := self._index) is not None:
                 index.add(hashed)
                 if len(index) > 2 * self._limit:

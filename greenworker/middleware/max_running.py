@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import logging
+import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -26,11 +28,14 @@ from dataclasses import dataclass
 from typing import Protocol
 from uuid import uuid4
 
+from greenworker.app.app import App
+from greenworker.app.limits import limits_of
+from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base.clock import Clock, Timer
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, QueueSpec
 from greenworker.broker.publisher import Outgoing
-from greenworker.errors import EncodeError, LimitStoreError
+from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, StateFolderError
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Move, Request
@@ -43,8 +48,10 @@ from greenworker.limits.store import (
     NO_MARK,
     SIDE_QUEUE_PAGE_SIZE,
     ClaimResult,
+    LimitStore,
     PermitClaim,
     SideQueue,
+    all_side_queues,
 )
 
 logger = logging.getLogger(__name__)
@@ -60,6 +67,9 @@ FULL_TTL = 1.0  # seconds for which a key is assumed to stay full
 NAME_CACHE_SIZE = 10_000  # header values whose side queue name is cached
 SWEEP_BATCH = 20  # side queues whose permits are claimed in one call
 BACKGROUND_BUDGET = 0.05  # seconds per loop iteration for low-priority work
+FIRST_SCAN_MARGIN = 5.0  # seconds added to the time after which a side queue counts as abandoned
+SCAN_INTERVAL = 600.0  # seconds between scans of RemovedLimits
+CHUNK = 100  # messages moved per batch
 
 
 class SideConsumer(Protocol):
@@ -295,9 +305,8 @@ class MaxRunningLimiter(Middleware):
         """
         if self._consumer().consumes(permits[0].side.origin):
             if swept:
-                self._call_in_background(
-                    functools.partial(self._fetch_for, permits, permits[0].side.idle > self._forget_after)
-                )
+                idle = permits[0].side.idle > self._forget_after
+                self._call_in_background(functools.partial(self._fetch_for, permits, idle))
             else:
                 self._call_soon(functools.partial(self._fetch_for, permits))
         else:
@@ -430,3 +439,70 @@ class MaxRunningLimiter(Middleware):
         unacked = [each for each in entries if each[0].settled is None and not each[0].channel.closed]
         self._unacked.extend(unacked)
         return {side for _, side in unacked}
+
+
+class RemovedLimits:
+    """Returns messages from side queues to their original queue when their task no longer has ``max_running``.
+
+    While a task has that limit, its workers drain its side queues. Once the limit or the task is removed, nothing
+    would. So every worker that can reach a limit store periodically scans it, in a separate thread, for side queues of
+    two kinds of task: those without a limit, and unregistered ones from the queues that it consumes. The latter are
+    then dead-lettered like any unregistered task. Recently used side queues are skipped, because other workers may
+    still have the limit.
+    """
+
+    def __init__(self, app: App, timer: Timer, discard: Callable[[QueueSpec], None]) -> None:
+        """``discard`` schedules a queue for deletion if it is empty."""
+        self._app = app
+        self._timer = timer
+        self._discard = discard
+        self._limited = {task.name: limits_of(task).max_running is not None for task in app.tasks.values()}
+        self._abandoned_after = max(FORGET_AFTER, app.settings.broker.lease_timeout)  # seconds without a change
+
+    def start(self) -> None:
+        """Scan periodically until the timer stops."""
+        if limit_store(self._app.settings) is not None:
+            self._schedule_scan(self._abandoned_after + FIRST_SCAN_MARGIN)
+
+    def _schedule_scan(self, delay: float) -> None:
+        thread = threading.Thread(target=self._scan, name="removed limits", daemon=True)
+        self._timer.call_later(delay, thread.start)
+
+    def _scan(self) -> None:
+        store = limit_store(self._app.settings)
+        assert store is not None
+        try:
+            self.drain_abandoned(store)
+        except StateFolderError:
+            pass  # there is no file, so there are no side queues
+        except GreenworkerError as exc:
+            logger.warning("Cannot scan for messages waiting on removed limits; retrying later: %s", exc)
+        finally:
+            store.close()
+            self._schedule_scan(SCAN_INTERVAL)
+
+    def drain_abandoned(self, store: LimitStore) -> None:
+        """Drain the side queues of tasks without a limit. Raise GreenworkerError on failure."""
+        for side in all_side_queues(store):
+            limited = self._limited.get(side.task, side.origin not in self._app.settings.worker.consumed_queues)
+            if not limited and side.idle > self._abandoned_after:
+                self._drain(store, side)
+
+    def _drain(self, store: LimitStore, side: SideQueue) -> None:
+        # The only way to read a side queue's mark is to claim a permit, so claim one under an otherwise unused name.
+        [answer] = store.acquire([PermitClaim(f"{side.name}@lifted", uuid4().hex, 1.0, side=side.entry)])
+        settings, origin, count = self._app.settings, self._app.queue_spec(side.origin), 0
+        queue = driver_for(settings).dead_queue(side.name, publisher_options(settings))
+        waiting = queue.browse()
+        try:
+            while batch := list(itertools.islice(waiting, CHUNK)):
+                count += queue.move(batch, [Outgoing(each.envelope, origin.name, queue=origin) for each in batch])
+        finally:
+            queue.close()
+            if count:
+                logger.warning(
+                    "Task %s no longer has max_running here: %d waiting message(s) moved back to queue %s",
+                    *(side.task, count, origin.name),
+                )
+        if store.forget(side, answer.mark):
+            self._discard(origin.auxiliary_queue(side.name))

@@ -24,7 +24,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
 from greenworker.execution.dispatch import Dispatcher
-from greenworker.execution.ledger import FORGOTTEN_ACKS, UNPROVEN_AGE, Ledger
+from greenworker.execution.ledger import MAX_LOST_ACKS, UNCONFIRMED_AGE, Ledger
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
@@ -82,7 +82,7 @@ class WorkController:
     loop_watch: LoopWatch
     revocations: Revocations
     paused_queues: StateTable
-    changed_at: StateTable  # see consumer/control_state
+    changed_at: StateTable  # see ControlState in consumer/consumer
     changed_limits: StateTable
     logical_clock: LamportClock
     consumer: Consumer
@@ -122,8 +122,8 @@ class WorkController:
         self.prefetch_bytes = prefetch_bytes // (settings.worker.processes or 1)
         prefetched = math.ceil(settings.worker.slots.maximum * settings.worker.prefetch_multiplier)
         self.ledger = Ledger(
-            unproven_limit=max(FORGOTTEN_ACKS, prefetched + settings.worker.deferred_limit),
-            unproven_age=max(UNPROVEN_AGE, 3 * settings.broker.heartbeat),
+            unconfirmed_limit=max(MAX_LOST_ACKS, prefetched + settings.worker.deferred_limit),
+            unconfirmed_age=max(UNCONFIRMED_AGE, 3 * settings.broker.heartbeat),
         )
         self.hub: Any = None
         self.consumer_steps = load_user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))

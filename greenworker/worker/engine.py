@@ -11,7 +11,7 @@ from greenworker.base.records import record
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.links import LinkBuilder
 from greenworker.execution.settlement import Settler
-from greenworker.middleware.task_log import TaskLog
+from greenworker.middleware.reporting import TaskLog
 from greenworker.results.store import ResultStore
 
 

@@ -40,14 +40,12 @@ from greenworker.execution.settlement import Settler
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.limits.client import LimitClient
 from greenworker.limits.rate_limits import RateLimits, SharedRate
-from greenworker.middleware.events import TaskEvents
 from greenworker.middleware.hooks import Hooks
-from greenworker.middleware.max_running import MaxRunningLimiter
+from greenworker.middleware.max_running import MaxRunningLimiter, RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
 from greenworker.middleware.release import DJANGO, Releases, find_releases, uses_django
-from greenworker.middleware.side_queues import RemovedLimits
+from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
-from greenworker.middleware.started import StartedResults
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task

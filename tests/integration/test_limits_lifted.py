@@ -10,7 +10,7 @@ from greenworker.app.services import limit_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.limits.store import ANY_AGE, SideQueue
-from greenworker.middleware.side_queues import CHUNK, RemovedLimits
+from greenworker.middleware.max_running import CHUNK, RemovedLimits
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock

@@ -16,9 +16,7 @@ from greenworker.execution.links import LinkBuilder
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
-from greenworker.middleware.events import TaskEvents
-from greenworker.middleware.started import StartedResults
-from greenworker.middleware.task_log import TaskLog
+from greenworker.middleware.reporting import StartedResults, TaskEvents, TaskLog
 from tests.support.clocks import FakeClock
 from tests.support.execution import RecordingEvents, RecordingResults, RecordingSource, in_force, make_app, make_request
 

@@ -42,7 +42,6 @@ MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
 REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
 MAX_QUEUES = 500
-SAMPLE_SIZE = 50  # messages per queue whose age is sampled
 
 
 class WorkerInspector:
@@ -229,11 +228,3 @@ class _BacklogProbe(Backlog):
             return {"depths": dict(self.gauges.depths), "ages": dict(self.gauges.ages), "dead": dead}
         finally:
             self._lock.release()
-
-    def _recent(self) -> Iterator[Request]:
-        """Yield only the first requests per queue, which waited longest. Decoding all costs a busy worker 1% CPU."""
-        counts: Counter[str] = Counter()
-        for request in super()._recent():
-            counts[request.delivery.queue] += 1
-            if counts[request.delivery.queue] <= SAMPLE_SIZE:
-                yield request

@@ -6,7 +6,7 @@ import threading
 import tracemalloc
 
 from greenworker.broker.delivery import Delivery, Settlement
-from greenworker.execution.ledger import UNPROVEN_AGE, Ledger
+from greenworker.execution.ledger import UNCONFIRMED_AGE, Ledger
 from greenworker.execution.request import Move, Request, Stage
 from tests.support.execution import RecordingSource, make_delivery, make_request
 
@@ -116,7 +116,7 @@ def test_what_finished_shortly_before_the_connection_was_lost_is_known_again() -
     ledger.finish(early, 0.0)
     ledger.finish(late, 10.0)
     assert not ledger.was_finished(late.identity), "the connection stands"
-    ledger.connection_lost(UNPROVEN_AGE + 5.0)
+    ledger.connection_lost(UNCONFIRMED_AGE + 5.0)
     assert ledger.was_finished(late.identity)
     assert not ledger.was_finished(early.identity), "its ack has long arrived"
     assert not ledger.was_finished(("late", 1)), "another retry is other work"
@@ -125,7 +125,7 @@ def test_what_finished_shortly_before_the_connection_was_lost_is_known_again() -
 
 
 def test_no_more_finished_tasks_are_remembered_than_the_limit() -> None:
-    ledger, requests = Ledger(unproven_limit=2), [make_request(task_id=str(number)) for number in range(3)]
+    ledger, requests = Ledger(unconfirmed_limit=2), [make_request(task_id=str(number)) for number in range(3)]
     for request in requests:
         ledger.finish(request, 0.0)
     ledger.connection_lost(0.0)
@@ -151,7 +151,7 @@ def finish_new(ledger: Ledger, task_id: str) -> Request:
 
 
 def test_it_knows_what_finished_lately_and_forgets_the_rest() -> None:
-    ledger = Ledger(unproven_limit=10)
+    ledger = Ledger(unconfirmed_limit=10)
     first = finish_new(ledger, "first")
     assert ledger.knows(first.identity)
     assert not ledger.knows(make_request(task_id="other").identity)
@@ -159,7 +159,7 @@ def test_it_knows_what_finished_lately_and_forgets_the_rest() -> None:
         last = finish_new(ledger, str(number))
         assert ledger.knows(last.identity)
     assert not ledger.knows(first.identity)
-    ledger.connection_lost(UNPROVEN_AGE + 1)
+    ledger.connection_lost(UNCONFIRMED_AGE + 1)
     assert not ledger.knows(last.identity)
 
 

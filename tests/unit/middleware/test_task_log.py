@@ -12,7 +12,7 @@ import pytest
 from greenworker.app.context import worker_context
 from greenworker.execution.outcome import Failed, Outcome, Requeued, Succeeded
 from greenworker.green.backends import get_backend
-from greenworker.middleware.task_log import TaskLog
+from greenworker.middleware.reporting import TaskLog
 from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
 from tests.support.execution import make_request

@@ -10,7 +10,7 @@ import pytest
 
 from greenworker.broker.delivery import Envelope, Settlement
 from greenworker.consumer.strategy import DefaultStrategy, Intake, TaskServices
-from greenworker.execution.ledger import UNPROVEN_AGE, Ledger
+from greenworker.execution.ledger import UNCONFIRMED_AGE, Ledger
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage, encode_task
@@ -37,8 +37,8 @@ def test_nothing_is_expected_again_while_the_connection_lives() -> None:
 
 def test_what_finished_shortly_before_the_loss_is_known() -> None:
     ledger = Ledger()
-    recent = finished(ledger, "recent", at=LATER - UNPROVEN_AGE)
-    old = finished(ledger, "old", at=LATER - UNPROVEN_AGE - 1)
+    recent = finished(ledger, "recent", at=LATER - UNCONFIRMED_AGE)
+    old = finished(ledger, "old", at=LATER - UNCONFIRMED_AGE - 1)
     ledger.connection_lost(LATER)
     assert ledger.was_finished(recent.identity)
     assert not ledger.was_finished(old.identity)
@@ -125,7 +125,7 @@ def test_what_has_not_come_again_in_time_is_forgotten() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    ledger = Ledger(unproven_limit=3)
+    ledger = Ledger(unconfirmed_limit=3)
     requests = [finished(ledger, str(number)) for number in range(5)]
     ledger.connection_lost(LATER)
     requests += [finished(ledger, str(number), closed=True) for number in range(5, 7)]
