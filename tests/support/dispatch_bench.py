@@ -66,7 +66,7 @@ class HeldPool:
         self.runs.append(run)
         return run
 
-    def give_up(self, run: HeldRun) -> bool:
+    def abandon(self, run: HeldRun) -> bool:
         self.given_up.append(run)
         return True
 
@@ -80,11 +80,11 @@ class HeldPool:
 class Limits(Middleware):
     """Fake middleware for a cluster-wide limit, which defers every request while ``full`` is set.
 
-    ``ended`` records the outcomes that were settled, and ``gone`` the requests that left the worker.
+    ``outcomes`` records the outcomes that were settled, and ``gone`` the requests that left the worker.
     """
 
     def __init__(self) -> None:
-        self.after_run: list[Outcome] = []
+        self.outcomes: list[Outcome] = []
         self.gone: list[Request] = []
         self.full = False
 
@@ -95,7 +95,7 @@ class Limits(Middleware):
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         assert request.delivery.settled is None, "a client that sees the result may send a duplicate"
-        self.after_run.append(outcome)
+        self.outcomes.append(outcome)
 
     def on_release(self, request: Request) -> None:
         self.gone.append(request)

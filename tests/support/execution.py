@@ -91,7 +91,7 @@ class RecordingEvents:
         self.on_switch: Callable[[], None] = lambda: None
         self.told: list[tuple[str, dict[str, Any]]] = []
 
-    def tell(self, event: str) -> None:
+    def send_encoded(self, event: str) -> None:
         fields = json.loads(event + "}")
         assert fields.pop("timestamp") > 1e9  # seconds since 1970
         self.send(fields.pop("type"), fields)
@@ -103,7 +103,7 @@ class RecordingEvents:
 class RecordingResults:
     """A result store that encodes like a real one. It calls ``stored`` immediately, or on ``release`` if ``held``."""
 
-    keeps = True
+    enabled = True
 
     def __init__(self) -> None:
         self.documents: list[dict[str, Any]] = []

@@ -39,7 +39,7 @@ class InstantReplacer:
             replacement.delivery.ack()
         done(fate)
 
-    def wait_for_room(self) -> None:
+    def wait_for_capacity(self) -> None:
         """Return immediately, because nothing is ever queued."""
 
 

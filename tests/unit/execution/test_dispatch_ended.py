@@ -233,7 +233,7 @@ def test_an_overdue_request_is_settled_without_its_body_whose_outcome_is_dropped
     request = bench.receive()
     run = bench.pool.runs[0]
     bench.pool.run_one()
-    assert bench.limits.after_run == bench.settled == [late]
+    assert bench.limits.outcomes == bench.settled == [late]
     assert bench.pool.given_up == [run]
     assert len(bench.ledger) == 0
     assert f"{request} finished after it was settled; discarding Succeeded" in caplog.text

@@ -69,7 +69,7 @@ def test_events_follow_the_result_and_come_before_the_ack() -> None:
     request = bench.settle(Succeeded(4))
     assert [kind for kind, _ in bench.events.told] == ["task-started"], "told before the result was stored"
     settled: list[object] = []
-    bench.events.tell = lambda event: settled.append(request.delivery.settled)  # type: ignore[method-assign]
+    bench.events.send_encoded = lambda event: settled.append(request.delivery.settled)  # type: ignore[method-assign]
     bench.results.release()
     assert settled == [None]
     assert request.delivery.settled is not None
