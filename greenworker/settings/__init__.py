@@ -10,36 +10,12 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from greenworker.settings.command_line import add_arguments, settings_from
     from greenworker.settings.load import load_settings
-    from greenworker.settings.model import Origin, Settings
-    from greenworker.settings.named import QueueSettings
-    from greenworker.settings.secrets import mask, mask_url
-    from greenworker.settings.state import state_directory
+    from greenworker.settings.model import Settings
 
-__all__ = [
-    "Origin",
-    "QueueSettings",
-    "Settings",
-    "add_arguments",
-    "load_settings",
-    "mask",
-    "mask_url",
-    "settings_from",
-    "state_directory",
-]
+__all__ = ["Settings", "load_settings"]
 
-_MODULES = {
-    "Origin": "greenworker.settings.model",
-    "QueueSettings": "greenworker.settings.named",
-    "Settings": "greenworker.settings.model",
-    "add_arguments": "greenworker.settings.command_line",
-    "load_settings": "greenworker.settings.load",
-    "mask": "greenworker.settings.secrets",
-    "mask_url": "greenworker.settings.secrets",
-    "settings_from": "greenworker.settings.command_line",
-    "state_directory": "greenworker.settings.state",
-}
+_MODULES = {"Settings": "greenworker.settings.model", "load_settings": "greenworker.settings.load"}
 
 
 def __getattr__(name: str) -> Any:

@@ -98,7 +98,10 @@ def _tls(settings: Settings) -> Iterator[Violation]:
             yield Violation((("broker", key),), f"[broker] {key}: file {path!r} is not readable by this user")
         servers = (*broker.url, *([settings.results.url] if settings.results.url else ()))
         if broker.url and not any(map(urls.is_encrypted, servers)):
-            text = f"[broker] {key} is set, but no [broker] url is encrypted; expected a URL that starts with amqps://"
+            text = (
+                f"[broker] {key} is set, but no [broker] url is encrypted; "
+                "expected a URL that starts with amqps:// or rediss://"
+            )
             yield Violation((("broker", key), ("broker", "url")), text)
 
 

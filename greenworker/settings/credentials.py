@@ -19,9 +19,7 @@ DIRECTORY_VARIABLE = "CREDENTIALS_DIRECTORY"
 
 
 def with_password(settings: Settings, environ: Mapping[str, str]) -> Settings:
-    """Return ``settings`` with ``[broker] password`` added to each URL that has none. Raise SettingsError on
-    failure.
-    """
+    """Return ``settings`` with ``[broker] password`` added to each URL that has none, or raise SettingsError."""
     given, urls = settings.broker.password, settings.broker.url
     if given is None or not urls or is_embedded(urls):
         return settings

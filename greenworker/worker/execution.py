@@ -50,7 +50,7 @@ from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.results.store import ResultStore, is_final
-from greenworker.settings import mask_url
+from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 
 if TYPE_CHECKING:

@@ -232,7 +232,7 @@ def test_tls_files_must_exist_and_be_used(tmp_path: Path, key: str) -> None:
     assert f"shop.ini:3: [broker] {key}: file '/no/such.pem' does not exist" in found
     assert (
         f"shop.ini:3: [broker] {key} is set, but no [broker] url is encrypted; expected a URL that "
-        "starts with amqps://" in found
+        "starts with amqps:// or rediss://" in found
     )
     assert ("shop.ini:3: [broker] tls_key is set without tls_cert; set both" in found) == (key == "tls_key")
 
