@@ -148,6 +148,14 @@ def rabbitmq_url(rabbitmq: RabbitMQ) -> str:
     return rabbitmq.new_vhost()
 
 
+@pytest.fixture(scope="module")
+def rabbitmq_module_url(request: pytest.FixtureRequest, rabbitmq_session: RabbitMQ | None) -> str:
+    """Like ``rabbitmq_url``, for a worker that serves all tests of a module."""
+    skip_or_fail(request, rabbitmq_support.missing())
+    assert rabbitmq_session is not None
+    return rabbitmq_session.new_vhost()
+
+
 @pytest.fixture
 def redis_url(request: pytest.FixtureRequest, redis_session: RedisServer | None) -> str:
     """The URL of a Redis database that no other test uses."""

@@ -137,7 +137,7 @@ def _start_reporting(
         from greenworker.worker.process.inspector import WorkerInspector
 
         inspector = WorkerInspector(controller, controller.measures)
-    channel = identity.start_reporting(controller.report, controller.request_shutdown, inspector)
+    channel = identity.start_reporting(controller.report, controller.end, inspector)
     channel.on_worker_exit = lambda: controller.call_soon(controller.recover)
     controller.on_block = channel.on_sample
     controller.report_now = channel.report_now

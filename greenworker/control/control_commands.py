@@ -286,7 +286,7 @@ def heartbeat(node: Node) -> Any:
 @commands.command("control", answered=False)
 def shutdown(node: Node, msg: str | None = None) -> Any:  # Celery's clients may send ``msg``
     """Shut down after the running tasks finish."""
-    node.worker.request_shutdown()
+    node.worker.end()
     return {"ok": "shutting down after the running tasks finish"}
 
 

@@ -190,7 +190,7 @@ class WorkController:
         """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""
         self._restarter.request()
 
-    def request_shutdown(self) -> None:
+    def end(self) -> None:
         """Shut down as on SIGTERM, along with the supervisor and its other workers, if any. Does not wait."""
         self._remote_shutdown = True
         self._handle_signal(signal.SIGTERM)

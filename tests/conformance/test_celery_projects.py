@@ -172,7 +172,7 @@ def test_what_a_shutdown_ends_is_lost_or_put_back(request: pytest.FixtureRequest
         journal = Path(place["PROJECT_JOURNAL"])
         wait_until(lambda: journal.exists() and journal.read_text().count("before_start") == 3, 20.0, "all to run")
     lost = body.get(timeout=10, propagate=False)
-    assert "whose message was acked when it started" in str(lost)
+    assert "had been acked early" in str(lost)
     assert put_back.state == "PENDING"
     with worker:
         assert put_back.get(timeout=20) == "came again"

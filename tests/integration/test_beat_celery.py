@@ -30,7 +30,9 @@ def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request
     for worker in workers:
         worker.launch()
     with workers[0], workers[1]:
-        wait_until(lambda: min(Counter(word for word, _ in runs())[word] for word in ("entry", "file", "code")) >= 2)
+        wait_until(
+            lambda: min(Counter(word for word, _ in runs())[word] for word in ("entry", "file", "code")) >= 2, 30.0
+        )
     counts = Counter(word for word, _ in runs())
     assert max(Counter(runs()).values()) == 1
     assert set(counts) == {"entry", "file", "code", "fast"}

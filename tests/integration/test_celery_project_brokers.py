@@ -35,6 +35,6 @@ def test_tasks_run_and_what_cannot_work_there_is_said(tmp_path: Path) -> None:
         worker.wait_for_line("Remote control and gossip are unavailable")
         worker.wait_for_line(rf"to celery\.dead: .*{unknown}")
         result = tmp_path / "results" / f"celery-task-meta-{done}"
-        wait_until(result.exists, what="the result of shop.add")
+        wait_until(lambda: result.exists() and result.read_text(), what="the result of shop.add")
         assert '"result": 3' in result.read_text()
         assert worker.stop() == 0

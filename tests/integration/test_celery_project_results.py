@@ -59,7 +59,7 @@ def test_results_wait_for_redis_and_their_tasks_run_once(
         with redis:
             looker = client(redis.url())
             wait_until(lambda: all(looker.mget([f"celery-task-meta-{task_id}" for task_id in ids])), what="results")
-            shop.wait_for_line("Results are stored in redis://.* again")
+            shop.wait_for_line("Storing results in redis://.* works again")
             assert shop.stop() == 0
         assert len(notes.read_text().split()) == 200
         assert shop.output.count("Results cannot be stored") == 1

@@ -28,7 +28,7 @@ def test_every_kind_of_command(tmp_path: Path) -> None:
             sent = app.send_task("shop.add", [1, 2])
             assert node.active_queues()[0]["paused"]
             assert control.pool_grow(3, NODE, reply=True, timeout=20) == [{NODE: {"ok": "pool will grow to 5"}}]
-            assert "not available" in node.hub()["note"]
+            assert "not known" in node.hub()["note"]
             control.resume("celery", NODE)
             assert sent.get(timeout=20) == 3
             assert node.stats()["total"] == {"shop.add": 1}

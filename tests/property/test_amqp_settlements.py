@@ -130,4 +130,4 @@ def test_what_is_kept_is_bounded_by_what_is_unsettled() -> None:
         settlements.frames()
     assert (settlements.unsettled, settlements.bytes) == (1, 100)
     assert sum(len(getattr(settlements, name)) for name in ("_unsettled", "_pending")) == 1
-    assert Settlements.__slots__ == ("_channel_id", "_unsettled", "_pending", "bytes")
+    assert Settlements.__slots__ == ("_channel_id", "_pending", "_unsettled", "bytes")

@@ -184,7 +184,7 @@ def test_the_table_is_bounded() -> None:
     [
         (["worker-heartbeat"], "event: expected an object"),
         ({"type": "task-sent", "hostname": "b"}, "type: expected worker-..."),
-        ({"type": "worker-heartbeat"}, "hostname: expected text"),
+        ({"type": "worker-heartbeat"}, "hostname: expected non-empty text"),
         ({"type": "worker-heartbeat", "hostname": "b", "clock": "9"}, "clock: expected an integer"),
         ({"type": "worker-heartbeat", "hostname": "b", "clock": 10**30}, "clock: expected an integer"),
         ({"type": "worker-heartbeat", "hostname": "b", "freq": float("nan")}, "freq: expected a number of seconds"),

@@ -69,7 +69,7 @@ class ShutdownBench:
     def drain(self) -> None:
         pass
 
-    def put_back(self, *, acked: bool = True) -> int:
+    def requeue(self, *, acked: bool = True) -> int:
         self.calls.append("put back" if acked else "put back those not acked")
         running = len(self.ledger)
         self.on_put_back()
