@@ -143,9 +143,11 @@ class Dispatcher:
     def _cancel_pending(self, matches: Callable[[Request], bool]) -> Iterator[Request]:
         """Cancel and yield queued or deferred requests that match. The caller must settle each."""
         for request in self._ledger.at(WAITING):
-            if request.stage is not WAITING or request.run is None or not matches(request):
+            run = request.run
+            if request.stage is not WAITING or run is None or not matches(request):
                 continue
-            if request.run.cancel() or request.run.ended:  # ended: it has left its slot to wait for middleware
+            # An ended run has left its slot to wait for middleware, unless a thread has just run it to completion.
+            if run.cancel() or (run.ended and request.stage is WAITING and request.run is run):
                 yield request
         for request in self._ledger.at(Stage.DEFERRED):
             if request.stage is Stage.DEFERRED and matches(request):

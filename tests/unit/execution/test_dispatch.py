@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.errors import EncodeError
 from greenworker.execution.dispatch import MAX_DEFERRAL
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
@@ -114,6 +114,14 @@ def test_rate_limited_requests_beyond_the_limit_come_back_one_after_another() ->
         bench.receive()
     assert (len(bench.pool.runs), bench.dispatcher.deferred) == (1, 2)
     assert [outgoing.delay for outgoing in bench.parked] == pytest.approx([3.0, 4.0, 5.0])
+
+
+def test_a_task_that_a_thread_finishes_during_its_cancellation_is_not_requeued(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = DispatcherBench()
+    request = bench.receive()
+    monkeypatch.setattr(request.run, "cancel", lambda: bool(bench.pool.run_one()))
+    bench.dispatcher.requeue_pending()
+    assert request.delivery.settled is Settlement.ACK
 
 
 def test_starts_of_what_is_given_back_are_free_again() -> None:
