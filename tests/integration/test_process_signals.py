@@ -80,7 +80,7 @@ def test_hup_restarts_with_new_code_and_settings_after_the_running_tasks(shop: S
         ini.write_text(right.replace("concurrency = 50", "concurrency = 51"))
         gate = shop.folder / "gate"
         running = shop.call("wait", str(gate))
-        worker.wait_for_line(rf"{running.id}\] received")
+        worker.wait_for_line("wait has started")
         worker.send(signal.SIGHUP)
         worker.wait_for_line("Restarting with the current code and settings", 20.0)
         gate.touch()
@@ -123,7 +123,7 @@ def test_hup_of_a_closed_terminal_is_a_warm_shutdown(shop: Shop) -> None:
         wait_until(lambda: log.exists() and " ready" in log.read_text(), 20.0, "it is ready")
         gate = shop.folder / "gate"
         running = shop.call("wait", str(gate))
-        wait_until(lambda: f"{running.id}] received" in log.read_text(), what="the task runs")
+        wait_until(lambda: "wait has started" in log.read_text(), what="the task runs")
         os.close(terminal)
         wait_until(lambda: "Warm shutdown" in log.read_text(), what="it has heard of that")
         gate.touch()
@@ -147,8 +147,7 @@ def test_usr1_logs_where_all_tasks_are_and_the_others_do_no_harm(shop: Shop) -> 
     with shop.worker() as worker:
         gate = shop.folder / "gate"
         waiting = [shop.call("wait", str(gate)) for _ in range(3)]
-        for each in waiting:
-            worker.wait_for_line(rf"{each.id}\] received")
+        worker.wait_for_line("wait has started", count=3)
         for signum in (signal.SIGUSR2, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPOLL):
             worker.send(signum)
             worker.wait_for_line(f"Ignoring {signum.name}, which has no handler")

@@ -158,6 +158,7 @@ def test_prefetch_is_back_where_it_was_after_etas_and_rate_limits(scene: Scene, 
             what=f"{slots * multiplier} of {sleepers} are taken",
             state=scene.waiting,
         )
+        wait_until(lambda: marks.count == 400 + slots, what="the sleepers have started")
         assert worker.stop(signal.SIGQUIT) == EXIT_PUT_BACK
 
 

@@ -20,6 +20,7 @@ def say():
 
 @app.task(name="shop.wait")
 def wait(path):
+    print("wait has started", flush=True)
     while not Path(path).exists():
         time.sleep(0.05)
     return WORD

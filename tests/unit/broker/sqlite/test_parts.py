@@ -70,7 +70,7 @@ def test_picks_of_queues_interleave() -> None:
 def test_a_queue_that_was_empty_has_no_claim_to_what_others_got_meanwhile() -> None:
     order = make_order(a=1, b=1)
     order.plan(100, ["a"])
-    order.empty("b")
+    order.reset_credit("b")
     assert Counter(order.plan(10, ["a", "b"])) == {"a": 5, "b": 5}
 
 
