@@ -8,7 +8,8 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
   stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
   limit could lose the retry during an outage.
 * Events go into the worker's event buffer, which never blocks a task.
-* Everything else uses the project's own producer and is retried while the broker is unavailable.
+* Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events
+  if greenworker's publisher cannot serve the project (``ProducerFactory.use_publisher``).
 """
 
 from __future__ import annotations
@@ -38,8 +39,7 @@ def install_producers(app: CeleryClient) -> None:
     """Replace the project's producers with ProducerProxy objects."""
     producers = ProducerFactory(app)
     app.celery.producer_or_acquire = producers.producer_or_acquire
-    if producers.use_publisher:
-        app.celery.events.default_dispatcher = producers.default_dispatcher
+    app.celery.events.default_dispatcher = producers.default_dispatcher
 
 
 class ProducerFactory:
@@ -53,9 +53,9 @@ class ProducerFactory:
         self.app = app
         self.acquire = app.celery.producer_or_acquire
         self._url = _url_of(app.celery.connection_for_read())
+        self._writing = app.celery.connection_for_write()  # never opened
         self.use_publisher = (
-            self._url == _url_of(app.celery.connection_for_write())
-            and broker_of(app.settings.broker.url[0]).driver != "kombu"
+            self._url == _url_of(self._writing) and broker_of(app.settings.broker.url[0]).driver != "kombu"
         )
 
     def producer_or_acquire(self, producer: Any = None) -> AbstractContextManager[Any]:
@@ -72,6 +72,7 @@ class ProducerFactory:
     ) -> Iterator[Any]:
         """See ``celery.app.events.Events.default_dispatcher``, which ``Task.send_event`` uses."""
         make = self.app.celery.events.Dispatcher
+        enabled = enabled and self._writing.transport.driver_type not in make.DISABLED_TRANSPORTS
         with ProducerProxy(self) as sender, make(None, hostname, False, None, buffer_while_offline) as dispatcher:
             dispatcher.producer, dispatcher.enabled = sender, enabled
             yield dispatcher

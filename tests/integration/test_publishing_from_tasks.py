@@ -138,16 +138,21 @@ def test_with_a_short_publish_timeout_a_call_fails_but_a_retry_is_not_given_up(
 
 def test_an_outage_is_waited_out_where_kombu_serves_the_broker(open_scene: OpenScene, tmp_path: Path) -> None:
     """With another URL for writing, the project's own producer is used."""
-    scene, gate = open_scene("rabbitmq"), tmp_path / "gate"
+    scene, gates = open_scene("rabbitmq"), {name: tmp_path / name for name in ("shop.parent", "shop.retry")}
     proxy = scene.proxy()
     urls = {"broker_read_url": scene.url, "broker_write_url": scene.through(proxy)}
     environ = {**scene.journal.environ, "SETTINGS": json.dumps(urls)}
     with Worker(tmp_path, app="tests.support.publishing_tasks:celery", environ=environ):
-        ids = [scene.celery.send_task(name, (str(gate),)).id for name in ("shop.retry", "shop.parent")]
+        ids = [scene.celery.send_task(name, (str(gate),)).id for name, gate in gates.items()]
         wait_for(scene, "waiting", 2)
         proxy.refuse()
-        gate.touch()
-        wait_until(lambda: proxy.accepted > 12, 30, "more tries than kombu makes by itself")
+        # In this order: kombu tries to connect forever, until the first publish leaves its retry policy behind.
+        gates["shop.parent"].touch()
+        wait_until(lambda: proxy.accepted, 30, "the first try")
+        gates["shop.retry"].touch()
+        wait_for(scene, "publishing", 2)
+        tries = proxy.accepted
+        wait_until(lambda: proxy.accepted > tries + 20, 30, "more tries than kombu makes by itself")
         proxy.refuse(False)
         wait_for(scene, "done", 2)
         assert sorted(scene.ids("done")) == sorted(ids)
