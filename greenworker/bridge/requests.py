@@ -8,6 +8,7 @@ duplicating that logic. Only the ack stays with greenworker: Celery's Request as
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,7 @@ from weakref import ref
 
 from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded
+from celery.signals import task_revoked
 from celery.worker.strategy import hybrid_to_proto2
 
 from greenworker.app.context import CURRENT
@@ -175,7 +177,11 @@ class CeleryRequest(Request):
         if isinstance(run.interrupted, StopTask):
             raise run.interrupted
         if isinstance(run.interrupted, SoftTimeLimitExceeded):
-            self.celery.on_timeout(True, self.soft_time_limit)
+            if run.interrupted.args:
+                self.celery.on_timeout(True, self.soft_time_limit)
+            else:  # raised by a revoke, not by a time limit
+                fields = {"terminated": True, "signum": signal.SIGUSR1, "expired": False}
+                task_revoked.send(self.task.celery, request=self.task.celery.request, **fields)
 
 
 def own_request(task_id: str | None) -> CeleryRequest | None:

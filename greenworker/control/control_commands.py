@@ -7,6 +7,7 @@ file order. Keyword-only parameters follow ``destination`` in the client method,
 import dataclasses
 import logging
 from collections import Counter
+from signal import SIGUSR1
 from typing import Annotated, Any
 
 from greenworker.app.remote.commands import (
@@ -47,9 +48,9 @@ TaskName = Annotated[str, Argument(TASK, "task name")]
 QueueName = Annotated[str, Argument(QUEUE, "queue name")]
 Slots = Annotated[int, Argument(COUNT, "number of slots (default: 1)")]
 Terminate = Annotated[bool, Argument(YES_NO, "also terminate running tasks (default: no)")]
-_SIGNAL_HELP = "signal to send to the task's process (Celery's prefork pool only)"
-Signal = Annotated[str | None, Argument(SIGNAL, _SIGNAL_HELP)]
-SentSignal = Annotated[str | None, Argument(SIGNAL, _SIGNAL_HELP, default=TERMINATE_SIGNAL)]
+_SIGNAL_HELP = "USR1 raises SoftTimeLimitExceeded in the task; any other signal terminates it"
+Signal = Annotated[str | int | None, Argument(SIGNAL, _SIGNAL_HELP)]
+SentSignal = Annotated[str | int | None, Argument(SIGNAL, _SIGNAL_HELP, default=TERMINATE_SIGNAL)]
 
 # --- tasks -----------------------------------------------------------------------------------------------------------
 
@@ -59,15 +60,16 @@ def revoke(node: Node, task_id: TaskIds, *, terminate: Terminate = False, signal
     """Prevent tasks from running. With terminate=yes, also terminate running ones.
 
     If sent to all nodes, the revocation is stored on the broker and also reaches greenworker nodes that start later.
-    ``signal`` is what Celery's prefork workers send to the process that runs the task.
+    The signal USR1 raises SoftTimeLimitExceeded in a running task instead, which it may catch.
     """
     ids = [task_id] if isinstance(task_id, str) else task_id
     node.consumer.revoke(ids)
-    node.app.note_revoked(ids)
+    running = node.dispatcher.running(ids)
+    started = {request.id for request in running}  # these store their own outcome
+    node.app.note_revoked([each for each in ids if each not in started])
     if not terminate:
         return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
-    running = node.dispatcher.running(ids)
-    node.dispatcher.terminate(ids)
+    node.dispatcher.terminate(ids, soft=_is_soft(signal))
     return {"ok": f"terminate: {_names(running) or 'tasks unknown'}"}
 
 
@@ -88,7 +90,7 @@ def revoke_by_stamped_headers(
     if not terminate:
         return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
     running = node.dispatcher.running((), stamp_list)
-    node.dispatcher.terminate((), stamp_list)
+    node.dispatcher.terminate((), stamp_list, soft=_is_soft(signal))
     return {
         "ok": f"headers {headers} revoked: {_names(running)}" if running else f"headers {headers} were not terminated"
     }
@@ -100,7 +102,7 @@ def terminate(node: Node, task_id: TaskIds, *, signal: SentSignal = TERMINATE_SI
 
     This is ``revoke`` with ``terminate=True``.
     """
-    return revoke(node, task_id, terminate=True)
+    return revoke(node, task_id, terminate=True, signal=signal)
 
 
 @commands.control
@@ -133,6 +135,11 @@ def time_limit(
     """
     node.task_limits.set_time(task_name, soft, hard)
     return {"ok": "time limits set successfully"}
+
+
+def _is_soft(signal: str | int | None) -> bool:
+    """Return whether ``signal``, a name or a number, is the one with which Celery's pool raises a soft time limit."""
+    return str(signal).upper().removeprefix("SIG") in ("USR1", str(SIGUSR1.value))
 
 
 def _names(requests: list[Request]) -> str:

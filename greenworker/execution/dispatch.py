@@ -66,6 +66,7 @@ class Dispatcher:
         self.started: Mapping[str, int] = executor.started
         self._pool = pool
         self._perform = executor.perform
+        self._soft_limit_error = executor.soft_limit_error
         self._running = running
         self._settler = settler
         self._ledger = ledger
@@ -293,9 +294,9 @@ class Dispatcher:
         """See RunningTasks.find."""
         return self._running.find(ids, stamps)
 
-    def terminate(self, ids: Collection[str], stamps: Collection[str] = ()) -> int:
-        """See RunningTasks.terminate."""
-        return self._running.terminate(ids, stamps)
+    def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, soft: bool = False) -> int:
+        """See RunningTasks.terminate. With ``soft``, raise SoftTimeLimitExceeded, without arguments, in the tasks."""
+        return self._running.terminate(ids, stamps, self._soft_limit_error if soft else None)
 
     def rate_changed(self, task_name: str) -> None:
         """Apply a task's new rate limit to the requests that are waiting under the old one."""

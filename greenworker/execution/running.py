@@ -43,8 +43,12 @@ class RunningTasks:
             if request.id in ids or (stamps and not set(stamps).isdisjoint(stamps_of(request.message)))
         ]
 
-    def terminate(self, ids: Collection[str], stamps: Collection[str] = ()) -> int:
+    def terminate(
+        self, ids: Collection[str], stamps: Collection[str] = (), error: type[Exception] | None = None
+    ) -> int:
         """Terminate the running tasks with one of these ids or stamps as REVOKED, and return their number.
+
+        With ``error``, raise that in them instead. They may catch it, and their own outcome counts.
 
         Raise CannotTerminateError if there are any and the pool cannot interrupt them. To keep other tasks from
         starting, use ``Dispatcher.revoke``.
@@ -55,6 +59,8 @@ class RunningTasks:
                 f"cannot terminate {len(running)} running task(s), including {running[0]}: this worker's pool cannot "
                 "interrupt a task; [worker] pool = gevent can"
             )
+        if error is not None:
+            return sum(request.run.throw(error()) for request in running if request.run is not None)
         return sum(
             interrupt(request, request.run, Revoked("terminated")) for request in running if request.run is not None
         )

@@ -26,7 +26,10 @@ from greenworker.green.base import Backend
 
 logger = logging.getLogger(__name__)
 
-_PACKAGE_PREFIX = __name__.partition(".")[0] + "."
+# Packages whose frames lie between the executor and a task's body: the worker, tracers, and decorators.
+_WRAPPERS = frozenset(
+    {"greenworker", "celery", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", *sys.stdlib_module_names}
+)
 STANDARD_ERROR = 2
 WRITE_TIMEOUT = 0.5  # seconds to wait for a slow reader of stderr
 
@@ -72,16 +75,16 @@ def blocking_hint(location: str) -> str:
 def blocking_location(stack: Sequence[FrameType]) -> str:
     """Describe where a task blocks: the line in the task's body, which needs changing, and the innermost line.
 
-    ``stack`` runs from the innermost frame to the executor's. The outermost frames may include more of the worker's
-    own, such as those that run a coroutine.
+    ``stack`` runs from the innermost frame to the executor's. The body is taken to be the outermost frame outside
+    installed packages. If the project is installed too, it is the outermost frame that is not a known wrapper's.
     """
-    outermost_first = reversed(stack)
-    body = next((frame for frame in outermost_first if not _is_ours(frame)), stack[0])
+    candidates = [frame for frame in reversed(stack) if not _is_wrapper(frame)] or [stack[0]]
+    body = next((frame for frame in candidates if "-packages/" not in frame.f_code.co_filename), candidates[0])
     return format_frame(body) if body is stack[0] else f"{format_frame(body)}, in {format_frame(stack[0])}"
 
 
-def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith(_PACKAGE_PREFIX)
+def _is_wrapper(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in _WRAPPERS
 
 
 def format_stack(stack: Sequence[FrameType]) -> str:

@@ -152,13 +152,13 @@ class ControlMethods:
         task_id: str | Sequence[str],
         destination: Nodes = None,
         terminate: bool = False,
-        signal: str | None = "SIGTERM",
+        signal: str | int | None = "SIGTERM",
         **options: Unpack[BroadcastOptions],
     ) -> Replies:
         """Prevent tasks from running. With terminate=yes, also terminate running ones.
 
         If sent to all nodes, the revocation is stored on the broker and also reaches greenworker nodes that start
-        later. ``signal`` is what Celery's prefork workers send to the process that runs the task.
+        later. The signal USR1 raises SoftTimeLimitExceeded in a running task instead, which it may catch.
         """
         return self.broadcast(
             "revoke", {"task_id": task_id, "terminate": terminate, "signal": signal}, destination, **options
@@ -169,7 +169,7 @@ class ControlMethods:
         headers: Mapping[str, Any] | Sequence[str],
         destination: Nodes = None,
         terminate: bool = False,
-        signal: str | None = "SIGTERM",
+        signal: str | int | None = "SIGTERM",
         **options: Unpack[BroadcastOptions],
     ) -> Replies:
         """Revoke all tasks with any of these stamps. A header can be given several times.
@@ -188,7 +188,7 @@ class ControlMethods:
         self,
         task_id: str | Sequence[str],
         destination: Nodes = None,
-        signal: str | None = "SIGTERM",
+        signal: str | int | None = "SIGTERM",
         **options: Unpack[BroadcastOptions],
     ) -> Replies:
         """Revoke tasks, and terminate them if they are running.

@@ -1,0 +1,64 @@
+"""What the users of a Celery project do every day: revoke with a signal, print in a task, read a block warning."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from collections.abc import Iterator
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.worker import Worker
+
+SHOP = load_program("celery_project_habits/shop")
+
+
+def project_worker(scene: Scene, *arguments: str, environ: dict[str, str] | None = None, **settings: object) -> Worker:
+    """Return an unstarted worker for the project, with these Celery settings. Python buffers its output."""
+    (scene.folder / "shop.py").write_text(SHOP)
+    shared = {"BROKER": scene.url, "SETTINGS": json.dumps(settings), "PYTHONUNBUFFERED": ""}
+    environ = {**scene.journal.environ, **shared, **(environ or {})}
+    ini = {"log": {"format": "text"}}
+    return Worker(scene.folder, app="shop", ini=ini, arguments=arguments, environ=environ, start_timeout=50.0)
+
+
+@pytest.fixture(scope="module")
+def scene(open_module_scene: OpenScene) -> Scene:
+    opened = open_module_scene("redis")
+    opened.results_url = opened.url  # for its Celery client
+    return opened
+
+
+@pytest.fixture(scope="module")
+def worker(scene: Scene) -> Iterator[Worker]:
+    with project_worker(scene) as started:
+        yield started
+
+
+@pytest.mark.parametrize(("name", "catches"), [("SIGUSR1", True), ("usr1", False), (signal.SIGUSR1.value, True)])
+def test_terminating_with_sigusr1_raises_the_soft_limit(
+    scene: Scene, worker: Worker, name: str | int, catches: bool
+) -> None:
+    result = scene.celery.send_task("shop.waits", [catches])
+    scene.wait_notes(1, result.id)
+    result.revoke(terminate=True, signal=name)
+    outcome = result.get(timeout=20, propagate=False)
+    assert outcome == "cleaned up" if catches else isinstance(outcome, SoftTimeLimitExceeded)
+    assert [(each["terminated"], each["signum"]) for each in scene.notes(result.id)[1:]] == [(True, signal.SIGUSR1)]
+    assert "Soft time limit" not in worker.output
+
+
+def test_a_block_warning_names_the_line_of_the_project(scene: Scene, worker: Worker) -> None:
+    gate = scene.folder / "gate"
+    result = scene.celery.send_task("shop.computes", [str(gate)])
+    try:
+        line = worker.wait_for_line("Event loop blocked", 30.0)
+    finally:
+        gate.touch()
+    assert re.search(r"is at \S+/shop\.py:\d+ \(computes\)", line)
+    wait_until(result.ready)

@@ -1,0 +1,37 @@
+"""A Celery project whose tasks print, block and wait to be revoked. Extra settings come from the environment."""
+
+import contextlib
+import json
+import os
+import time
+
+from celery import Celery, signals
+from celery.exceptions import SoftTimeLimitExceeded
+
+from tests.support.journal import note
+
+app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
+app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
+
+
+@app.task(bind=True)
+def waits(self, catches=True):
+    try:
+        note(id=self.request.id, event="start")
+        time.sleep(600)
+    except SoftTimeLimitExceeded:
+        if not catches:
+            raise
+        return "cleaned up"
+
+
+@signals.task_revoked.connect
+def revoked(request, terminated, signum, **_):
+    note(id=request.id, event="revoked", terminated=terminated, signum=signum)
+
+
+@app.task(autoretry_for=(OSError,))
+@contextlib.contextmanager(lambda: (yield))()
+def computes(until):
+    while not os.path.exists(until):
+        pass
