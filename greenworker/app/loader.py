@@ -163,7 +163,8 @@ def _module_with_app(package: ModuleType) -> str:
 
 def _apps(module: ModuleType) -> dict[str, Any]:
     """Return the module's greenworker and Celery apps, by attribute name."""
-    return {name: value for name, value in vars(module).items() if isinstance(value, App) or is_celery(value)}
+    # Not isinstance, which evaluates lazy objects such as Django's settings or Flask's request, and so may raise.
+    return {name: value for name, value in vars(module).items() if issubclass(type(value), App) or is_celery(value)}
 
 
 def is_celery(value: object) -> bool:

@@ -1,4 +1,4 @@
-"""A Celery project's worker extensions: boot steps (``app.steps``) and remote-control commands.
+"""A Celery project's worker extensions: boot steps (``app.steps``), remote-control commands, and revokes.
 
 Most steps open a resource at startup, touch a liveness file, or consume non-task messages. They join the blueprints
 like any other user step, and their parent is the same facade that signal receivers see (``senders``). If a step needs
@@ -8,11 +8,12 @@ more of Celery's worker than that, the worker fails to start with an error that 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 from celery.bootsteps import ConsumerStep as CeleryConsumerStep
-from celery.utils.collections import AttributeDict
+from celery.utils.collections import AttributeDict, LimitedSet
+from celery.worker import state as worker_state
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
@@ -21,6 +22,7 @@ from greenworker.bootsteps import Step
 from greenworker.bridge.senders import WorkerFacade
 from greenworker.control.command_table import COMMANDS
 from greenworker.control.node import Node
+from greenworker.execution.revocations import Revocations
 
 logger = logging.getLogger(__name__)
 
@@ -119,3 +121,34 @@ class _ProjectCommand:
         worker = self._worker
         state = AttributeDict(app=worker.app, hostname=worker.hostname, consumer=worker.consumer, tset=set)
         return self._function(state, **arguments)
+
+
+# --- ``celery.worker.state.revoked``, which projects fill from their own records, and tasks look into
+
+
+class RevokedIds(LimitedSet):  # type: ignore[misc]
+    """Celery's set of revoked task ids, as a view of the worker's."""
+
+    revocations: Revocations
+
+    def add(self, item: str, now: float | None = None) -> None:
+        self.revocations.revoke([str(item)])
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.revocations.by_id
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.revocations.listing())
+
+    def __len__(self) -> int:
+        return len(self.revocations.by_id)
+
+    def __bool__(self) -> bool:
+        return len(self) > 0
+
+
+def share_revokes(revocations: Revocations) -> None:
+    """Make Celery's set a view of ``revocations``, keeping its ids. Patched in place: it is already imported."""
+    revocations.merge(map(str, worker_state.revoked))
+    worker_state.revoked.__class__ = RevokedIds
+    worker_state.revoked.revocations = revocations

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from celery.worker import state
+from kombu.common import PREFETCH_COUNT_MAX
 
 from greenworker.bridge.client import CeleryClient
 from greenworker.consumer.consumer import Consumer
@@ -181,6 +182,44 @@ class TaskConsumerFacade(Facade):
         return getattr(queue, "name", queue) in self._consumer.queues.names
 
 
+class QosFacade(Facade):
+    """A facade for kombu's QoS. As in Celery, a change lasts until the connection is lost."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+
+    @property
+    def value(self) -> int:
+        """The prefetch count, without the headroom for messages that need no slot."""
+        prefetch = self._consumer.prefetch
+        return max(1, prefetch.base + prefetch.adjustment)
+
+    @value.setter
+    def value(self, count: int) -> None:
+        self.set(count)
+
+    prev = value
+
+    def set(self, pcount: int) -> int:
+        """Set the prefetch count and return it. 0, which is unlimited in Celery, means the maximum."""
+        prefetch = self._consumer.prefetch
+        prefetch.adjustment = min(pcount or PREFETCH_COUNT_MAX, PREFETCH_COUNT_MAX) - prefetch.base
+        self._consumer.wake()
+        return self.value
+
+    def increment_eventually(self, n: int = 1) -> int:
+        """Raise the prefetch count and return it."""
+        return self.set(self.value + max(n, 0))
+
+    def decrement_eventually(self, n: int = 1) -> int:
+        """Lower the prefetch count, but not below 1, and return it."""
+        return self.set(max(1, self.value - n))
+
+    def update(self) -> int:
+        """Return the prefetch count. The consumer loop applies changes by itself."""
+        return self.value
+
+
 class ConsumerFacade(Facade):
     """A facade for Celery's Consumer."""
 
@@ -195,6 +234,7 @@ class ConsumerFacade(Facade):
         self.initial_prefetch_count = int(worker.concurrency * worker.prefetch_multiplier)
         self.event_dispatcher = EventDispatcherFacade(consumer)
         self.task_consumer = TaskConsumerFacade(consumer, worker.app)
+        self.qos = QosFacade(consumer)
         self._app = app
         self._consumer = consumer
 

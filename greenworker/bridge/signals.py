@@ -21,7 +21,7 @@ from kombu.serialization import prepare_accept_content
 from greenworker import signals
 from greenworker.bootsteps import ConsumerStep
 from greenworker.bridge.client import CeleryClient
-from greenworker.bridge.extensions import project_steps, serve_commands
+from greenworker.bridge.extensions import project_steps, serve_commands, share_revokes
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.senders import HeartFacade, WorkerFacade
 from greenworker.green.backends import get_backend
@@ -164,6 +164,7 @@ def signals_step(worker_signals: WorkerSignals) -> type[ConsumerStep[Any]]:
         def start(self, parent: Any) -> None:
             if not self._was_ready:
                 self._was_ready = True
+                share_revokes(parent.parts.revocations)
                 worker_signals.ready()
             self._heartbeats = worker_signals.start_heartbeats()
 

@@ -14,6 +14,7 @@ from celery.worker.request import Request as BaseRequest
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
+from greenworker.bridge.batches import StrategyPool, prepare_batches
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import HOOKS
 from greenworker.bridge.requests import CeleryRequest, CeleryTask, headers_of
@@ -25,6 +26,7 @@ from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.middleware.hooks import before_start_timed_out
+from greenworker.worker.timer import UserCall
 
 logger = logging.getLogger(__name__)
 
@@ -174,10 +176,11 @@ class StrategyConsumerFacade(Facade):
     task_buckets: dict[str, None] = {}  # noqa: RUF012 - never written
     _limit_task = _limit_post_eta = None
 
-    def __init__(self, facade: ConsumerFacade, dispatch: Callable[[Any], None]) -> None:
+    def __init__(self, facade: ConsumerFacade, dispatch: Callable[[Any], None], pool: StrategyPool) -> None:
         self._facade = facade
         self.on_task_request = self.apply_eta_task = dispatch
-        self.timer = self.qos = self.pool = self
+        self.timer = self.qos = self
+        self.pool = pool
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._facade, name)
@@ -186,21 +189,27 @@ class StrategyConsumerFacade(Facade):
         """Stand in for the timer: pass an ETA message on immediately, because greenworker has its own timer."""
         call(*args)
 
+    def call_repeatedly(self, secs: float, fun: Callable[..., Any], args: Any = (), **options: Any) -> UserCall:
+        """Stand in for the timer: call ``fun`` in the loop, so that it never overlaps with the strategy's handler."""
+        return self._facade.timer.call_repeatedly(secs, self._facade.call_soon, (fun, *args))
+
     def increment_eventually(self, n: int = 1) -> None:
         """Stand in for the QoS: do nothing, because greenworker manages the prefetch itself."""
-
-    def apply_async(self, *args: Any, **options: Any) -> None:
-        """Stand in for the pool. Never called."""
 
 
 def project_strategy(task: Any, app: Any, consumer: Consumer) -> Callable[..., None]:
     """Return the handler of the project's strategy for ``task``, a CeleryTask (see consumer/handlers)."""
     celery = task.celery
     strategy = PrebuiltRequestStrategy(task, consumer.parts.services)
-    facade = StrategyConsumerFacade(task.app.consumer_for_steps(consumer), strategy.dispatch)
+    facade = StrategyConsumerFacade(task.app.consumer_for_steps(consumer), strategy.dispatch, StrategyPool(consumer))
     handler = celery.start_strategy(celery.app, facade)
+    prepared = False
 
     def handle(message: ReceivedMessage, *args: Any) -> None:
+        nonlocal prepared
+        if not prepared:  # not earlier: every worker knows the task, but it may never receive it
+            prepared = True
+            prepare_batches(celery, consumer)
         handler(ProjectMessage(message), *args)
 
     return handle

@@ -465,6 +465,7 @@ class Consumer:
         self.blueprint.stop(self)
         self.custom_consumers.close()
         self.source = None
+        self.prefetch.adjustment = 0
         self.parts.services.ledger.connection_lost(self.parts.services.clock.monotonic())
 
     def _run_calls_until_stopped(self) -> None:

@@ -133,7 +133,7 @@ def _wrap_handler(handler: Handler, services: TaskServices) -> Strategy:
         def ack(*_: Any, **options: Any) -> None:
             delivery.ack()
 
-        def reject(*_: Any, requeue: bool = False, **options: Any) -> None:
+        def reject(logger: Any = None, errors: Any = None, requeue: bool = False, **options: Any) -> None:
             if requeue:
                 delivery.requeue()
             else:

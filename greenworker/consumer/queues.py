@@ -188,9 +188,13 @@ class ConsumedQueues:
 
 
 class Prefetch:
-    """Adapts the prefetch to the pool size, the number of deferred tasks, and crashes. Only the loop uses it."""
+    """Adapts the prefetch to the pool size, the number of deferred tasks, and crashes.
+
+    Only the loop uses it, except for ``adjustment``: what a project has added to the count on this connection.
+    """
 
     def __init__(self, pool: Pool, multiplier: float, deferred_limit: int, max_bytes: int = sys.maxsize) -> None:
+        self.adjustment = 0
         self._max_bytes = self._bytes = max_bytes
         self._tasks_started = False
         self._pool = pool
@@ -199,9 +203,14 @@ class Prefetch:
         self._deferred_headroom = self._moving_headroom = 0
         self._applied: int | None = None
 
+    @property
+    def base(self) -> int:
+        """The count that the settings ask for."""
+        return math.ceil(self._pool.size * self._multiplier)
+
     def target(self) -> int:
         """Return the prefetch count for the current state, at least 1."""
-        return max(1, math.ceil(self._pool.size * self._multiplier)) + self._deferred_headroom + self._moving_headroom
+        return max(1, self.base + self.adjustment) + self._deferred_headroom + self._moving_headroom
 
     def begin_bytes(self) -> int:
         """Return the limit on the total size of unsettled messages for a new connection."""

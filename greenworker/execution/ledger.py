@@ -72,6 +72,7 @@ class Ledger:
         self._moving: dict[Delivery, int] = {}
         self._redeliveries: dict[int, list[Delivery]] = {}
         self._dead_lettering: set[Delivery] = set()  # undecoded deliveries that are being dead-lettered
+        self.batches: set[object] = set()  # jobs that a strategy has submitted itself (bridge/batches)
         # Requests that finished while disconnected, each with the callback that sends its retry or links on redelivery.
         self._awaited: OrderedDict[Identity, tuple[Request, Callable[[], None]]] = OrderedDict()
         self._drained: threading.Event | None = None  # set by remove(), while wait_empty() waits
@@ -144,7 +145,16 @@ class Ledger:
             drained.set()
 
     def _is_empty(self) -> bool:
-        return not (self._requests or self._moving or self._dead_lettering)
+        return not (self._requests or self._moving or self._dead_lettering or self.batches)
+
+    def begin_batch(self, job: object) -> None:
+        """Record a job that has no request, so that a shutdown waits for it."""
+        self.batches.add(job)
+
+    def end_batch(self, job: object) -> None:
+        """Record that the job has finished."""
+        self.batches.discard(job)
+        self._notify_if_empty()
 
     # --- messages that are being moved to another queue ---------------------------------------------------------
 

@@ -100,9 +100,12 @@ class Shutdown:
         return min(warm, self._requested_at.get(ShutdownMode.COLD, math.inf))
 
     def _count_acked(self) -> int:
-        """Return the number of early-acked tasks that would be lost: running, or with their result not yet stored."""
+        """Return the number of early-acked tasks that would be lost: running, or with their result not yet stored.
+
+        Batches count too, since only their strategy knows when it acks.
+        """
         unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)
-        return sum(request.delivery.settled is not None for request in unsettled)
+        return sum(request.delivery.settled is not None for request in unsettled) + len(self._ledger.batches)
 
     def request(self, mode: ShutdownMode) -> None:
         """Start shutting down, without waiting.
@@ -115,7 +118,8 @@ class Shutdown:
             self._cold.set()
             self._begin("Cold shutdown: requeuing running tasks")
         else:
-            running = len(self._ledger.at(Stage.RUNNING, Stage.FINISHED))  # FINISHED: storing the result
+            unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)  # FINISHED: storing the result
+            running = len(unsettled) + len(self._ledger.batches)
             wait = (
                 f", waiting up to {self._timeout:g} s for running tasks ({running}). Press Ctrl-C again or send "
                 "SIGQUIT to requeue them immediately"
@@ -185,5 +189,6 @@ class Shutdown:
         if abandoned:
             logger.warning("%d task(s) did not stop; requeuing their messages anyway", abandoned)
         if acked and not self._ledger.wait_empty(SETTLE_TIMEOUT):
-            self.requeued = max(self.requeued, len(self._ledger))
-            logger.error("%d task(s) could not be settled; the broker will redeliver them", len(self._ledger))
+            left = len(self._ledger) + len(self._ledger.batches)
+            self.requeued = max(self.requeued, left)
+            logger.error("%d task(s) could not be settled; the broker will redeliver those that are not acked", left)

@@ -28,6 +28,7 @@ from greenworker.protocol.results import READY_STATES
 logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL = 1.0  # seconds between attempts to reach an unavailable backend
+PROBE_ID = "00000000-0000-0000-0000-000000000000"  # some backends accept only UUIDs
 MAX_FAILURES = 3  # if one result fails this often while others are stored, it is not an outage
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
 TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
@@ -156,7 +157,7 @@ class SharedBackend(Backend):  # type: ignore[misc]
         if read is None:  # the backend stores nothing, as with rpc
             return
         try:
-            _without_retries(read)("greenworker")
+            _without_retries(read)(PROBE_ID)
         except Exception as exc:  # backends let their drivers' exceptions through
             self.outage.begin(exc)
 

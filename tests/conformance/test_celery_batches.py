@@ -1,0 +1,67 @@
+"""The tasks of celery-batches run in batches, and none of their messages is lost or run twice."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.celery_versions import INSTALL_TIMEOUT, packages
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.worker import REPOSITORY, Worker
+
+FILES = {"proj.py": load_program("celery_batches/project")}
+TIMEOUT = 30.0
+
+
+@pytest.fixture(scope="module")
+def path(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """A Python path with celery-batches, and a Celery that it supports."""
+    folder = str(tmp_path_factory.mktemp("batches"))
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
+    subprocess.run([*install, "--target", folder, "celery-batches==0.11"], check=True, timeout=INSTALL_TIMEOUT)
+    return os.pathsep.join([folder, str(packages("5.6")), str(REPOSITORY)])
+
+
+def worker_of(scene: Scene, path: str, url: str = "") -> Worker:
+    environ = {"PYTHONPATH": path, "BROKER": url or scene.url}
+    return Worker(scene.folder, app="proj", files=FILES, environ=environ, start_timeout=TIMEOUT)
+
+
+def send(scene: Scene, task: str, numbers: range) -> None:
+    scene.send_each(f"proj.{task}", [(number,) for number in numbers])
+
+
+@pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
+def test_batches_run_and_survive_a_shutdown(broker: str, open_scene: OpenScene, path: str) -> None:
+    scene = open_scene(broker)
+    with worker_of(scene, path) as worker:
+        send(scene, "by_count", range(23))  # more than two slots would prefetch
+        worker.wait_for_line(re.escape(f"by_count {list(range(20))}"), TIMEOUT)
+        send(scene, "by_time", range(30, 31))
+        worker.wait_for_line(re.escape("by_time [30]"), TIMEOUT)
+        send(scene, "slow", range(40, 42))
+        worker.wait_for_line("slow started", TIMEOUT)
+        worker.send(signal.SIGTERM)
+        worker.wait_for_line(r"Warm shutdown.* running tasks \(1\)", TIMEOUT)
+        (scene.folder / "go").touch()
+        assert worker.wait() == 0
+    assert "slow finished" in worker.output and "ERROR" not in worker.output
+    wait_until(lambda: scene.waiting() == 3, TIMEOUT, "only the incomplete batch is back in its queue")
+
+
+@pytest.mark.full
+def test_a_lost_connection_does_not_duplicate_collected_messages(open_scene: OpenScene, path: str) -> None:
+    scene = open_scene("rabbitmq")
+    proxy = scene.proxy()
+    with worker_of(scene, path, scene.through(proxy)) as worker:
+        send(scene, "by_count", range(10))
+        worker.wait_for_line("holding", TIMEOUT, count=10)
+        proxy.cut()
+        assert worker.wait_for_line("by_count \\[", TIMEOUT) == f"by_count {list(range(10))}"

@@ -1,0 +1,59 @@
+"""What a Celery project adds to its worker: remote-control commands, revokes of its own, and a result backend."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene, node
+from tests.support.worker import Worker
+
+FILES = {"proj.py": load_program("celery_extensions/project")}
+TIMEOUT = 30.0
+Project = tuple[Scene, Worker]
+
+
+@pytest.fixture(scope="module")
+def project(open_module_scene: OpenScene) -> Iterator[Project]:
+    """The worker finds its app next to Django's lazy settings, or it would not start."""
+    scene = open_module_scene("redis")
+    with Worker(scene.folder, app="proj", files=FILES, arguments=["-c", "5"], environ={"BROKER": scene.url}) as worker:
+        yield scene, worker
+
+
+def ask(scene: Scene, command: str, **arguments: object) -> Any:
+    name = node("worker")
+    (reply,) = scene.celery.control.broadcast(command, arguments, destination=[name], reply=True, timeout=TIMEOUT)
+    return reply[name]
+
+
+def test_the_backend_is_probed_with_a_uuid(project: Project) -> None:
+    _, worker = project
+    UUID(worker.wait_for_line("backend asked for", TIMEOUT).split()[-1])
+
+
+def test_a_command_changes_the_prefetch(project: Project) -> None:
+    scene, _ = project
+    for method, n, count in [("increment_eventually", 3, 13), ("decrement_eventually", 99, 1), ("set", 7, 7)]:
+        assert ask(scene, "change_prefetch", method=method, n=n) == count
+        assert ask(scene, "stats")["prefetch_count"] == count
+
+
+def test_a_task_that_the_project_has_revoked_does_not_run(project: Project) -> None:
+    scene, worker = project
+    task_id = str(UUID(int=1))
+    scene.celery.send_task("proj.is_revoked", ["never"], task_id=task_id)
+    worker.wait_for_line(f"^revoked {task_id}", TIMEOUT)
+    assert "is_revoked never" not in worker.output
+
+
+def test_a_task_sees_what_was_revoked_by_remote_control(project: Project) -> None:
+    scene, worker = project
+    task_id = str(UUID(int=2))
+    ask(scene, "revoke", task_id=task_id)
+    scene.celery.send_task("proj.is_revoked", [task_id])
+    assert worker.wait_for_line(f"^is_revoked {task_id}", TIMEOUT).endswith("True")
