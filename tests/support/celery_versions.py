@@ -6,8 +6,10 @@ Each is a folder with Celery and a matching kombu, which precedes .venv on the P
 from __future__ import annotations
 
 import fcntl
+import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.worker import REPOSITORY
@@ -20,16 +22,21 @@ VERSIONS = {
 
 
 def packages(version: str) -> Path:
-    """Return the folder with Celery ``version``, installing it on first use. Test processes share it."""
-    folder = REPOSITORY / ".venv" / f"celery-{version}"
-    folder.mkdir(exist_ok=True)
-    made, wanted = folder / "made", " ".join(VERSIONS[version])
-    with (folder / "lock").open("w") as lock:
+    """Return the folder with Celery ``version``."""
+    return install(f"celery-{version}", ["--no-deps", *VERSIONS[version]])
+
+
+def install(name: str, arguments: Sequence[str], timeout: float = INSTALL_TIMEOUT) -> Path:
+    """Return the folder ``name`` with what ``pip install ARGUMENTS`` installs on first use. Test processes share it."""
+    folder = REPOSITORY / ".venv" / name
+    made, wanted = folder / "made", " ".join(arguments)
+    with (folder.parent / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not made.exists() or made.read_text() != wanted:
-            install = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
-            command = [*install, "--upgrade", "--target", str(folder), *VERSIONS[version]]
-            done = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_TIMEOUT, check=False)
+            shutil.rmtree(folder, ignore_errors=True)  # pip would leave the metadata of other versions
+            pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+            command = [*pip, "--target", str(folder), *arguments]
+            done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
             assert done.returncode == 0, done.stderr
             made.write_text(wanted)
     return folder

@@ -77,7 +77,7 @@ class Worker:
 
     ``files`` maps relative paths to sources, which are written there so that the app can be imported. Workers with
     different names can share a folder, and with it the embedded broker. If ``named`` is false, ``name`` only names the
-    INI file and the worker picks its own node name.
+    INI file and the worker picks its own node name. ``launcher`` is a command that runs the worker's.
     """
 
     def __init__(
@@ -89,6 +89,7 @@ class Worker:
         files: Mapping[str, str] | None = None,
         arguments: Sequence[str] = (),
         environ: Mapping[str, str] | None = None,
+        launcher: Sequence[str] = (),
         name: str = "worker",
         named: bool = True,
         start_timeout: float = 20.0,
@@ -103,7 +104,7 @@ class Worker:
             path.write_text(source)
         (folder / "state").mkdir(parents=True, exist_ok=True)
         config = write_ini(folder / f"{name}.ini", ini or {})
-        self._command = [sys.executable, "-m", "greenworker", "worker", "-C", str(config)]
+        self._command = [*launcher, sys.executable, "-m", "greenworker", "worker", "-C", str(config)]
         self._command += [*(["-n", f"{name}@%h"] if named else []), *(["-A", app] if app else []), *arguments]
         self._process: subprocess.Popen[str] | None = None
         self._reader: threading.Thread | None = None
