@@ -41,6 +41,7 @@ class CeleryClient(App):
         """``name`` is the ``-A`` argument, used if the Celery app has no name."""
         self.celery = celery
         self.hostname = ""  # the node name of the worker in this process
+        self.user_options: Mapping[str, Any] = {}  # the values of the project's own command-line options
         self._declared: dict[str, tuple[Queue, QueueSpec]] = {}  # cache, by queue name
         super().__init__(celery.main or name, set_as_current=False)
 

@@ -38,7 +38,8 @@ class ProjectStep(Step[Any]):
 
     def __init__(self, parent: Any) -> None:
         self._parent = type(self).facade_for(parent)
-        self._step = self.step_class(self._parent)
+        worker = getattr(self._parent, "controller", self._parent)
+        self._step = self.step_class(self._parent, **worker.options)
 
     def include(self, parent: Any) -> bool:
         return bool(self._step.include(self._parent))

@@ -19,6 +19,7 @@ from celery.worker import state
 from kombu.common import PREFETCH_COUNT_MAX
 
 from greenworker.bridge.client import CeleryClient
+from greenworker.bridge.options import worker_options
 from greenworker.consumer.consumer import Consumer
 from greenworker.control.command_table import COMMANDS
 from greenworker.settings.model import Settings
@@ -94,7 +95,7 @@ class WorkerFacade(Facade):
         self.startup_time = datetime.now(UTC)
         self.timer = UserTimer()
         self.hub = HubFacade(self.timer)
-        self.options: dict[str, Any] = {}
+        self.options = {**worker_options(settings), **app.user_options}
         self.steps: list[Any] = []  # the project's boot steps add themselves
         self._app = app
         self._step_consumer: StepConsumerFacade | None = None

@@ -6,6 +6,7 @@ For a Celery project, this also reports how its settings are mapped.
 from __future__ import annotations
 
 import argparse
+import functools
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
@@ -14,7 +15,7 @@ from greenworker.app.app import App
 from greenworker.app.loader import load_app
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.errors import AppError, SettingsError
-from greenworker.settings.command_line import BROKER_SETTINGS, config_files, settings_from
+from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, config_files, settings_from
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings
 
@@ -30,15 +31,23 @@ def app_name(settings: Settings) -> str:
     return settings.worker.app
 
 
-def load_project(name: str) -> App:
-    """Load an App, or wrap a Celery app in one. Raise AppError on failure."""
-    return load_app(name, _wrap_celery)
+def load_project(name: str, extra: ExtraArguments | None = None) -> App:
+    """Load an App, or wrap a Celery app in one. Raise AppError on failure, and UsageError if it refuses ``extra``."""
+    app = load_app(name, functools.partial(_wrap_celery, extra=extra))
+    if extra is not None and _celery(app) is None:
+        extra.refuse()
+    return app
 
 
-def _wrap_celery(celery: Any, name: str) -> App:
+def _wrap_celery(celery: Any, name: str, extra: ExtraArguments | None) -> App:
     from greenworker.bridge.app import CeleryApp  # imported lazily: it imports Celery
+    from greenworker.bridge.options import parse_user_options
 
-    return CeleryApp(celery, name)
+    # First, because the project may configure itself from its options.
+    options = {} if extra is None else parse_user_options(celery, extra)
+    app = CeleryApp(celery, name)
+    app.user_options = options
+    return app
 
 
 def import_project(settings: Settings, namespace: argparse.Namespace) -> App:

@@ -36,7 +36,7 @@ from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
-from greenworker.settings.command_line import settings_from, settings_warnings
+from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
@@ -82,7 +82,7 @@ def _run(
     for flag, reason in ignored_flags(namespace).items():
         logger.warning("%s has no effect here: %s", flag, reason)
     try:
-        app = _load(settings)
+        app = _load(settings, namespace.extra)
     except AppError as exc:
         # On the first start, the app name itself may be wrong
         if not (settings.worker.reload and invocation.is_reexec):
@@ -146,16 +146,16 @@ def _start_reporting(
 
 def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     """Run the startup checks that cannot affect a running worker. Raise any error that would prevent a start."""
-    app = _load(settings)
+    app = _load(settings, namespace.extra)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
 
 
-def _load(settings: Settings) -> App:
+def _load(settings: Settings, extra: ExtraArguments) -> App:
     """Load ``[worker] app`` and import ``[worker] include``. Raise SettingsError or AppError on failure."""
     replace_build_tracer()
-    app = load_project(app_name(settings))
+    app = load_project(app_name(settings), extra)
     for module in settings.worker.include:
         try:
             importlib.import_module(module)

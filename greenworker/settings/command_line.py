@@ -7,6 +7,8 @@ import difflib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from greenworker.base.records import record
+from greenworker.errors import UsageError
 from greenworker.settings import table
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
@@ -17,6 +19,7 @@ from greenworker.settings.printing import masked_rows
 from greenworker.settings.urls import PARAMETERS, unknown_parameters
 
 WORDS = "words"
+EXTRA = "extra"  # a command whose parser has this default gets ExtraArguments there, instead of a usage error
 # The broker connection settings, for the ``shown`` argument of ``add_arguments``.
 BROKER_SETTINGS = (
     "worker.state_directory",
@@ -31,6 +34,20 @@ _CONFIG_DESTINATION = "config_files"
 _POOL = "worker.pool"
 _PRECEDENCE = "Flags override environment variables, which override files, which override the defaults."
 _OTHERS = 'The flags of all other settings are accepted too; "greenworker worker --help" lists them.'
+
+
+@record
+class ExtraArguments:
+    """The arguments that are not greenworker's. They may be a Celery project's, which is not loaded yet."""
+
+    command: str
+    words: tuple[str, ...]
+    known: tuple[str, ...]  # greenworker's flags
+
+    def refuse(self) -> None:
+        """Raise UsageError if there are any."""
+        if self.words:
+            raise UsageError(unknown_text(self.words, self.known))
 
 
 class SettingsHelpFormatter(argparse.HelpFormatter):
@@ -124,13 +141,16 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
     end = arguments.index("--") if "--" in arguments else len(arguments)
     namespace, unknown = parser.parse_known_intermixed_args(list(arguments[:end]))
     getattr(namespace, WORDS, unknown).extend(arguments[end + 1 :])
-    if unknown:
-        # argparse has no public way to list a parser's flags
-        parser.error(_unknown_text(unknown, tuple(parser._option_string_actions)))
+    known = tuple(parser._option_string_actions)  # argparse has no public way to list a parser's flags
+    if hasattr(namespace, EXTRA):
+        setattr(namespace, EXTRA, ExtraArguments(parser.prog.split()[-1], tuple(unknown), known))
+    elif unknown:
+        parser.error(unknown_text(unknown, known))
     return namespace
 
 
-def _unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
+def unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
+    """Return the error message for ``unknown`` arguments. It shows no values, which may be secrets."""
     names = [name.partition("=")[0] if name.startswith("--") else name[:2] for name in unknown if name.startswith("-")]
     if not names:
         return "unexpected argument (not shown: it may be a secret); see --help"

@@ -6,9 +6,10 @@ Neither is imported until it is known which one this process will be.
 from __future__ import annotations
 
 import argparse
+import importlib.util
 
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.settings.command_line import add_arguments
+from greenworker.settings.command_line import add_arguments, settings_from
 
 SUMMARY = "Run a worker that consumes tasks and runs them on green threads."
 _DESCRIPTION = """\
@@ -48,10 +49,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.epilog = _EPILOG
     add_arguments(parser)
     add_celery_flags(parser)
+    parser.set_defaults(extra=None)
 
 
 def run(namespace: argparse.Namespace) -> int:
     """Run until a signal stops the process. A process that was not monkey-patched is a supervisor."""
+    if namespace.extra.words and not (importlib.util.find_spec("celery") and settings_from(namespace).worker.app):
+        namespace.extra.refuse()  # there is no Celery project that could accept them
     if namespace.patch_findings is None:
         from greenworker.cli import run_supervisor
 
