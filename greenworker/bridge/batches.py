@@ -7,6 +7,7 @@ connection closes.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -14,6 +15,8 @@ from typing import Any
 from greenworker.bridge.senders import Facade
 from greenworker.consumer.consumer import Consumer
 from greenworker.pool.base import Run
+
+logger = logging.getLogger(__name__)
 
 
 class StrategyPool(Facade):
@@ -57,6 +60,7 @@ def prepare_batches(task: Any, consumer: Consumer) -> None:
     """Adapt to a task of celery-batches. Call this for its first message on each connection."""
     if not hasattr(task, "flush_every"):
         return
+    logger.info("Task %s: its batches run in the worker's own process, without time limits", task.name)
     # Otherwise a batch might never fill: projects rely on worker_prefetch_multiplier = 0, which is unlimited in Celery.
     consumer.prefetch.adjustment += task.flush_every
     consumer.wake()
