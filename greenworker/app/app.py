@@ -92,6 +92,7 @@ class App(Client):
 
     tasks: Registry[BaseTask]
     engine: Any = None  # an Engine (worker/engine.py), for an App that replaces the default task execution
+    node_alias = ""  # another name under which a worker of this App answers read-only remote-control commands
 
     def __init__(
         self,

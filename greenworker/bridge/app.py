@@ -68,6 +68,8 @@ class CeleryApp(CeleryClient):
     def begin_worker(self, settings: Settings) -> Settings:
         """See App.begin_worker. Also start sending Celery's signals, in the same order as Celery's worker."""
         self.hostname = node_name(settings.worker.name, socket.gethostname())
+        if settings.origin("worker", "name").is_default:  # liveness probes ask for Celery's default name
+            self.node_alias = f"celery@{socket.gethostname()}"
         worker_signals = WorkerSignals(self, self.hostname, self.register_tasks)
         worker_signals.begin(settings)  # receivers may change the project's settings
         settings = self.use_settings(settings)

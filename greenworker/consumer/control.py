@@ -6,10 +6,11 @@ the second one refuses to start and reports which process has the name.
 
 from __future__ import annotations
 
+import glob
 import logging
 import time
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
@@ -41,7 +42,7 @@ class ControlStep(ConsumerStep[Consumer]):
     def create(self, consumer: Consumer) -> None:
         custom = {command.name: command for command in consumer.parts.app.node_commands}
         self._mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **custom})
-        self._name = NodeNameGuard(consumer.parts.hostname)
+        self._name = NodeNameGuard(consumer.parts.hostname, consumer.parts.settings.broker.accept)
         consumer.listener.subscribe(Subscription(self._mailbox.queue, self._mailbox.on_message, self._name.on_taken))
 
     def start(self, consumer: Consumer) -> None:
@@ -71,8 +72,9 @@ class NameTakenError(GreenworkerError):
 class NodeNameGuard:
     """Detects duplicate node names. Used by the thread that starts the listener, then by the listener's thread."""
 
-    def __init__(self, hostname: str) -> None:
+    def __init__(self, hostname: str, accept: Sequence[str]) -> None:
         self._hostname = hostname
+        self._accept = accept
         self._is_ours = False
 
     def keep(self) -> None:
@@ -88,13 +90,16 @@ class NodeNameGuard:
             return
         other = _describe_node(self._ask(connection, "stats", STATS_TIMEOUT))
         if not self._is_ours:
-            nodes = {name for reply in ask(connection, Broadcast("ping"), timeout=PING_TIMEOUT) for name in reply}
+            pongs = ask(connection, Broadcast("ping"), timeout=PING_TIMEOUT, accept=self._accept)
+            nodes = {name for reply in pongs for name in reply}
             raise NameTakenError(f"a node named {self._hostname!r} is already running{other}", nodes)
         logger.error("Another node took this node's name while it was disconnected: %r%s", self._hostname, other)
 
     def _ask(self, connection: Any, command: str, timeout: float) -> Any:
         """Return the reply of the node with this name, or None if there is none."""
-        replies = list(ask(connection, Broadcast(command, destination=[self._hostname]), timeout=timeout))
+        # With a destination, nodes that only have this name as their alias would reply too.
+        broadcast = Broadcast(command, pattern=glob.escape(self._hostname), matcher="glob")
+        replies = list(ask(connection, broadcast, timeout=timeout, limit=1, accept=self._accept))
         return replies[0].get(self._hostname) if replies else None
 
 

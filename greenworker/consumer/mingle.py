@@ -114,7 +114,7 @@ class Mingle(ConsumerStep[Consumer]):
         known: set[str] = set()  # nodes named in the replies; Celery nodes do not report any
         own_name_replies = 0  # this node also replies if it has a mailbox
         enough_at = end = time.monotonic() + REPLY_TIMEOUT
-        with asking(connection, request, REPLY_TIMEOUT) as receive:
+        with asking(connection, request, REPLY_TIMEOUT, consumer.parts.settings.broker.accept) as receive:
             while not (known and known <= answered | {own} if others is None else len(answered) >= others):
                 now = time.monotonic()
                 if now >= enough_at:

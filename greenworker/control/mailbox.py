@@ -72,18 +72,29 @@ class Mailbox:
         try:
             command = decode_command(envelope, self._node.settings.broker.accept)
             self._node.logical_clock.adjust(command.clock)
-            if not is_for(self._node.hostname, command):
-                return
+            name = self._addressed_as(command)
         except MalformedMessage as exc:
             self._drop(exc.reason)
+            return
+        if name is None:
             return
         if time.time() > command.expires + CLOCK_SKEW:
             self._drop(f"{command.method!r} arrived {time.time() - command.expires:.0f} s after its sender timed out")
         elif command.method == IMMEDIATE_COMMAND:
-            self._handle(command)
-        elif not self._runner.submit(command.method, functools.partial(self._handle, command)):
+            self._handle(name, command)
+        elif not self._runner.submit(command.method, functools.partial(self._handle, name, command)):
             names = ", ".join(self._runner.names)
-            self._reply(command, {"error": f"not started: {MAX_COMMANDS} commands are still running ({names})"})
+            self._reply(name, command, {"error": f"not started: {MAX_COMMANDS} commands are still running ({names})"})
+
+    def _addressed_as(self, command: Command) -> str | None:
+        """Return the name under which this node replies to ``command``, or None if the command is for other nodes."""
+        node = self._node
+        if is_for(node.hostname, command):
+            return node.hostname
+        alias, handler = node.app.node_alias, self._commands.get(command.method)
+        if alias and alias in (command.destination or ()) and alias not in node.cluster.members.names:
+            return alias if handler is not None and handler.group == "inspect" and not handler.internal else None
+        return None
 
     def stop(self) -> None:
         """Wait briefly for running commands, so that the sender of a shutdown command still gets its reply."""
@@ -99,8 +110,8 @@ class Mailbox:
 
     # --- in the command's thread --------------------------------------------------------------------------------
 
-    def _handle(self, command: Command) -> None:
-        self._reply(command, self._run(command))
+    def _handle(self, name: str, command: Command) -> None:
+        self._reply(name, command, self._run(command))
 
     def _run(self, command: Command) -> Any:
         handler = self._commands.get(command.method)
@@ -124,15 +135,15 @@ class Mailbox:
             logger.error("Remote command %s failed: %r", command, exc, exc_info=first)
             return {"error": f"{type(exc).__name__}: {exc}"}
 
-    def _reply(self, command: Command, reply: Any) -> None:
+    def _reply(self, name: str, command: Command, reply: Any) -> None:
         if command.reply_to is None:
             return
         clock = self._node.logical_clock.forward()
         try:
-            envelope = encode_reply(self._node.hostname, reply, command, clock)
+            envelope = encode_reply(name, reply, command, clock)
         except EncodeError as exc:  # only possible with a custom command
             error = {"error": f"{command.method} ran, but its reply cannot be encoded: {exc}"}
-            envelope = encode_reply(self._node.hostname, error, command, clock)
+            envelope = encode_reply(name, error, command, clock)
         broker_url = self._node.settings.broker.url[0]
         queue = driver_class_for(broker_url).reply_queue(f"{command.reply_to}.{REPLY_EXCHANGE}", REPLY_EXPIRES)
         try:

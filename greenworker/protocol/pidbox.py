@@ -11,6 +11,8 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from kombu.serialization import registry
+
 from greenworker.base.records import record
 from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
@@ -38,6 +40,7 @@ class Command:
     ticket: str | None
     clock: int
     expires: float
+    serializer: str = "json"  # the one it came in, which its sender is sure to accept
 
     def __str__(self) -> str:
         arguments = ", ".join(f"{name}={bounded_repr(value, 100)}" for name, value in list(self.arguments.items())[:10])
@@ -64,12 +67,13 @@ def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
         ticket=fields.text(body.get("ticket"), "ticket"),
         clock=_clock(envelope.headers.get("clock")),
         expires=_expires(envelope.headers.get("expires")),
+        serializer=registry.type_to_name.get(envelope.content_type, "json"),
     )
 
 
 def encode_reply(node: str, result: Any, command: Command, clock: int) -> Envelope:
-    """Encode the reply to ``command``. Raise EncodeError if ``result`` is not JSON-serializable."""
-    body, content_type, encoding = encode({node: result}, "json")
+    """Encode the reply to ``command`` in that command's serializer. Raise EncodeError if that fails."""
+    body, content_type, encoding = encode({node: result}, command.serializer)
     headers = {"ticket": command.ticket, "clock": clock}
     return Envelope(body, content_type, encoding, headers, {"delivery_mode": TRANSIENT})
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import enum
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +20,8 @@ from greenworker.settings.model import Origin
 from greenworker.settings.secrets import HIDDEN, mask_url
 
 _MAX_SHOWN_CHARS = 80
+# What Kubernetes puts into every pod's environment for a Service named greenworker or greenworker-SOMETHING
+_SERVICE_LINK = re.compile(r"\w+_(SERVICE_(HOST|PORT\w*)=|PORT=(tcp|udp|sctp)://|PORT_[0-9]+_(TCP|UDP|SCTP)\w*=)")
 _SECTION_NAMES = tuple(section.name for section in table.SECTIONS)
 
 
@@ -119,7 +122,9 @@ def from_environment(environ: Mapping[str, str]) -> tuple[list[RawValue], list[S
         row = table.ROW_BY_VARIABLE.get(variable)
         if row is not None:
             given.append(RawValue(row, row.section, environ[variable].strip(), rank, variable))
-        elif variable.startswith(table.PREFIX) and variable not in table.OTHER_VARIABLES:
+        elif variable in table.OTHER_VARIABLES or _SERVICE_LINK.match(f"{variable}={environ[variable]}"):
+            continue
+        elif variable.startswith(table.PREFIX):
             problems.append(
                 SettingsProblem(rank, "environment", 0, f"unknown variable {variable!a}; {_variable_hint(variable)}")
             )

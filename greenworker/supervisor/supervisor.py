@@ -132,6 +132,16 @@ class Supervisor:
                 child.send_signal(signal.SIGTSTP)
             if child.exit_code is not None:
                 self._on_exit(child, child.exit_code)
+        if os.getpid() == 1:
+            self._reap_orphans()
+
+    def _reap_orphans(self) -> None:
+        """Reap the processes that tasks have left behind. In a container without an init, we become their parent."""
+        with contextlib.suppress(ChildProcessError):  # there are no children
+            while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if any(child.pid == exited.si_pid for child in self._children):
+                    return  # the next iteration needs this worker's exit code
+                os.waitpid(exited.si_pid, 0)
 
     @property
     def _count(self) -> int:

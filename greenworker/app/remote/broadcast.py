@@ -60,12 +60,15 @@ class Broadcast:
 
 
 def make_mailbox(accept: Sequence[str] = (SERIALIZER,)) -> Any:
-    """Return a kombu mailbox with Celery's settings. RabbitMQ refuses to redeclare it with different ones."""
+    """Return a kombu mailbox with Celery's settings. RabbitMQ refuses to redeclare it with different ones.
+
+    ``accept`` lists the serializers that the nodes accept. Commands are sent as JSON if that is one of them.
+    """
     return Mailbox(  # type: ignore[no-untyped-call]
         NAMESPACE,
         type="fanout",
         accept=list(accept),
-        serializer=SERIALIZER,
+        serializer=SERIALIZER if SERIALIZER in accept else next(iter(accept), SERIALIZER),
         queue_ttl=MESSAGE_TTL,
         queue_expires=QUEUE_EXPIRES,
         reply_queue_ttl=MESSAGE_TTL,
@@ -84,10 +87,10 @@ def node_queue(hostname: str) -> Any:
     return queue
 
 
-def send_command(connection: Any, broadcast: Broadcast) -> None:
+def send_command(connection: Any, broadcast: Broadcast, accept: Sequence[str] = (SERIALIZER,)) -> None:
     """Send ``broadcast`` without waiting for replies. Raise BrokerError if the kombu connection is lost."""
     with channel_of(connection) as channel:
-        _publish(channel, make_mailbox(), broadcast, {}, 0.0)
+        _publish(channel, make_mailbox(accept), broadcast, {}, 0.0)
 
 
 def ask(

@@ -114,11 +114,11 @@ class Control(ControlMethods):
         if state_change is not None:
             control_state_store(self.app.settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
         message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
+        accept = self.app.settings.broker.accept
         with self._connected() as connection:
             if not reply:
-                send_command(connection, message)
+                send_command(connection, message, accept)
                 return None
-            accept = self.app.settings.broker.accept
             replies: list[Reply] = []
             for answer in ask(connection, message, timeout=timeout, limit=limit, accept=accept):
                 replies.append(answer)

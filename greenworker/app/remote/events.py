@@ -111,7 +111,7 @@ class Events:
         with listening(connection, queue, lambda body: received.extend(_events_in(body)), accept, _drop):
             self._has_connected = True
             drain(connection, SUBSCRIBE_WAIT)
-            send_command(connection, Broadcast("heartbeat"))
+            send_command(connection, Broadcast("heartbeat"), accept)
             while (remaining := self._deadline - time.monotonic()) > 0:
                 drain(connection, min(remaining, READ_TIMEOUT))
                 connection.heartbeat_check()

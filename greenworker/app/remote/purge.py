@@ -68,7 +68,7 @@ class Purge:
         deleted: Counter[PurgeLocation] = Counter()
         connection = connect(self._settings)
         try:
-            nodes = _Nodes(connection, self._queues)
+            nodes = _Nodes(connection, self._queues, self._settings.broker.accept)
             for _ in range(MAX_ROUNDS):
                 found = self.purge_broker() + nodes.drop()
                 deleted += found
@@ -112,22 +112,24 @@ class Purge:
 class _Nodes:
     """The workers that listen to remote control. ``names`` lists those that may still hold messages."""
 
-    def __init__(self, connection: Any, queues: Sequence[str]) -> None:
+    def __init__(self, connection: Any, queues: Sequence[str], accept: Sequence[str]) -> None:
         """Ping the workers."""
         self.names: list[str] = []
         self.notes: list[str] = []
         self._connection = connection
         self._queues = queues
+        self._accept = accept
         count = self._count()
         if count != 0:
-            self.names = list(by_node(list(ask(connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=count))))
+            pongs = ask(connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=count, accept=accept)
+            self.names = list(by_node(list(pongs)))
 
     def drop(self) -> Counter[PurgeLocation]:
         """Ask the workers to delete their waiting messages, and return how many each held."""
         if not self.names:
             return Counter()
         broadcast = Broadcast(DROP, {"queues": list(self._queues)}, self.names)
-        replies = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT)))
+        replies = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT, accept=self._accept)))
         deleted: Counter[PurgeLocation] = Counter()
         for name in self.names:
             reply = replies.get(name, {"error": f"no answer within {DROP_TIMEOUT:g} s"})

@@ -189,7 +189,9 @@ class StaleLocks:
             if limit == 0:
                 return
             query = Broadcast("query_task", {"ids": sorted(ids)})
-            for reply in ask(connection, query, timeout=QUERY_TIMEOUT, limit=limit):
+            for reply in ask(
+                connection, query, timeout=QUERY_TIMEOUT, limit=limit, accept=self._app.settings.broker.accept
+            ):
                 yield from (tasks for tasks in reply.values() if isinstance(tasks, Mapping))
         except listening.errors as exc:
             raise BrokerError(f"cannot query the nodes: {exc}") from exc
