@@ -18,10 +18,11 @@ from typing import Any
 from weakref import ReferenceType
 
 from billiard.einfo import ExceptionInfo
-from celery import signals
+from celery import VERSION, group, signals
 from celery.app import trace
 from celery.app.task import Task as BaseTask
 from celery.backends.base import Backend
+from celery.canvas import maybe_signature
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
 from celery.states import FAILURE, IGNORED, REJECTED, RETRY, SUCCESS
@@ -51,6 +52,8 @@ RESULT_AGNOSTIC_RECEIVERS = frozenset(
         "opentelemetry.instrumentation.celery",
     }
 )
+
+MESSAGE_OVERRIDES_IGNORE_RESULT = (5, 6, 3)  # in earlier versions of Celery, a task's ignore_result=True always wins
 
 prerun, postrun, success = signals.task_prerun, signals.task_postrun, signals.task_success
 
@@ -92,7 +95,8 @@ class PlainTracer:
     def __init__(self, task: Any, celery_tracer: Any) -> None:
         self._task = task
         self._celery_tracer = celery_tracer
-        self._stores = not isinstance(task.backend, NoBackend)
+        always_ignores = task.ignore_result and VERSION < MESSAGE_OVERRIDES_IGNORE_RESULT
+        self._stores = not always_ignores and not isinstance(task.backend, NoBackend)
         # As in Celery's tracer. Any instrumentation has wrapped one of the two by now.
         self._body = task.run if type(task).__call__ is BaseTask.__call__ else task
 
@@ -131,7 +135,11 @@ class PlainTracer:
             try:
                 value = self._body(*args, **kwargs)
                 final_state = SUCCESS
-                if self._stores and not request.ignore_result:
+                if (context := request.linked_context) is not None:
+                    _send_links(task, context, value)
+                    stores = self._stores and not request.ignore_result
+                    task.backend.mark_as_done(request.id, value, context, stores)
+                elif self._stores and not request.ignore_result:
                     self._store(request, value)
             except Exception as exc:
                 if final_state and not isinstance(exc, EncodeError):
@@ -174,6 +182,22 @@ def may_read_result(signal: Any) -> bool:
         if getattr(function, "__module__", None) not in RESULT_AGNOSTIC_RECEIVERS:
             return True
     return False
+
+
+def _send_links(task: Any, context: Any, value: Any) -> None:
+    """Send the callbacks and the chain that a task has added to its own ``self.request``."""
+    app = task.app
+    priority = context.delivery_info.get("priority") if app.conf.task_inherit_parent_priority else None
+    options = {"parent_id": context.id, "root_id": context.root_id or context.id, "priority": priority}
+    callbacks = [maybe_signature(each, app=app) for each in context.callbacks or ()]
+    singles = [each for each in callbacks if not isinstance(each, group)]
+    if len(callbacks) > 1 and singles:  # they appear as one group in the result's children
+        callbacks = [*(each for each in callbacks if isinstance(each, group)), group(singles, app=app)]
+    for callback in callbacks:
+        callback.apply_async((value,), **options)
+    if context.chain:
+        *rest, following = context.chain
+        maybe_signature(following, app=app).apply_async((value,), chain=rest, **options)
 
 
 def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:

@@ -149,6 +149,12 @@ class CeleryRequest(Request):
         """Whether a plain task has sent other tasks."""
         return self._celery_context is not None and bool(self._celery_context.children)
 
+    @property
+    def linked_context(self) -> Any:
+        """A plain task's ``self.request`` if the task has added callbacks, a chain or a chord to it. Otherwise None."""
+        context = self._celery_context
+        return context if context is not None and (context.callbacks or context.chain or context.chord) else None
+
     # --- in the slot, around the body ---------------------------------------------------------------------------
 
     def is_about_to_run(self, task: Any) -> bool:

@@ -40,9 +40,11 @@ from greenworker.protocol.fields import (
     time_limits,
 )
 from greenworker.protocol.serialization import (
+    DECODERS,
     JSON,
     MAX_DEPTH,
     MSGSPEC_ERRORS,
+    STOCK_JSON_DECODER,
     check_depth,
     decode,
     encode,
@@ -348,6 +350,7 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
         and type(body) is bytes
         and b"__type__" not in body
         and b"\\u00" not in body
+        and DECODERS.get(JSON) is STOCK_JSON_DECODER
     ):
         try:
             return msgspec_decode(body)

@@ -7,7 +7,8 @@ JSON is kombu's dialect, which writes datetimes, UUIDs, decimals and bytes as ``
 * Encoding uses the standard library's C encoder, created once instead of once per value as in ``JSONEncoder``.
 
 The results are identical. Whatever msgspec rejects (NaN, numbers too large for a float, lone surrogates, invalid JSON)
-is passed on to the standard decoder, which has the last word.
+is passed on to the standard decoder, which has the last word. If a project registers its own codec as ``json`` or for
+``application/json``, at any time, that codec is used instead.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Any
 
 from kombu.exceptions import KombuError, SerializerNotInstalled
 from kombu.serialization import dumps, loads, registry
+from kombu.utils import json as kombu_json
 from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
@@ -109,6 +111,18 @@ _ENCODINGS: Mapping[str, str] = {
 msgspec_decode: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
 
 
+# kombu has no public way to ask which functions are registered. Without these names, assume that they are its own.
+_encoders: Mapping[str, Any] = getattr(registry, "_encoders", {})
+_decoders: Mapping[str, Any] = getattr(registry, "_decoders", {})
+_STOCK_JSON_ENCODER, STOCK_JSON_DECODER = kombu_json.dumps, kombu_json.loads
+
+
+def has_stock_json_encoder() -> bool:
+    """Return whether the serializer ``json`` is still kombu's own."""
+    codec = _ENCODERS.get("json")
+    return codec is None or codec.encoder is _STOCK_JSON_ENCODER
+
+
 def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
     """Serialize ``value`` and return ``(body, content_type, content_encoding)``.
 
@@ -116,7 +130,7 @@ def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
     encode the value, or is unknown or not installed.
     """
     try:
-        if serializer == "json":
+        if serializer == "json" and has_stock_json_encoder():
             return _encode_json(value).encode(), JSON, "utf-8"
         content_type, content_encoding, body = _dumps(value, serializer=serializer)
     except SerializerNotInstalled:
@@ -158,7 +172,7 @@ def decode(
     if not body:
         raise MalformedMessage(f"body: expected {content_type}, got an empty body")
     try:
-        if content_type == JSON:
+        if content_type == JSON and DECODERS.get(JSON, STOCK_JSON_DECODER) is STOCK_JSON_DECODER:
             return _decode_json(body, encoding or "utf-8", max_depth)
         value = _loads(body, content_type, content_encoding, accept=(content_type,))
     except MalformedMessage:

@@ -19,7 +19,7 @@ from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.async_backends import SharedRedis, SharedRpc
 from greenworker.errors import EncodeError, ResultsError
 from greenworker.protocol.results import ResultMeta, encode_meta
-from greenworker.protocol.serialization import encode
+from greenworker.protocol.serialization import encode, has_stock_json_encoder
 from greenworker.results.record import Record
 from greenworker.results.store import BufferedResults, ResultsOptions
 
@@ -40,7 +40,7 @@ class DocumentWriter:
     def record(self, request: CeleryRequest, value: Any) -> Record | None:
         """Return the record for a task's return value, or None if Celery's backend must store it."""
         message = request.message
-        if message.stamps and self._extended:
+        if (message.stamps and self._extended) or not has_stock_json_encoder():
             return None
         meta = ResultMeta.of(message, SUCCESS, None, date_done=datetime.now(self._celery.timezone))
         document = encode_meta(meta)
