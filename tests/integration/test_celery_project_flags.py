@@ -44,7 +44,7 @@ def test_a_workers_command_line(tmp_path: Path, rabbitmq_url: str) -> None:
         assert f"{flag} has no effect here: " in log
     assert "--purge: deleted 1 message(s) from proj_queue" in log
     assert "Tasks are acknowledged when they start" in log
-    assert "worker_concurrency = 4 of the project was probably meant for processes" in log
+    assert "tasks run at once" not in log
     assert "No effect here: worker_max_tasks_per_child" in log
 
 

@@ -23,7 +23,7 @@ from greenworker.app.periodic import OtherSchedulerError
 from greenworker.app.send.routes import configured_route
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config import conf
-from greenworker.bridge.config.report import customized_names, has_few_slots, likely_typos, without_effect
+from greenworker.bridge.config.report import customized_names, likely_typos, without_effect
 from greenworker.bridge.config.servers import LAYOUT, TLS_FILES
 from greenworker.bridge.config.settings import READ_BY_CELERY, TARGETS, from_project
 from greenworker.bridge.schedules import as_section
@@ -60,12 +60,6 @@ def for_ini(app: CeleryClient) -> tuple[Settings, Sequence[tuple[str, str]]]:
     ):
         settings = _with_sections(settings, kind, name, dict(found))
     settings = _without_unwritable(settings, remark)
-    if has_few_slots(settings):
-        remark(
-            "worker_concurrency",
-            "was probably meant for processes. Green threads are cheap: remove concurrency from this file to run 1000 "
-            "tasks at once",
-        )
     remarked = {name for name, _ in remarks}
     remarks += [
         (name, _default_remark(name, settings, app.celery))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -15,13 +16,11 @@ from greenworker.bridge.config.settings import (
     READ_BY_CELERY,
     TARGETS,
     WITHOUT_EFFECT,
-    from_project,
     pool_name,
 )
 from greenworker.settings.model import Settings
 from greenworker.settings.printing import shown_values
 
-FEW_SLOTS = 100  # a lower concurrency was most likely meant for processes
 PROCESS_POOLS = frozenset({"prefork", "processes"})
 # greenworker settings that only apply to native apps
 NATIVE_ONLY = (
@@ -50,10 +49,12 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
             "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
         )
-    if has_few_slots(settings):
+    if _has_default_slots(settings):
         yield (
-            f"worker_concurrency = {settings.worker.concurrency} of the project was probably meant for processes. "
-            "Green threads are cheap: use -c 1000, or remove the setting, to run 1000 tasks at once"
+            f"Up to {settings.worker.concurrency} tasks run at once, because no concurrency is set; Celery would run "
+            f"{os.cpu_count() or 2}, one per CPU. Tasks that compete for the same rows or files will collide more "
+            "often. Choose a number with -c or worker_concurrency, limit single tasks with max_running, or use "
+            "--isolation process"
         )
     project = explicit_settings(celery)
     pool = pool_name(project.get("worker_pool") or settings.worker.pool)
@@ -72,10 +73,10 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
 
 
-def has_few_slots(settings: Settings) -> bool:
-    """Return whether the project sets a concurrency that was most likely meant for processes."""
-    is_from_project = settings.origin("worker", "concurrency") == from_project("worker_concurrency")
-    return is_from_project and settings.worker.concurrency < FEW_SLOTS
+def _has_default_slots(settings: Settings) -> bool:
+    """Return whether tasks run concurrently and nobody chose how many."""
+    worker = settings.worker
+    return settings.origin("worker", "concurrency").is_default and worker.autoscale is None and worker.pool != "solo"
 
 
 def _some_ack_early(celery: Any) -> bool:

@@ -174,7 +174,7 @@ def test_a_broadcast_has_the_name_that_all_processes_know(tmp_path: Path) -> Non
         ("exchanges", ["task_routes: shop.mail: [route PATTERN] cannot name an exchange"]),
         ("broadcast", ["task_queues: everyone is a broadcast"]),
         ("new names", []),
-        ("old names", ["worker_concurrency: was probably meant for processes"]),
+        ("old names", []),
         ("Django's", ["result_backend: [results] url cannot express this value, so it stays in the project"]),
         ("two brokers", ["broker_read_url: ", "broker_write_url: there is one [broker] url for reading and writing"]),
         (

@@ -307,24 +307,25 @@ def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
 
 
 def test_the_start_tells_what_nobody_chose() -> None:
-    app = project(worker_concurrency=4, worker_pool="eventlet", worker_max_tasks_per_child=9, worker_lost_wait=10.0)
+    app = project(worker_pool="eventlet", worker_max_tasks_per_child=9, worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
-    early, few, pool, idle = startup_notes(merged(app), app)
+    early, many, pool, idle = startup_notes(merged(app), app)
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
-    assert few.startswith("worker_concurrency = 4 of the project") and "-c 1000" in few
+    assert many.startswith("Up to 1000 tasks run at once") and "max_running" in many
     assert "-P eventlet" in pool
     assert idle.startswith("No effect here: worker_max_tasks_per_child (")
     [vain] = startup_notes(
-        merged(project(task_acks_late=True), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}), project()
+        merged(project(task_acks_late=True, worker_concurrency=4), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}),
+        project(),
     )
     assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
 
 
 def test_the_start_is_silent_where_all_was_chosen() -> None:
-    app = project(worker_pool="prefork", task_acks_late=True)
+    app = project(worker_pool="prefork", task_acks_late=True, worker_concurrency=4)
     app.task(name="proj.add", shared=False)(work)
     assert list(startup_notes(merged(app), app)) == []
-    early = project()
+    early = project(worker_concurrency=1000)
     early.task(name="proj.add", shared=False, acks_late=True)(work)
     assert list(startup_notes(merged(early), early)) == []
     chosen = project(worker_concurrency=4, task_acks_late=False)
