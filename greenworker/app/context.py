@@ -58,6 +58,7 @@ class TaskContext:
     max_retries: int | None = None  # the value that this run passed to Task.retry; autoretry in the same run honors it
     entered: bool = False  # a subclass's __call__ has called Task.__call__, which runs the body
     caller: TaskContext | None = None  # for a direct call: the caller's context
+    outer: HasContext | None = None  # for a direct or eager call: the value of CURRENT that it hides
     message: TaskMessage | None = None  # the message that the worker received; None for a direct call
     envelope: Callable[[], Envelope] | None = None  # re-reads that message
     cached_original: TaskMessage | None = None  # the cache of ``original_message``
@@ -163,6 +164,8 @@ def direct_call(task: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> It
 @contextmanager
 def running(context: TaskContext) -> Iterator[None]:
     """Make ``context`` the current context within the block."""
+    if (outer := CURRENT.get()) is not context:
+        context.outer = outer
     token = CURRENT.set(context)
     try:
         yield

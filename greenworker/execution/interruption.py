@@ -16,12 +16,14 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from greenworker.base.clock import Clock, Timer, TimerEntry
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
-from greenworker.execution.outcome import Outcome, TimedOut
+from greenworker.execution.outcome import Outcome, Revoked, TimedOut
 from greenworker.execution.request import Request
+from greenworker.execution.subprocesses import kill_subprocesses
 from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)
@@ -39,7 +41,7 @@ OnStuck = Callable[[Request], None]
 def interrupt(request: Request, run: Run, outcome: Outcome) -> bool:
     """Stop the body of ``request`` with ``outcome``. Return False if it has finished or cannot be interrupted."""
     request.stopping = outcome
-    return run.throw(StopTask(outcome))
+    return run.throw(StopTask(outcome), partial(kill_subprocesses, request) if isinstance(outcome, Revoked) else None)
 
 
 class TimeLimits:
@@ -124,6 +126,7 @@ class TimeLimits:
             if now >= self._stuck_at and not locking:
                 self._suspend_forever()
         elif now >= self._hard_at:
+            kill_subprocesses(self._request)
             self._run.raise_here(self._take_hard(now))
         else:
             self._run.raise_here(self._take_soft())
@@ -136,7 +139,7 @@ class TimeLimits:
 
     def _hard_limit(self) -> None:
         if self._hard_at != NEVER:
-            self._run.throw(self._take_hard(self._clock.monotonic()))
+            self._run.throw(self._take_hard(self._clock.monotonic()), partial(kill_subprocesses, self._request))
         self._entries.append(self._timer.call_at(self._settle_at, self._overdue))
 
     def _overdue(self) -> None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
-from greenworker.app.context import TaskContext
+from greenworker.app.context import CURRENT, TaskContext
 from greenworker.app.hooks import ExceptionInfo
 from greenworker.app.options import RunOptions
 from greenworker.broker.delivery import Delivery, Settlement
@@ -139,6 +139,7 @@ class Request:
         "stage",
         "started_at",
         "stopping",
+        "subprocesses",
         "task",
         "timer",
     )
@@ -165,6 +166,7 @@ class Request:
         self.stopping: Outcome | None = None
         self.limits: RunningLimits | None = None  # None unless the body is running with limits
         self.inflight: InflightEntry | None = None  # its entry in the in-flight file, if it was acked early
+        self.subprocesses: tuple[tuple[int, bytes], ...] = ()  # see execution/subprocesses
         self.hostname = ""  # the node that runs it
         self._context: TaskContext | None = None
 
@@ -297,6 +299,14 @@ class Request:
 
     def __str__(self) -> str:
         return f"{self.message.task}[{self.message.id}]"
+
+
+def current_request() -> Request | None:
+    """Return the request that the calling code runs for, even inside a direct call of another task."""
+    current = CURRENT.get()
+    while isinstance(current, TaskContext):
+        current = current.outer
+    return current if isinstance(current, Request) else None
 
 
 def cache_run_options(task: Task) -> RunOptions:

@@ -69,11 +69,12 @@ class Run(Protocol):
     @property
     def interrupted(self) -> BaseException | None: ...
 
-    def throw(self, exc: BaseException) -> bool:
+    def throw(self, exc: BaseException, before: Callable[[], None] | None = None) -> bool:
         """Schedule ``exc`` to be raised in the running job, wherever it is waiting. Does not block.
 
         ``exc`` is discarded if the run has left its slot by then or is not ``interruptible``. Return False, and do
-        nothing, if the run is not running or the pool cannot interrupt jobs.
+        nothing, if the run is not running or the pool cannot interrupt jobs. ``before`` is called just before ``exc``
+        is raised, with no chance for the job to run in between, and must not block.
         """
 
     def raise_here(self, exc: BaseException) -> None:

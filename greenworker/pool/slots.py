@@ -15,6 +15,7 @@ import contextlib
 import logging
 import threading
 from collections import deque
+from collections.abc import Callable
 from contextvars import Context
 from functools import partial
 from types import FrameType
@@ -59,9 +60,9 @@ class JobRun:
     def ended(self) -> bool:
         return self.state is ENDED or self.state is CANCELLED
 
-    def throw(self, exc: BaseException) -> bool:
+    def throw(self, exc: BaseException, before: Callable[[], None] | None = None) -> bool:
         handle = self.handle
-        return handle is not None and handle.throw(exc, partial(self._admit, exc))
+        return handle is not None and handle.throw(exc, partial(self._admit, exc, before))
 
     def raise_here(self, exc: BaseException) -> None:
         self.interrupted = exc
@@ -74,10 +75,12 @@ class JobRun:
     def cancel(self) -> bool:
         return self._owner.cancel_run(self)
 
-    def _admit(self, exc: BaseException) -> bool:
+    def _admit(self, exc: BaseException, before: Callable[[], None] | None) -> bool:
         """Return whether to deliver ``exc``. Called at the moment of delivery, while the slot is switched out."""
         if self.handle is None or not self.interruptible:
             return False
+        if before is not None:
+            before()
         self.interrupted = exc
         return True
 

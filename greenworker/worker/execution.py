@@ -37,15 +37,19 @@ from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import SUBMIT, Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
+from greenworker.execution.shared_state import SharedState
+from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.limits.client import LimitClient
 from greenworker.limits.rate_limits import RateLimits, SharedRate
+from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.hooks import Hooks
 from greenworker.middleware.max_running import MaxRunningLimiter, RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
 from greenworker.middleware.release import DJANGO, Releases, find_releases, uses_django
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
+from greenworker.middleware.start_context import StartContext
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
@@ -69,6 +73,7 @@ class Execution:
         """Raise AppError if tasks have limits but no store for them, or SettingsError if ``release`` is invalid."""
         self._worker = worker
         self._app = app = worker.app
+        self.start_context = _prepare_project(worker)
         released = worker.settings.worker.release
         if DJANGO not in released and worker.engine.releases_django and uses_django():
             released = (*released, DJANGO)  # last, since the others may use its connections
@@ -178,6 +183,7 @@ class Execution:
         connections are.
         """
         worker, app, limits = self._worker, self._app, self._worker.capabilities.limits
+        yield self.start_context  # all other middleware may call the project's code
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
         yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
         if self._limiter is not None:
@@ -298,6 +304,25 @@ class Execution:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
         if self._limiter is not None:
             self._limiter.on_release(request)
+
+
+def _prepare_project(worker: WorkController) -> StartContext:
+    """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
+    tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
+    SharedState().watch(tasks)
+    if worker.capabilities.terminate:
+        track_subprocesses()
+    if uses_django():
+        reuse_cache_connections()
+    context = StartContext()
+    withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
+    if withheld:
+        logger.warning(
+            "Tasks will not see %s, set at startup: only plain data is copied to each task, because concurrent tasks "
+            "cannot share a connection or session. Create it in the task, or set isolation = process",
+            ", ".join(withheld),
+        )
+    return context
 
 
 def _refresh_prefetch() -> None:

@@ -45,7 +45,7 @@ class HeldRun:
         self.cancelled = not self.begun
         return self.cancelled
 
-    def throw(self, exc: BaseException) -> bool:
+    def throw(self, exc: BaseException, before: object = None) -> bool:
         self.thrown.append(exc)
         return True
 

@@ -40,7 +40,7 @@ class SteppedRun:
         self.interrupted: BaseException | None = None
         self.pending: list[BaseException] = []
 
-    def throw(self, exc: BaseException) -> bool:
+    def throw(self, exc: BaseException, before: object = None) -> bool:
         self.pending.append(exc)
         return True
 

@@ -39,7 +39,7 @@ from tests.support.execution import SteppedRun, make_executor, make_request, rai
 class ManualRun(SteppedRun):
     """A run that refuses a throw while it is not interruptible, as a pool does."""
 
-    def throw(self, exc: BaseException) -> bool:
+    def throw(self, exc: BaseException, before: object = None) -> bool:
         return self.interruptible and super().throw(exc)
 
 

@@ -1,0 +1,162 @@
+"""A Celery project that was written for prefork: it sets up state at startup, and its tasks change shared state."""
+
+import contextvars
+import decimal
+import json
+import os
+import socket
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+import django
+from celery import Celery, signals
+from django.conf import settings
+from django.core.cache import cache
+from django.urls import get_script_prefix
+from django.utils import timezone, translation
+from kombu.serialization import register
+
+BROKER = os.environ["BROKER"]
+settings.configure(
+    CACHES={"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": BROKER}},
+    FORCE_SCRIPT_NAME="/shop/",
+)
+django.setup()
+app = Celery("project", broker=BROKER, backend=BROKER)
+decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+
+
+def with_sets(value):
+    return set(value["set"]) if "set" in value else value
+
+
+register(
+    "json",
+    lambda value: json.dumps(value, default=lambda each: {"set": sorted(each)} if type(each) is set else str(each)),
+    lambda text: json.loads(text, object_hook=with_sets),
+    "application/json",
+)
+
+
+class Reconnecting(threading.local):
+    def __init__(self):
+        self.connection = socket.socket()
+
+
+class Registry:
+    local = threading.local()
+
+
+tenant = contextvars.ContextVar("tenant")
+session = contextvars.ContextVar("session")
+local = threading.local()
+reconnecting = Reconnecting()
+
+
+@signals.worker_process_init.connect
+def set_up(**_):
+    tenant.set("acme")
+    session.set(socket.socket())
+    local.region, local.seen, local.connection = "eu", ["start"], socket.socket()
+    Registry.local.shard = 7
+    timezone.activate("Asia/Tokyo")
+    translation.activate("de")
+
+
+def wait_for(name):
+    deadline = time.monotonic() + 40
+    while not Path(name).exists() and time.monotonic() < deadline:
+        time.sleep(0.01)
+
+
+@app.task(name="look")
+def look():
+    return [
+        str(decimal.Decimal("2.665").quantize(decimal.Decimal("0.01"))),
+        *(tenant.get(None), local.region, local.seen, Registry.local.shard),
+        *(timezone.get_current_timezone_name(), translation.get_language(), get_script_prefix()),
+    ]
+
+
+@app.task(name="meddle")
+def meddle():
+    decimal.getcontext().rounding = decimal.ROUND_DOWN
+    tenant.set("other")
+    local.region = "us"
+    local.seen.append("meddled")
+
+
+@app.task(name="connections")
+def connections():
+    return [hasattr(local, "connection"), session.get(None) is not None]
+
+
+@app.task(name="cached")
+def cached():
+    cache.set("key", 1)
+    return cache._cache.get_client().client_id()
+
+
+@app.task(name="codec")
+def codec(value):
+    return [type(value).__name__, {3, 4}]
+
+
+@app.task(name="note")
+def note(value, name):
+    Path(f"{name}-{value}").touch()
+    return value + 1
+
+
+@app.task(name="links", bind=True)
+def links(self, name):
+    self.request.callbacks = [note.s(f"{name}-first"), note.s(f"{name}-second")]
+    self.request.chain = [note.s(f"{name}-last"), note.s(f"{name}-next")]
+    return 1
+
+
+@app.task(name="ignored", ignore_result=True)
+def ignored():
+    return 1
+
+
+@app.task(name="overwrites", bind=True)
+def overwrites(self, name):
+    self.customer = os.environ["CUSTOMER"] = name
+    Path(HOME, name).mkdir()
+    os.chdir(Path(HOME, name))
+    Path(HOME, name, "started").touch()
+    wait_for(Path(HOME, "overwritten"))
+    os.chdir(HOME)
+
+
+HOME = Path.cwd()
+
+
+@app.task(name="caches", bind=True, client=None)
+def caches(self, name):
+    if self.client is None:
+        Path(f"{name}-connecting").touch()
+        wait_for("connected")
+        self.client = object()
+    self.mode = os.environ["MODE"] = "-".join(["always", "the", "same"])
+    Path(f"{name}-working").touch()
+    wait_for("worked")
+
+
+@app.task(name="takes_turns", bind=True)
+def takes_turns(self, value):
+    self.turn = value
+
+
+@app.task(name="spawns")
+def spawns(name, **options):
+    with subprocess.Popen(f"sleep 50 & echo $$ $! > {name}.tmp; mv {name}.tmp {name}; wait", shell=True, **options):
+        pass
+
+
+@app.task(name="leaves")
+def leaves():
+    return subprocess.Popen(["sleep", "50"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).pid
