@@ -112,8 +112,8 @@ msgspec_decode: Callable[[bytes], Any] | None = None if msgspec is None else msg
 
 
 # kombu has no public way to ask which functions are registered. Without these names, assume that they are its own.
-_encoders: Mapping[str, Any] = getattr(registry, "_encoders", {})
-_decoders: Mapping[str, Any] = getattr(registry, "_decoders", {})
+_ENCODERS: Mapping[str, Any] = getattr(registry, "_encoders", {})
+DECODERS: Mapping[str, Any] = getattr(registry, "_decoders", {})
 _STOCK_JSON_ENCODER, STOCK_JSON_DECODER = kombu_json.dumps, kombu_json.loads
 
 
