@@ -29,6 +29,7 @@ class UnboundOptions(TypedDict, total=False):
     Times are in seconds. ``rate_limit`` is "10/s", "100/m", "1000/h", or a number per second.
 
     See limits/notation.py for the syntax of ``max_running`` and ``unique``. Both scopes are "worker" or "cluster".
+    ``isolation`` is "auto", "green" or "process".
     """
 
     name: str
@@ -44,6 +45,7 @@ class UnboundOptions(TypedDict, total=False):
     time_limit: float | None
     soft_time_limit: float | None
     acks_late: bool
+    isolation: str
     track_started: bool
     send_events: bool
     ignore_result: bool

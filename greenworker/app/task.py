@@ -41,6 +41,7 @@ from greenworker.app.signature import Signature
 from greenworker.errors import AppError, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.results import ResultMeta
+from greenworker.settings.named import GREEN, ISOLATIONS
 
 EMPTY_CELL = types.CellType()  # the closure cell of a variable that is not assigned yet
 
@@ -69,6 +70,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     has_own_call: ClassVar[bool] = False  # if True, the worker calls ``__call__`` instead of ``run``
 
     acks_late = FromSettings[bool]()
+    isolation = FromSettings[str]()
     max_retries = FromSettings[int | None]()
     default_retry_delay = FromSettings[float]()
     ignore_result = FromSettings[bool]()
@@ -130,6 +132,8 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         self.Request: type[Any] | str | None = options.get("Request")
         self.Strategy: Any = options.get("Strategy")
         check_priority(where, self.priority)
+        if options.get("isolation", GREEN) not in ISOLATIONS:
+            raise ValueError(f"{where}, isolation: expected {', '.join(ISOLATIONS)}; got {options['isolation']!r}")
         check_limits(where, options.get("time_limit"), options.get("soft_time_limit"))
         check_number(f"{where}, max_retries", options.get("max_retries"), "a number")
         for key in RETRY_TIMES:

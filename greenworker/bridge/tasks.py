@@ -26,6 +26,7 @@ from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.middleware.hooks import before_start_timed_out
+from greenworker.settings.named import ISOLATIONS
 from greenworker.worker.timer import UserCall
 
 logger = logging.getLogger(__name__)
@@ -54,6 +55,11 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
         "default_retry_delay": celery.default_retry_delay,
         "serializer": celery.serializer,
     }
+    if isinstance(isolation := getattr(celery, "isolation", None), str):  # Celery keeps unknown options as attributes
+        if isolation in ISOLATIONS:
+            task.isolation = isolation
+        else:  # it may be the project's own attribute
+            logger.warning("Task %s: ignoring isolation = %r; expected %s", name, isolation, ", ".join(ISOLATIONS))
     task.rate_limit = celery.rate_limit
     task.priority = celery.priority
     task.send_events = bool(celery.send_events)

@@ -12,17 +12,15 @@ from typing import Any, NoReturn
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.worker import NO_PREFORK_POOL
 
-_NO_CHILDREN = "tasks do not run in child processes"
+_FORKED = "child processes are always forked"
 # Ignored flags that take a value, and why each has no effect.
 _IGNORED_OPTIONS = {
-    ("-O", "--optimization"): _NO_CHILDREN,
+    ("-O", "--optimization"): "a task is only ever handed to a free slot or child process, as with -O fair",
     ("-S", "--statedb"): "state is always persisted, in [worker] state_directory",
     ("-s", "--schedule", "--schedule-filename"): "the schedule's state is stored on the broker",
     ("--scheduler",): "the schedule's state is stored on the broker",
-    ("--max-tasks-per-child",): "use [worker] max_tasks with [worker] processes",
-    ("--max-memory-per-child",): "use [worker] max_memory with [worker] processes",
-    ("--pool-start-method",): _NO_CHILDREN,
-    ("--executable",): _NO_CHILDREN,
+    ("--pool-start-method",): _FORKED,
+    ("--executable",): _FORKED,
 }
 _IGNORED_SWITCHES = {
     ("--disable-prefetch",): "prefetching cannot be disabled; the minimum is [worker] prefetch_multiplier = 1",

@@ -56,6 +56,8 @@ def _violations(settings: Settings) -> Iterator[Violation]:
         yield from _pattern(table.ROUTE, pattern)
     for pattern in settings.limits:
         yield from _pattern(table.LIMIT, pattern)
+    for pattern in settings.tasks:
+        yield from _pattern(table.TASK_PATTERN, pattern)
     for name, periodic in settings.periodic.items():
         yield from _periodic(name, periodic)
 

@@ -28,7 +28,16 @@ from greenworker.settings.kinds import (
     optional,
     setting,
 )
-from greenworker.settings.named import LimitSettings, PeriodicSettings, QueueSettings, RouteSettings, TimeZone
+from greenworker.settings.named import (
+    GREEN,
+    ISOLATIONS,
+    LimitSettings,
+    PeriodicSettings,
+    QueueSettings,
+    RouteSettings,
+    TaskPatternSettings,
+    TimeZone,
+)
 from greenworker.settings.urls import BROKER_URLS, RESULTS_URL
 from greenworker.settings.worker import ConsumerSettings, WorkerSettings
 
@@ -79,6 +88,14 @@ class TaskSettings:
         Boolean(),
         "Acknowledge a message after its task finishes, so that the task runs again if the process dies. With no, "
         "acknowledge it when the task starts.",
+    )
+    isolation: str = setting(
+        GREEN,
+        Choice(ISOLATIONS),
+        "Where tasks run: in the worker's own process (green), in child processes that run one task at a time "
+        "(process), or in child processes only while their name is seen to be CPU-bound or blocking (auto).",
+        flags=("--isolation",),
+        default_note="green; auto for a Celery project, unless a pool other than prefork is named",
     )
     time_limit: float | None = optional(
         _DELAY,
@@ -440,6 +457,7 @@ class Settings:
     queues: Mapping[str, QueueSettings] = field(default_factory=_empty_mapping)
     routes: Mapping[str, RouteSettings] = field(default_factory=_empty_mapping)
     limits: Mapping[str, LimitSettings] = field(default_factory=_empty_mapping)
+    tasks: Mapping[str, TaskPatternSettings] = field(default_factory=_empty_mapping, kw_only=True)
     periodic: Mapping[str, PeriodicSettings] = field(default_factory=_empty_mapping)
     origins: Mapping[tuple[str, str], Origin] = field(default_factory=_empty_mapping, repr=False, compare=False)
     # Not a setting: creates kombu connections with a Celery project's options (ConnectionOptions.make_kombu).

@@ -18,6 +18,7 @@ from greenworker.schedules import Schedule
 from greenworker.settings.kinds import Arguments, Boolean, Choice, Duration, Integer, Text, one_word, optional, setting
 
 MAX_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
+ISOLATIONS = AUTO, GREEN, PROCESS = ("auto", "green", "process")
 
 
 @record
@@ -140,6 +141,21 @@ class RouteSettings:
     )
     priority: int | None = optional(
         Integer(0, 255), "Priority to send the tasks with.", default_note="the task's own, else none"
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class TaskPatternSettings:
+    """Options for tasks whose names match PATTERN, where * matches any characters and ? matches one.
+
+    [task PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. These
+    options override the ones in the task's definition.
+    """
+
+    isolation: str | None = optional(
+        Choice(ISOLATIONS),
+        "Where these tasks run: see [task] isolation.",
+        default_note="the task's own, else [task] isolation",
     )
 
 

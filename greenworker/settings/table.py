@@ -24,7 +24,13 @@ from greenworker.settings.model import (
     SecuritySettings,
     TaskSettings,
 )
-from greenworker.settings.named import LimitSettings, PeriodicSettings, QueueSettings, RouteSettings
+from greenworker.settings.named import (
+    LimitSettings,
+    PeriodicSettings,
+    QueueSettings,
+    RouteSettings,
+    TaskPatternSettings,
+)
 from greenworker.settings.worker import ConsumerSettings, WorkerSettings
 
 PREFIX = "GREENWORKER_"
@@ -145,7 +151,8 @@ QUEUE = Section("queue", QueueSettings, "NAME", "queues", "celery")
 ROUTE = Section("route", RouteSettings, "PATTERN", "routes", "shop.*")
 LIMIT = Section("limit", LimitSettings, "PATTERN", "limits", "shop.*")
 PERIODIC = Section("beat", PeriodicSettings, "NAME", "periodic", "nightly")
-NAMED_SECTIONS = (QUEUE, ROUTE, LIMIT, PERIODIC)
+TASK_PATTERN = Section("task", TaskPatternSettings, "PATTERN", "tasks", "reports.*")
+NAMED_SECTIONS = (QUEUE, ROUTE, LIMIT, TASK_PATTERN, PERIODIC)
 
 
 def _rows(section: Section) -> Iterator[SettingRow]:

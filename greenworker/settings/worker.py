@@ -29,8 +29,8 @@ from greenworker.settings.kinds import (
 POOLS = ("gevent", "eventlet", "threads", "solo")
 PROCESS_POOLS = ("prefork", "processes")  # Celery's
 NO_PREFORK_POOL = (
-    "greenworker has no prefork pool. One process runs thousands of tasks at once; "
-    "set [worker] processes to use more cores"
+    "greenworker has no prefork pool. One process runs thousands of tasks at once, and those that block move to child "
+    "processes; -P threads --isolation process patches nothing and runs every task in a child, as prefork does"
 )
 _STEPS = Names(
     "MODULE:CLASS,...",
@@ -97,8 +97,8 @@ class WorkerSettings:
     processes: int | None = optional(
         ProcessCount(1, 256),
         "Number of worker processes, to use more cores. A supervisor starts them, replaces any that exit, and restarts "
-        "them one by one on HUP. concurrency, autoscale, prefetch_bytes, database_connections and task limits are "
-        "totals across all processes.",
+        "them one by one on HUP. concurrency, autoscale, children, prefetch_bytes, database_connections and task "
+        "limits are totals across all processes.",
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
     )
@@ -111,6 +111,23 @@ class WorkerSettings:
         "process already uses that much.",
     )
     max_age: float | None = optional(Duration(1.0), "Recycle a process after this time. Requires processes.")
+    children: int | None = optional(
+        Integer(1, 1_000),
+        "Maximum number of child processes for tasks that [task] isolation takes out of the worker's own process.",
+        flags=("--children",),
+        default_note="four per core, of which one per core may compute at a time; with isolation = process, "
+        "concurrency if that is set",
+    )
+    max_tasks_per_child: int | None = optional(
+        Integer(0, 1_000_000_000),
+        "Replace a child process after it has run this many tasks.",
+        flags=("--max-tasks-per-child",),
+    )
+    max_memory_per_child: int | None = optional(
+        Integer(0, 2**40),
+        "Replace a child process after a task that leaves it with this much resident memory, in KiB as in Celery.",
+        flags=("--max-memory-per-child",),
+    )
     autoscale: SlotRange | None = optional(  # noqa: RUF009 - an immutable tuple
         SlotRanges(),
         "Scale the number of slots with the load, within these bounds. Overrides concurrency.",

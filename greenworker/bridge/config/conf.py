@@ -78,6 +78,11 @@ def or_none(value: Any, kind: ValueKind[Any]) -> Any:
     return plain(value, kind) if value and value != "0" else None
 
 
+def whole(value: Any, kind: ValueKind[Any]) -> Any:
+    """Like ``or_none``, for a count that Celery also accepts as a float, such as 2e5."""
+    return or_none(int(value) if isinstance(value, float) else value, kind)
+
+
 def or_zero(value: Any, kind: ValueKind[Any]) -> Any:
     """Like ``plain``, for settings where Celery treats None as 0."""
     return plain(value or 0, kind)

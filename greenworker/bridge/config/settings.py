@@ -20,9 +20,10 @@ from greenworker.bridge.config.queues import with_queues
 from greenworker.errors import SettingsError
 from greenworker.settings.kinds import ValueKind
 from greenworker.settings.model import Origin, Settings
-from greenworker.settings.named import LimitSettings
+from greenworker.settings.named import AUTO, LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
+from greenworker.settings.worker import PROCESS_POOLS
 
 CELERY_DEFAULT = Origin("project", "Celery's default")
 
@@ -67,6 +68,8 @@ MAPPED = (
     SettingMapping("worker_enable_remote_control", "cluster", "control"),
     SettingMapping("worker_eta_task_limit", "worker", "deferred_limit"),
     SettingMapping("worker_log_color", "log", "color", conf.color, conf.to_color),
+    SettingMapping("worker_max_memory_per_child", "worker", "max_memory_per_child", conf.whole),
+    SettingMapping("worker_max_tasks_per_child", "worker", "max_tasks_per_child", conf.whole),
     SettingMapping("worker_prefetch_multiplier", "worker", "prefetch_multiplier", conf.or_none),
     SettingMapping("worker_send_task_events", "events", "tasks"),
 )
@@ -143,7 +146,6 @@ READ_BY_CELERY = {
     **dict.fromkeys(("worker_task_log_datefmt", "worker_task_log_format"), _LOG),
 }
 
-_NO_CHILDREN = "tasks do not run in child processes"
 _BEAT = "the broker records what beat has sent"
 _CONNECTING = "the worker retries until it is connected"
 _CONTROL = "remote control uses Celery's default names, so that all nodes find each other"
@@ -172,14 +174,12 @@ WITHOUT_EFFECT = {
     "worker_disable_prefetch": "thousands of slots need prefetch; the minimum is [worker] prefetch_multiplier = 1",
     "worker_enable_prefetch_count_reduction": "prefetch always follows the number of running tasks",
     "worker_enable_soft_shutdown_on_idle": "tasks waiting for their ETA are requeued at every shutdown",
-    "worker_lost_wait": _NO_CHILDREN,
-    "worker_max_memory_per_child": "use [worker] max_memory with [worker] processes",
-    "worker_max_tasks_per_child": "use [worker] max_tasks with [worker] processes",
+    "worker_lost_wait": "the crash of a child process is noticed at once",
     "worker_pool": "the pool is chosen before the project is imported: use -P or [worker] pool",
-    "worker_pool_putlocks": _NO_CHILDREN,
-    "worker_pool_restarts": _NO_CHILDREN,
-    "worker_pool_start_method": _NO_CHILDREN,
-    "worker_proc_alive_timeout": _NO_CHILDREN,
+    "worker_pool_putlocks": "a task is only ever handed to a free slot or child process",
+    "worker_pool_restarts": "SIGHUP reloads the worker, with its child processes",
+    "worker_pool_start_method": "child processes are always forked",
+    "worker_proc_alive_timeout": "a child process has a minute for worker_process_init",
     "worker_redirect_stdouts": "task output goes to standard output",
     "worker_redirect_stdouts_level": "task output goes to standard output",
     "worker_soft_shutdown_timeout": "[worker] shutdown_timeout sets how long a shutdown waits for running tasks",
@@ -260,6 +260,8 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         merged.put("task", "acks_late", False, CELERY_DEFAULT)
     if merged.is_unset("worker", "max_depth"):
         merged.put("worker", "max_depth", 900, CELERY_DEFAULT)  # Celery's workers accept nesting deeper than 200
+    if merged.is_unset("task", "isolation") and _expects_prefork(merged, project):
+        merged.put("task", "isolation", AUTO, CELERY_DEFAULT)
     for mapping in MAPPED:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
@@ -278,6 +280,11 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         merged.settings = replace(merged.settings, limits=MappingProxyType(unlimited))
         merged.origins["limit *", "rate_limit"] = from_project("worker_disable_rate_limits")
     return merged.result()
+
+
+def _expects_prefork(merged: _Merged, project: Any) -> bool:
+    """Return whether Celery would use its prefork pool, which means that the tasks were written for processes."""
+    return merged.is_unset("worker", "pool") and pool_name(project.get("worker_pool") or "prefork") in PROCESS_POOLS
 
 
 def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
