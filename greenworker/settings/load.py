@@ -85,8 +85,8 @@ def _effective(
     given: Iterable[RawValue], files: Sequence[SourceFile], environ: Mapping[str, str]
 ) -> dict[tuple[str, str], RawValue]:
     """Return the effective value of each setting. In named sections, which only files have, the last value wins."""
-    last = {(value.layer, value.row.flag): value for value in given}
     effective = {value.name: value for value in given if table.split_section(value.section)[1]}
+    last = {(value.layer, value.row.flag): value for value in given if value.name not in effective}
     merger = _merger({value.row.flag for value in given})
     merger.parse_args(
         [f"{flag}={value.text}" for (layer, flag), value in last.items() if layer is SettingsLayer.OVERRIDES],

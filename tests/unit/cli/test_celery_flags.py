@@ -70,8 +70,9 @@ def test_flags_without_effect_are_noted_with_the_names_that_were_typed() -> None
         "-O", "fair", "--max-tasks-per-child=5", "--without-mingle", "-s", "/tmp/x", "-c", "5", "-P", "prefork"
     )
     ignored = ignored_flags(given)
-    assert list(ignored) == ["-O", "--max-tasks-per-child", "--without-mingle", "-s", "-P prefork"]
-    assert ignored["-O"] == "tasks do not run in child processes"
+    assert list(ignored) == ["-O", "--without-mingle", "-s", "-P prefork"]
+    assert "as with -O fair" in ignored["-O"]
+    assert "-P threads --isolation process" in ignored["-P prefork"]
     assert ignored_flags(parsed("-P", "solo")) == {}
 
 
