@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import logging
 import os
+import re
 import socket
 import sys
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, TextIO
 
 from greenworker.green.base import Backend
@@ -24,6 +27,8 @@ MAX_MESSAGE_CHARS = 1_000_000
 CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
 
 JOURNAL_ADDRESS = "/run/systemd/journal/socket"
+IDENTIFIER = "greenworker"  # in the journal, unless the unit has a SyslogIdentifier
+SYSTEMCTL_TIMEOUT = 5.0
 JOURNAL_STREAM_VARIABLE = "JOURNAL_STREAM"  # device and inode of the stream connected to the journal
 JOURNAL_PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}  # syslog's; default 7
 
@@ -37,6 +42,24 @@ def is_journal_stream(stream: TextIO, environ: Mapping[str, str]) -> bool:
     return environ.get(JOURNAL_STREAM_VARIABLE) == f"{found.st_dev}:{found.st_ino}"
 
 
+def syslog_identifier() -> str:
+    """Return the SyslogIdentifier of the unit that this process runs in, or IDENTIFIER.
+
+    systemd applies it only to standard output and error, and does not pass it to the service, so ask systemctl.
+    """
+    import subprocess  # imported lazily: only a service needs it
+
+    with contextlib.suppress(OSError, subprocess.SubprocessError):  # without an answer, the default is good enough
+        if units := re.findall(r"/([^/\n]+\.service)(?=/|$)", Path("/proc/self/cgroup").read_text(), re.MULTILINE):
+            manager = "--user" if any(unit.startswith("user@") for unit in units) else "--system"
+            command = ["systemctl", manager, "show", "--property=SyslogIdentifier", "--value", "--", units[-1]]
+            environ = {**os.environ}
+            environ.pop("NOTIFY_SOCKET", None)  # systemctl would report its own exit there
+            shown = subprocess.run(command, env=environ, capture_output=True, timeout=SYSTEMCTL_TIMEOUT, check=True)
+            return shown.stdout.decode(errors="replace").strip() or IDENTIFIER
+    return IDENTIFIER
+
+
 class Journal:
     """Writes log records to the systemd journal with structured fields, so that ``journalctl TASK_ID=...`` works.
 
@@ -45,9 +68,12 @@ class Journal:
     logged later. It takes no lock, so if two threads drop lines at the same moment, the count may be one short.
     """
 
-    def __init__(self, make_socket: Callable[..., Any], address: str = JOURNAL_ADDRESS) -> None:
+    def __init__(
+        self, make_socket: Callable[..., Any], address: str = JOURNAL_ADDRESS, identifier: str = IDENTIFIER
+    ) -> None:
         """``make_socket`` is the unpatched ``socket.socket``, because native threads log too."""
         self._address = address
+        self._identifier = identifier
         self._socket = make_socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         self._lost = 0
@@ -70,7 +96,6 @@ class Journal:
                 {
                     "MESSAGE": text,
                     "PRIORITY": JOURNAL_PRIORITIES.get(record.levelno, 7),
-                    "SYSLOG_IDENTIFIER": "greenworker",
                     "LOGGER": record.name,
                     "CODE_FILE": record.pathname,
                     "CODE_LINE": record.lineno,
@@ -87,6 +112,7 @@ class Journal:
         return True
 
     def _send(self, fields: Mapping[str, object]) -> None:
+        fields = {**fields, "SYSLOG_IDENTIFIER": self._identifier}
         datagram = b"".join(_journal_field(name, value) for name, value in fields.items() if value)
         self._socket.sendto(datagram, self._address)
 
@@ -268,8 +294,10 @@ def set_up(settings: LogSettings, backend: Backend, stream: TextIO | None = None
     make_lock = backend.original("_thread", "RLock")
     logging._lock = make_lock()  # type: ignore[attr-defined]  # shared by all loggers
     as_text = settings.format == "text" or (settings.format == "auto" and stream.isatty())
-    to_journal = is_journal_stream(stream, os.environ)
-    handler = LogHandler(stream, make_lock, Journal(backend.original("socket", "socket")) if to_journal else None)
+    journal = None
+    if is_journal_stream(stream, os.environ):
+        journal = Journal(backend.original("socket", "socket"), identifier=syslog_identifier())
+    handler = LogHandler(stream, make_lock, journal)
     handler.setFormatter(TextFormatter(color=use_color(settings, stream)) if as_text else JsonFormatter())
     handler.addFilter(TaskFilter())
     _protect_own_loggers()

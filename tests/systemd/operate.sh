@@ -129,4 +129,5 @@ until_ is $unit ActiveState active
 echo "by the manual: $(state $unit ActiveState) $(as_producer call shop.add 2 3 --wait | tail -n 1)"
 systemctl stop $unit
 
+echo "identifiers: $(journalctl -u $unit LOGGER=greenworker.task -o json | grep -o '"SYSLOG_IDENTIFIER":"[^"]*"' | sort -u)"
 echo "denied: $(journalctl --no-pager -o cat | grep -i -c 'operation not permitted')"

@@ -33,6 +33,7 @@ file_group = greenworker
 DROP_IN = """
 [Service]
 WorkingDirectory=/opt/shop
+SyslogIdentifier=tasks-%i
 ReadWritePaths=/var/lib/greenworker
 Environment=LD_LIBRARY_PATH=/opt/python/lib
 """
@@ -183,6 +184,10 @@ def test_a_stop_waits_for_running_tasks_and_says_so(told: dict[str, str]) -> Non
 
 def test_it_is_installed_as_the_manual_says(told: dict[str, str]) -> None:
     assert told["by the manual"] == "active 5"
+
+
+def test_the_journal_has_the_identifier_of_the_unit(told: dict[str, str]) -> None:
+    assert told["identifiers"] == '"SYSLOG_IDENTIFIER":"tasks-shop"'
 
 
 def test_the_hardening_denies_nothing_that_is_needed(told: dict[str, str]) -> None:
