@@ -7,7 +7,7 @@ them. A native driver imports the rest of its subpackage lazily, so a process lo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import field
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -20,7 +20,7 @@ from greenworker.settings.urls import scheme_of
 if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
-    from greenworker.broker.delivery import Delivery, QueueSpec
+    from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -114,6 +114,10 @@ class Driver:
         from greenworker.broker.purger import KombuPurger
 
         return KombuPurger(self.connect())
+
+    def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
+        """Yield the parked messages of ``queues`` with their queue, earliest first, if the broker can list them."""
+        yield from ()
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         """Connect and return the dead-letter queue ``name``."""

@@ -1,4 +1,4 @@
-"""The interface for purging queues, and its implementation for kombu's transports."""
+"""The interface for purging queues and reaching their delayed messages, and its implementation for kombu."""
 
 from __future__ import annotations
 
@@ -22,6 +22,9 @@ class Purger(Protocol):
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
         """Delete the delayed messages that the broker holds for these queues, and return the count per queue."""
+
+    def count_delayed(self) -> int:
+        """Return the number of delayed messages that the broker holds, for all queues together."""
 
     def close(self) -> None:
         """Disconnect."""
@@ -48,6 +51,9 @@ class KombuPurger:
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
         return Counter()
+
+    def count_delayed(self) -> int:
+        return 0
 
     def close(self) -> None:
         self._connection.release()

@@ -63,6 +63,8 @@ class SourceOptions:
     # Redis only: called in the consumer loop after the source has reconnected by itself, before it fetches again.
     on_reconnect: Callable[[], None] = lambda: None
     visibility_timeout: float = 3_600.0
+    by_priority: bool = False  # whether a higher priority in any queue comes before the order of the queues
+    for_celery: bool = False  # whether the worker serves a Celery project
 
     lease_timeout: float = 60.0  # Redis and the embedded broker
 

@@ -29,10 +29,13 @@ COMMANDS = {
     "events": "greenworker.cli.commands.events",
     "dead": "greenworker.cli.commands.dead",
     "purge": "greenworker.cli.commands.purge",
+    "unpark": "greenworker.cli.commands.unpark",
     "beat": "greenworker.cli.commands.beat",
     "check-config": "greenworker.cli.commands.check_config",
     "print-config": "greenworker.cli.commands.print_config",
 }
+# Celery's commands that have no counterpart here, and work beside greenworker's workers.
+CELERY_COMMANDS = ("amqp", "flower", "graph", "list", "logtool", "migrate", "report", "result", "shell", "upgrade")
 
 
 class Parser(argparse.ArgumentParser):
@@ -68,6 +71,13 @@ def _run(arguments: Sequence[str], findings: Sequence[PatchFinding] | None) -> i
 def _unknown_command(name: str) -> str:
     if name.startswith("-"):
         return "the command comes first: greenworker COMMAND [OPTIONS]; only -A, -b and -C can precede it"
+    if name in CELERY_COMMANDS:
+        return f"{name!r} is a command of Celery; keep running it as: celery -A APP {name}"
+    if name == "multi":
+        return (
+            "'multi' is a command of Celery, and 'celery multi' starts only Celery's workers; to run several "
+            "greenworker processes, use 'greenworker worker --processes N' or one systemd unit for each"
+        )
     matches = difflib.get_close_matches(name, COMMANDS, 1)
     hint = f"did you mean {matches[0]!r}?" if matches else f"the commands are: {', '.join(COMMANDS)}"
     return f"unknown command {name!r}; {hint}"

@@ -7,11 +7,13 @@ import difflib
 import json
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, Group, NodeCommand
 from greenworker.app.remote.control import Control, revoked_by
+from greenworker.app.services import driver_for, publisher_options
 from greenworker.base import units
 from greenworker.cli.main import COMMANDS
 from greenworker.cli.output import print_stderr, warn
@@ -45,12 +47,15 @@ def add_destination_flags(parser: argparse.ArgumentParser) -> None:
         "-d", "--destination", metavar="NODE,...", type=_nodes, help="send only to these nodes, and wait only for them"
     )
     parser.add_argument(
+        "-t",
         "--timeout",
         metavar="TIME",
         type=duration,
         help=f"how long to wait for replies (default: {units.format_duration(DEFAULT_TIMEOUT)})",
     )
-    parser.add_argument("--json", action="store_true", help="print one JSON object that maps node names to replies")
+    parser.add_argument(
+        "-j", "--json", action="store_true", help="print one JSON object that maps node names to replies"
+    )
 
 
 def configure(parser: argparse.ArgumentParser, group: Group, description: str, examples: str) -> None:
@@ -112,6 +117,10 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         print_json(replies)
     elif replies:
         show_replies(make_console(), name, replies if command.answered else dict.fromkeys(replies, "sent"))
+    if name == "scheduled" and not namespace.json:
+        with closing(driver_for(app.settings).purger(publisher_options(app.settings))) as purger:
+            if delayed := purger.count_delayed():
+                print(f"{delayed} delayed task(s) wait on the broker, in all queues together")
     code = exit_code(group, name, replies, namespace.destination, timeout)
     if not (replies or namespace.destination) and revoked_by(name, arguments) is not None:
         warn(

@@ -20,12 +20,21 @@ def json_or_text(text: str) -> Any:
 
 def json_object(text: str) -> dict[str, Any]:
     """Decode a JSON object (an argparse converter)."""
+    return dict(_json_of(dict, text, """a JSON object such as '{"z": 1}'"""))
+
+
+def json_array(text: str) -> list[Any]:
+    """Decode a JSON array (an argparse converter)."""
+    return list(_json_of(list, text, "a JSON array such as '[1, 2]'"))
+
+
+def _json_of(kind: type, text: str, expected: str) -> Any:
     try:
         value = json.loads(text, parse_constant=_reject_constant)
     except ValueError as exc:
-        raise argparse.ArgumentTypeError(f"expected a JSON object such as '{{\"z\": 1}}': {exc}") from None
-    if not isinstance(value, dict):
-        raise argparse.ArgumentTypeError(f"expected a JSON object such as '{{\"z\": 1}}', got {text!r}")
+        raise argparse.ArgumentTypeError(f"expected {expected}: {exc}") from None
+    if not isinstance(value, kind):
+        raise argparse.ArgumentTypeError(f"expected {expected}, got {text!r}")
     return value
 
 

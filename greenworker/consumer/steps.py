@@ -83,6 +83,7 @@ class ConnectionStep(ConsumerStep[Consumer]):
     @staticmethod
     def _open(consumer: Consumer, url: str) -> Source:
         parts, settings = consumer.parts, consumer.parts.settings
+        for_celery = parts.app.engine is not None
         return make_source(
             url,
             connection_options(settings),
@@ -90,6 +91,8 @@ class ConnectionStep(ConsumerStep[Consumer]):
             parts.make_waiter(),
             SourceOptions(
                 strict_order=settings.worker.queue_order == "strict",
+                by_priority=for_celery or settings.worker.queue_order == "shared",
+                for_celery=for_celery,
                 prefetch_bytes=consumer.prefetch.begin_bytes(),
                 has_failover=len(settings.broker.url) > 1,
                 waits_for_queues=consumer.blueprint.restart_count > 0,

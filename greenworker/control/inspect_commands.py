@@ -7,6 +7,7 @@ evaluated annotations, so this module has no ``from __future__ import annotation
 
 import importlib
 import itertools
+import logging
 import os
 import platform
 import resource
@@ -15,6 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from importlib import metadata
 from typing import Annotated, Any
 
@@ -23,23 +25,28 @@ from kombu.entity import Exchange, Queue
 
 import greenworker
 from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
+from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.resources import resident_bytes
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
 from greenworker.control.node import Node
-from greenworker.errors import GreenworkerError
+from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.request import Request, Stage
 from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.settings.model import BrokerSettings
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import mask_url
+
+logger = logging.getLogger(__name__)
 
 commands = NodeCommands()
 
 HELD_STAGES = (Stage.RUNNING, Stage.DEFERRED, Stage.WAITING)
 MAX_FULL_BODY_BYTES = 4096  # arguments of larger messages are truncated, because a reply may describe a thousand tasks
 MAX_LISTED_TASKS = 5_000  # tasks per reply; describing 100,000 would block the event loop for seconds
+MAX_LISTED_PARKED = 1_000
 TIMER_PRIORITY = 6  # the priority that Celery reports for every scheduled task
 MAX_STACKS = 100
 TASK_OPTIONS = ("exchange", "routing_key", "rate_limit")  # the options that Celery's ``registered`` shows
@@ -65,8 +72,12 @@ def reserved(node: Node) -> Any:
 
 @commands.inspect
 def scheduled(node: Node) -> Any:
-    """List the tasks waiting in a node for their ETA. Tasks due in over a minute may still be on the broker."""
-    return [
+    """List the tasks waiting for their ETA.
+
+    This includes the first 1,000 that wait on the broker for the node's queues, except on RabbitMQ. They are marked
+    ``parked``, and every node that consumes their queue lists them.
+    """
+    held = [
         {
             "eta": request.message.eta.isoformat() if request.message.eta else None,
             "priority": TIMER_PRIORITY,
@@ -74,6 +85,27 @@ def scheduled(node: Node) -> Any:
         }
         for request in _requests_in(node, "scheduled")
     ]
+    try:
+        return held + list(_parked(node))
+    except (BrokerError, StateFolderError) as exc:
+        logger.warning("inspect scheduled: cannot list the tasks that wait on the broker: %s", exc)
+        return held
+
+
+def _parked(node: Node) -> Iterator[dict[str, Any]]:
+    """Yield the entries of ``scheduled`` for the messages that wait on the broker."""
+    settings, queues = node.settings, node.consumer.queues
+    names = list(dict.fromkeys([*(spec.name for spec in queues.specs), *queues.paused]))
+    with closing(driver_for(settings).read_parked(names, publisher_options(settings))) as parked:
+        for queue, envelope in itertools.islice(parked, MAX_LISTED_PARKED):
+            try:
+                message = decode_task(envelope, settings.broker.accept, Limits.of(settings.worker))
+            except MalformedMessage:
+                continue  # it is reported and dead-lettered when it is due
+            if message.eta is not None:  # otherwise it waits for a rate limit
+                route = {"exchange": "", "routing_key": queue, "priority": message.priority, "redelivered": False}
+                request = {**_describe_message(message, len(envelope.body), node.hostname), "delivery_info": route}
+                yield {"eta": message.eta.isoformat(), "priority": TIMER_PRIORITY, "request": request, "parked": True}
 
 
 @commands.inspect
@@ -135,21 +167,30 @@ def _state_of(request: Request) -> str:
 
 
 def _describe(request: Request, hostname: str) -> dict[str, Any]:
-    """Describe a task in the format of Celery's ``inspect active``. Long arguments become truncated text."""
-    message, delivery = request.message, request.delivery
-    in_full = delivery.size <= MAX_FULL_BODY_BYTES
+    """Describe a task in the format of Celery's ``inspect active``."""
     running = request.stage is Stage.RUNNING
     return {
-        "id": request.id,
-        "name": request.name,
-        "args": list(message.args) if in_full else message.argsrepr or bounded_repr(message.args),
-        "kwargs": dict(message.kwargs) if in_full else message.kwargsrepr or bounded_repr(message.kwargs),
-        "type": request.name,
-        "hostname": hostname,
+        **_describe_message(request.message, request.delivery.size, hostname),
         "time_start": time.time() - (time.monotonic() - request.started_at) if running else None,
-        "acknowledged": delivery.settled is not None,
+        "acknowledged": request.delivery.settled is not None,
         "delivery_info": request.delivery_info,
         "worker_pid": os.getpid() if running else None,
+    }
+
+
+def _describe_message(message: TaskMessage, size: int, hostname: str) -> dict[str, Any]:
+    """Describe a task that has not started, whose body has ``size`` bytes. Long arguments become truncated text."""
+    in_full = size <= MAX_FULL_BODY_BYTES
+    return {
+        "id": message.id,
+        "name": message.task,
+        "args": list(message.args) if in_full else message.argsrepr or bounded_repr(message.args),
+        "kwargs": dict(message.kwargs) if in_full else message.kwargsrepr or bounded_repr(message.kwargs),
+        "type": message.task,
+        "hostname": hostname,
+        "time_start": None,
+        "acknowledged": False,
+        "worker_pid": None,
     }
 
 

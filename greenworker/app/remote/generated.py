@@ -31,7 +31,11 @@ class InspectMethods:
         return self.ask("reserved")
 
     def scheduled(self) -> Any:
-        """List the tasks waiting in a node for their ETA. Tasks due in over a minute may still be on the broker."""
+        """List the tasks waiting for their ETA.
+
+        This includes the first 1,000 that wait on the broker for the node's queues, except on RabbitMQ. They are
+        marked ``parked``, and every node that consumes their queue lists them.
+        """
         return self.ask("scheduled")
 
     def query_task(self, *ids: str | Sequence[str]) -> Any:

@@ -276,6 +276,10 @@ class AmqpPurger:
                 deleted[queue.name] += self._browser.purge(relay_of(queue.name))
         return +deleted
 
+    def count_delayed(self) -> int:
+        with _translate_errors("cannot count the delayed messages"):
+            return sum(self._browser.count(level_name(level)) or 0 for level in range(MAX_LEVEL + 1))
+
     def _purge_level(self, level: str, names: Mapping[str, str]) -> Counter[str]:
         """Delete the messages whose final routing key is in ``names``, which maps it to the name of its queue."""
         deleted: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""Administration on Redis: purging queues, and browsing and requeuing dead letters."""
+"""Administration on Redis: purging queues, and browsing and requeuing parked messages and dead letters."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from typing import Any
 
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.dead_letters import DeadLetter
-from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.redis.connection import Command, RedisConnection, open_redis_connection
-from greenworker.broker.redis.keys import PARKED, queue_key, queue_keys
+from greenworker.broker.redis.keys import PARKED, SESSIONS, queue_key, queue_keys
 from greenworker.broker.redis.message import pack, priority_of, unpack
-from greenworker.broker.redis.scripts import CLEAR, MOVE
+from greenworker.broker.redis.scripts import CLEAR, COUNT_LIVE, MOVE, PROMOTE
+from greenworker.errors import BrokerError
 
-CHUNK = 100  # dead letters per read
+CHUNK = 100  # dead letters or parked messages per call
+MAX_READ_BYTES = 16 * 1024 * 1024  # of parked messages in one listing, including those of other queues
 SCAN_COUNT = 100  # parked messages per ZSCAN; small, because each match is transferred in full
 _GLOB = re.compile(r"([*?\[\]\\^])")
 
@@ -43,6 +45,40 @@ class RedisPurger:
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
         return Counter({queue.name: deleted for queue in queues if (deleted := self._purge_parked(queue.name))})
 
+    def count_delayed(self) -> int:
+        return int(self._call([("ZCARD", PARKED)], f"key {PARKED}")[0])
+
+    def read_parked(self, queues: Sequence[str]) -> Iterator[tuple[str, Envelope]]:
+        """See Driver.read_parked."""
+        layout = self._conn.layout
+        queue_of = {f"{layout.prefix}{key}".encode(): queue for queue in queues for key in queue_keys(queue, layout)}
+        start = size = 0
+        while size < MAX_READ_BYTES:
+            [members] = self._call([("ZRANGE", PARKED, start, start + CHUNK - 1)], f"key {PARKED}")
+            if not members:
+                return
+            start, size = start + CHUNK, size + sum(map(len, members))
+            for key, _, text in (member.partition(b"\0") for member in members):
+                if key in queue_of:
+                    yield queue_of[key], unpack(text, queue_of[key]).envelope
+
+    def unpark(self) -> int:
+        """Move all parked messages to their queues, each atomically, and return their number."""
+        [live] = self._call([COUNT_LIVE([SESSIONS])], "nothing was moved")
+        if live:
+            raise BrokerError(
+                f"expected no greenworker worker on this broker, found {live}, which would park the tasks again. Stop "
+                "them first. One that was killed counts until its [broker] lease_timeout has passed"
+            )
+        total = 0
+        while True:
+            [(moved, problem)] = self._call([PROMOTE([PARKED], CHUNK, 0, "+inf")], f"moved only {total} task(s)")
+            total += int(moved)
+            if problem and not moved:
+                raise BrokerError(f"moved only {total} task(s): {problem.decode()}. Delete that key and try again")
+            if not moved:
+                return total
+
     def close(self) -> None:
         self._conn.drop()
 
@@ -59,8 +95,8 @@ class RedisPurger:
             if cursor == b"0":
                 return deleted
 
-    def _call(self, commands: Sequence[Command]) -> Sequence[Any]:
-        return self._conn.call_checked(commands, self._timeout, "purge incomplete")
+    def _call(self, commands: Sequence[Command], context: str = "purge incomplete") -> Sequence[Any]:
+        return self._conn.call_checked(commands, self._timeout, context)
 
 
 class RedisDeadQueue:

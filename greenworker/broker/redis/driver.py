@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from greenworker.broker.connection import ConnectionOptions
@@ -15,7 +16,7 @@ from greenworker.settings.secrets import mask_url
 if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
-    from greenworker.broker.delivery import Delivery
+    from greenworker.broker.delivery import Delivery, Envelope
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -74,6 +75,12 @@ class RedisDriver(Driver):
         from greenworker.broker.redis.admin import RedisPurger
 
         return RedisPurger(self.urls, self.connecting, options.timeout)
+
+    def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
+        from greenworker.broker.redis.admin import RedisPurger
+
+        with closing(RedisPurger(self.urls, self.connecting, options.timeout)) as purger:
+            yield from purger.read_parked(queues)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         from greenworker.broker.redis.admin import RedisDeadQueue

@@ -96,6 +96,9 @@ return {1, #dead, #stale, due}
 """
 )
 
+# KEYS: sessions. Returns the number of sessions whose lease has not expired.
+COUNT_LIVE = Script(_CLOCK + "return redis.call('ZCOUNT', KEYS[1], now, '+inf')")
+
 # KEYS: unacked_index, held. ARGV: first and last rank in held.
 # Refreshes the timestamps of these messages, so that Celery workers do not restore them. Returns their number.
 TOUCH = Script(
@@ -138,13 +141,15 @@ end
 # Takes a batch of messages from queues.
 # KEYS: sessions, held, unacked, unacked_index, then the lists of each queue (the same number for each).
 # ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, strict order (1) or weighted
-# (0), the byte count at which to stop; then for each queue: its weight, its credit, its maximum number of messages, and
-# the suffix of its entries in unacked.
+# (0), the byte count at which to stop, priority first (1) or queue first (0); then for each queue: its weight, its
+# credit, its maximum number of messages, and the suffix of its entries in unacked.
+# * Priority first: as in kombu, there is one round for each priority, and the order of the queues applies within a
+#   round. Otherwise there is a single round, in which each queue supplies its own highest priority.
 # * Strict order: drains the first queue, then the next. It stops after a queue that reaches its maximum: that queue may
 #   have more, and messages from later queues would fill the slots ahead of them.
 # * Weighted: smooth weighted round robin. For each message, every queue gains its weight as credit; the queue with the
 #   most credit supplies the message and pays the sum of all weights. The caller carries the credits over from call to
-#   call. An empty queue loses its credit.
+#   call. A queue that is empty in the last round loses its credit.
 # Returns the queue number and text of each message in delivery order, the queues' credits, and any error about a
 # queue's key. If unacked cannot be written (no permission, wrong key type), all messages are pushed back.
 # Timestamps in unacked_index are whole seconds: Redis stores a small sorted set as a list and parses its scores one by
@@ -161,12 +166,21 @@ end
 local number, capacity, strict, bytes = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
 local open, weight, credit, limit, list, last, taken, problem = {}, {}, {}, {}, {}, {}, {}, ''
 local tags, lists, entries, index, held = {}, {}, {}, {}, {}
-local queues = (#ARGV - 6) / 4
+local queues = (#ARGV - 7) / 4
 local steps = (#KEYS - 4) / queues
+local begun, span = 0, ARGV[7] == '1' and 1 or steps
 for queue = 1, queues do
-  open[queue], list[queue], last[queue] = queue, 5 + (queue - 1) * steps, 4 + queue * steps
-  weight[queue], credit[queue] = tonumber(ARGV[queue * 4 + 3]), tonumber(ARGV[queue * 4 + 4])
-  limit[queue] = tonumber(ARGV[queue * 4 + 5])
+  weight[queue], credit[queue] = tonumber(ARGV[queue * 4 + 4]), tonumber(ARGV[queue * 4 + 5])
+  limit[queue] = tonumber(ARGV[queue * 4 + 6])
+end
+local function next_round()
+  if begun == steps then return false end
+  for queue = 1, queues do
+    open[queue], list[queue] = queue, 5 + (queue - 1) * steps + begun
+    last[queue] = list[queue] + span - 1
+  end
+  begun = begun + span
+  return true
 end
 local function pop(queue)
   while list[queue] <= last[queue] and limit[queue] > 0 do
@@ -190,7 +204,7 @@ local function pay(payer)
   end
 end
 local function add(values, first, second) values[#values + 1], values[#values + 2] = first, second end
-while capacity > 0 and bytes > 0 and #open > 0 do
+while capacity > 0 and bytes > 0 and (#open > 0 or next_round()) do
   local best = strict and 1 or richest()
   local queue = open[best]
   local message = pop(queue)
@@ -198,14 +212,14 @@ while capacity > 0 and bytes > 0 and #open > 0 do
     local tag = ARGV[2] .. number
     tags[#tags + 1], lists[#lists + 1] = tag, KEYS[list[queue]]
     add(taken, queue - 1, message)
-    add(entries, tag, '[' .. message .. ARGV[queue * 4 + 6])
+    add(entries, tag, '[' .. message .. ARGV[queue * 4 + 7])
     add(index, time[1], tag)
     add(held, number, tag)
     number, capacity, limit[queue], bytes = number + 1, capacity - 1, limit[queue] - 1, bytes - #message
     pay(queue)
     if strict and limit[queue] == 0 then break end
   else
-    credit[queue] = 0
+    if begun == steps then credit[queue] = 0 end
     table.remove(open, best)
   end
 end
@@ -359,7 +373,7 @@ return 1
 """
 )
 
-# KEYS: parked. ARGV: maximum number of messages, retry delay (ms).
+# KEYS: parked. ARGV: maximum number of messages, retry delay (ms), and optionally the time that counts as now (ms).
 # Moves parked messages that are due to their lists. Returns their number, and any target key that is not a list; its
 # messages stay parked and are retried later.
 PROMOTE = Script(
@@ -367,7 +381,7 @@ PROMOTE = Script(
     + _USABLE
     + """
 local moved, problem = 0, ''
-for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', 0, ARGV[1])) do
+for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[3] or now, 'LIMIT', 0, ARGV[1])) do
   local cut = string.find(member, '\\0', 1, true)
   local list = string.sub(member, 1, cut - 1)
   if usable(list) then

@@ -10,7 +10,7 @@ from greenworker.broker.dead_letters import DeadLetter
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.sqlite.content import pack_envelope, priority_of
-from greenworker.broker.sqlite.store import ClaimedMessage, MessageRow, QueueStore, declare
+from greenworker.broker.sqlite.store import PARKED, ClaimedMessage, MessageRow, QueueStore, declare
 from greenworker.broker.sqlite.wakeup import WakeupNotifier
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.settings.state_files import wakeup_directory
@@ -84,6 +84,13 @@ class SqlitePurger:
 
     def purge_delayed(self, queues: Sequence[QueueSpec]) -> Counter[str]:
         return Counter({queue.name: deleted for queue in queues if (deleted := self._store.purge_parked(queue.name))})
+
+    def count_delayed(self) -> int:
+        return int(self._store.read(f"SELECT count(*) FROM messages WHERE {PARKED}")[0][0])
+
+    def read_parked(self, queues: Sequence[str]) -> Iterator[tuple[str, Envelope]]:
+        """See Driver.read_parked."""
+        return ((queue, _envelope(row)) for queue in queues for row in self._store.browse(queue, parked=True))
 
     def close(self) -> None:
         self._store.close()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from greenworker.broker.connection import ConnectionOptions, open_kombu
@@ -12,7 +13,7 @@ from greenworker.settings.urls import database_path
 if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
-    from greenworker.broker.delivery import Delivery
+    from greenworker.broker.delivery import Delivery, Envelope
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -58,6 +59,12 @@ class SqliteDriver(Driver):
         from greenworker.broker.sqlite.admin import SqlitePurger
 
         return SqlitePurger(database_path(self.urls[0]))
+
+    def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
+        from greenworker.broker.sqlite.admin import SqlitePurger
+
+        with closing(SqlitePurger(database_path(self.urls[0]))) as purger:
+            yield from purger.read_parked(queues)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         from greenworker.broker.sqlite.admin import SqliteDeadQueue

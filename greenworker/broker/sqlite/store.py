@@ -353,9 +353,10 @@ class QueueStore(Database):
             )
             tx.execute("INSERT INTO contents VALUES (?, ?, ?)", (inserted.lastrowid, row.head, row.body))
 
-    def browse(self, queue: str) -> Iterator[ClaimedMessage]:
-        """Yield the ready messages of ``queue``, oldest first, without claiming them. Read one body at a time."""
-        for (id,) in self.read(f"SELECT id FROM messages WHERE queue = ? AND {READY} ORDER BY id", (queue,)):
+    def browse(self, queue: str, *, parked: bool = False) -> Iterator[ClaimedMessage]:
+        """Yield the ready (or ``parked``) messages of ``queue``, earliest first, unclaimed. Read one body at a time."""
+        selection = f"{PARKED} ORDER BY visible_at" if parked else f"{READY} ORDER BY id"
+        for (id,) in self.read(f"SELECT id FROM messages WHERE queue = ? AND {selection}", (queue,)):
             rows = self.read(
                 "SELECT id, attempt, queue, head, body FROM messages JOIN contents USING (id)"
                 " WHERE id = ? AND owner IS NULL",

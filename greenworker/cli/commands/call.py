@@ -16,7 +16,7 @@ from greenworker.app.result import AsyncResult
 from greenworker.base import units
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.cli.project import load_project, with_app_config_file
-from greenworker.cli.values import duration, json_object, json_or_text
+from greenworker.cli.values import duration, json_array, json_object, json_or_text
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, AppError, EncodeError, ResultTimeoutError, UsageError
 from greenworker.settings.command_line import BROKER_SETTINGS, WORDS, add_arguments, settings_from
 from greenworker.settings.model import Settings
@@ -74,7 +74,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="task name, such as shop.tasks.add, and its positional arguments, as JSON or text",
     )
     parser.add_argument(
-        "--kwargs", metavar="JSON", type=json_object, default={}, help="keyword arguments as a JSON object"
+        "-a", "--args", metavar="JSON", type=json_array, default=[], help="positional arguments as a JSON array"
+    )
+    parser.add_argument(
+        "-k", "--kwargs", metavar="JSON", type=json_object, default={}, help="keyword arguments as a JSON object"
     )
     parser.add_argument(
         "--countdown", metavar="TIME", type=duration, help="delay the task by this long, such as 30s or 5m"
@@ -104,6 +107,8 @@ def run(namespace: argparse.Namespace) -> int:
     if not namespace.words:
         raise UsageError("expected a task name, such as shop.tasks.add; see --help")
     name, *texts = namespace.words
+    if texts and namespace.args:
+        raise UsageError(f"expected the task's arguments either in --args or after its name, got both: {texts[0]!r}")
     settings = settings_from(namespace)
     if settings.origin("worker", "queues").kind == "override":
         raise UsageError("-Q sets the queues that a worker consumes from; use --queue to choose where to send")
@@ -113,7 +118,7 @@ def run(namespace: argparse.Namespace) -> int:
         if namespace.wait:
             _check_results(app, name)
         with _long_wait_notice(app.settings):
-            result = _send(app, name, [json_or_text(text) for text in texts], namespace)
+            result = _send(app, name, namespace.args or [json_or_text(text) for text in texts], namespace)
         if not namespace.wait:
             print(result.id)
             return EXIT_OK

@@ -64,6 +64,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.epilog = _EPILOG
     parser.add_argument("--json", action="store_true", help="print each event as one line of JSON")
+    parser.add_argument("-d", "--dump", action="store_true", help="print one line per event, even on a terminal")
     parser.add_argument("--limit", metavar="N", type=positive_int(MAX_EVENTS), help="exit after N events")
     add_arguments(parser, shown=SHOWN)
 
@@ -75,7 +76,7 @@ def run(namespace: argparse.Namespace) -> int:
         if namespace.json:
             for event in itertools.islice(events, namespace.limit):
                 print(json.dumps(event, ensure_ascii=False), flush=True)
-        elif not sys.stdout.isatty():
+        elif namespace.dump or not sys.stdout.isatty():
             names = TaskNames()
             for event in itertools.islice(events, namespace.limit):
                 print(format_event(escape_control_chars({**event, "name": names.name_of(event)})), flush=True)

@@ -18,7 +18,9 @@ SHOWN = {
     "call": BROKER
     | {STATE, "--worker-app", "--broker-publish-timeout", "--results-url"}
     | {"--task-default-queue", "--task-serializer", "--task-compression"},
-    **dict.fromkeys(("status", "inspect", "control", "events"), BROKER | {STATE, "--worker-app", "--broker-accept"}),
+    **dict.fromkeys(
+        ("status", "inspect", "control", "events", "unpark"), BROKER | {STATE, "--worker-app", "--broker-accept"}
+    ),
     **dict.fromkeys(("dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}),
     "beat": BROKER | {STATE, "--worker-app", "--beat-timezone", "--beat-lease-timeout", "--log-level", "--log-format"},
     "reload": set(),

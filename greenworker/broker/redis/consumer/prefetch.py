@@ -26,12 +26,15 @@ OUTBOX_CHUNK = 1_000  # settlements per script call
 class Prefetcher:
     """Decides how many messages to take, and tracks them until they are settled. Used only by the consumer's loop."""
 
-    def __init__(self, *, strict_order: bool) -> None:
+    def __init__(self, *, strict_order: bool, by_priority: bool = False) -> None:
         self.prefetch = 1
         self.prefetch_bytes = sys.maxsize
         self.stopped = False  # if True, no more messages are taken
         self.more = True  # whether the queues may have messages: there was a wakeup, or the last take was full
         self._strict = strict_order
+        self._by_priority = by_priority
+        # With a prefetch for each queue, low priorities would get in while the prefetch of the high ones is used up.
+        self._separate = strict_order and not by_priority
         self._specs: dict[str, QueueSpec] = {}  # the consumed queues, in order
         self._credits: dict[str, int] = {}  # queue -> credit in the weighted round robin (see scripts.TAKE)
         self._unsettled: dict[str, TakenMessage] = {}  # by tag
@@ -98,9 +101,13 @@ class Prefetcher:
         ]
         if not wanted:
             return None
-        capacity = sum(each.limit for each in wanted) if self._strict else wanted[0].limit
+        capacity = sum(each.limit for each in wanted) if self._separate else wanted[0].limit
         return session.take(
-            wanted, min(BATCH, capacity), strict=self._strict, capacity_bytes=min(BATCH_BYTES, free_bytes)
+            wanted,
+            min(BATCH, capacity),
+            strict=self._strict,
+            by_priority=self._by_priority,
+            capacity_bytes=min(BATCH_BYTES, free_bytes),
         )
 
     def record_take(self, take: TakeCall, result: TakeResult) -> None:
@@ -147,7 +154,7 @@ class Prefetcher:
         self._bytes += len(message.raw)
 
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
-        return capacity_by_queue(self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._strict)
+        return capacity_by_queue(self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._separate)
 
     # --- unsettled messages
 

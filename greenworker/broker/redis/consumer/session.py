@@ -161,7 +161,13 @@ class RedisSession:
         return self.touch(held)
 
     def take(
-        self, wanted: Sequence[QueueQuota], capacity: int, *, strict: bool, capacity_bytes: int = sys.maxsize
+        self,
+        wanted: Sequence[QueueQuota],
+        capacity: int,
+        *,
+        strict: bool,
+        by_priority: bool = False,
+        capacity_bytes: int = sys.maxsize,
     ) -> TakeCall:
         """Return the call that takes up to ``capacity`` messages from ``wanted``, stopping at ``capacity_bytes``."""
         first, self._number = self._number, self._number + capacity
@@ -177,6 +183,7 @@ class RedisSession:
             capacity,
             int(strict),
             capacity_bytes,
+            int(by_priority),
             *queues,
         )
         return TakeCall(call, self.id, first, wanted, capacity, capacity_bytes)

@@ -35,7 +35,7 @@ from greenworker.broker.redis.consumer.lease import (
 )
 from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
-from greenworker.broker.redis.keys import Layout, queue_keys
+from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
 from greenworker.broker.redis.scripts import SESSION_EXPIRED
@@ -76,11 +76,12 @@ class RedisSource:
             min(options.lease_timeout, FAILOVER_TIMEOUT) if options.has_failover else options.lease_timeout
         )
         self._outbox = Outbox()
-        self._prefetcher = Prefetcher(strict_order=options.strict_order)
+        self._prefetcher = Prefetcher(strict_order=options.strict_order, by_priority=options.by_priority)
         self._prefetcher.prefetch_bytes = options.prefetch_bytes
         self._refusal = RefusalBackoff()
         self._session = RedisSession(options.lease_timeout, options.visibility_timeout, Layout.of(connecting))
         self._on_reconnect = options.on_reconnect
+        self._for_celery = options.for_celery
         # Never wait longer for a reply than the lease lasts.
         self._connection = ConsumerConnection(
             url, connecting, min(connecting.heartbeat or REPLY_TIMEOUT, REPLY_TIMEOUT, options.lease_timeout)
@@ -233,6 +234,13 @@ class RedisSource:
         self._flush_outbox()
         self.closed = True  # drop later settlements, because their messages are about to be requeued
         self._lease.end(self._prefetcher.unsettled)
+        if parked := self._connection.execute(("ZCARD", PARKED)):
+            logger.log(
+                logging.WARNING if self._for_celery else logging.INFO,
+                "%d delayed task(s) wait in the Redis key %s, which only greenworker's workers read. If you go back "
+                "to Celery's workers, stop all of greenworker's and run: greenworker unpark",
+                *(parked, self._session.layout.prefix + PARKED),
+            )
 
     def _teardown(self) -> None:
         self.closed = True
