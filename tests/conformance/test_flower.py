@@ -66,7 +66,7 @@ class Flower:
         return tasks.get(task_id, {}).get("state")
 
 
-@pytest.fixture(scope="module", params=["rabbitmq", "redis"])
+@pytest.fixture(scope="module", params=["rabbitmq", pytest.param("redis", marks=pytest.mark.full)])
 def flower(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Flower]:
     url = request.getfixturevalue(f"{request.param}_module_url")
     folder: Path = tmp_path_factory.mktemp("flower")

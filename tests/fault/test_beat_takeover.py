@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.beat import BROKERS, LEADS, STANDS_BY, BeatNode, broker_url, is_whole, take_ids
 from tests.support.polling import wait_until
+from tests.support.tiers import quick_only
 
 LEASE = 1.5  # seconds
 INI = {
@@ -22,7 +23,7 @@ SHOP = "from greenworker import App\napp = App('shop')\n"
 MakeNode = Callable[[str], BeatNode]
 
 
-@pytest.fixture(params=BROKERS)
+@pytest.fixture(params=quick_only(BROKERS, "redis"))
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return broker_url(request.param, tmp_path, request)
 

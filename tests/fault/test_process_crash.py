@@ -56,17 +56,18 @@ def test_the_next_start_accounts_for_every_task(open_scene: OpenScene, broker: s
         for task_id in (*running, crash):
             assert isinstance(scene.outcome(task_id), WorkerLostError)
             worker.wait_for_line(rf"\[{task_id}\] is lost")
-        assert sorted(scene.ids("errback")) == sorted(running)
+        wait_until(lambda: len(scene.ids("errback")) >= len(running), what="the errbacks", state=scene.journal.lines)
         lost = [task_id for task_id in behind if scene.outcome(task_id) is not None]
         # RabbitMQ may deliver them in a batch of their own, whose ack is then on its way at the crash.
         assert not lost or broker in {"rabbitmq", "quorum"}, "they were acked, but had not started"
         scene.wait_notes(2, late)
         scene.run("early", 0)
+    assert sorted(scene.ids("errback")) == sorted(running)
     assert counted(scene.ids("begin")) == {late: 2}
     assert not inflight_files(scene)
 
 
-@pytest.mark.parametrize("pool", ["threads", "solo"])
+@pytest.mark.parametrize("pool", ["threads", pytest.param("solo", marks=pytest.mark.full)])
 def test_other_pools_run_an_early_acked_task_at_most_once(open_scene: OpenScene, pool: str) -> None:
     scene = open_scene("redis", app=APP, results=True, worker={"pool": pool, "concurrency": 1})
     (done,) = scene.send("early", 0, ignore_result=True)
@@ -80,7 +81,7 @@ def test_other_pools_run_an_early_acked_task_at_most_once(open_scene: OpenScene,
     assert done not in worker.output
 
 
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+@pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
 def test_a_celery_project_fails_its_chords_and_calls_its_errbacks(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, app=APP, results="redis")
     client = scene.new_celery(task_queues=None)
@@ -101,7 +102,7 @@ def test_a_celery_project_fails_its_chords_and_calls_its_errbacks(open_scene: Op
     assert not counted(scene.ids("begin"))
 
 
-@pytest.mark.parametrize("broker", ["redis", "sqlite"])
+@pytest.mark.parametrize("broker", ["redis", pytest.param("sqlite", marks=pytest.mark.full)])
 def test_the_supervisor_has_a_surviving_worker_release_the_messages(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, app=APP, **SETTINGS)
     with scene.worker(worker={"processes": 2}) as supervisor:

@@ -91,6 +91,7 @@ def in_flight(lines: list[dict[str, Any]]) -> set[str]:
     return {each for each in begun if ended.get(each, killed_at) >= killed_at - UNPROVEN}
 
 
+@pytest.mark.full  # the quick tier has the promise outlasted_lease
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("solo", marks=full), pytest.param("threads", marks=full)])
 def test_a_task_that_outlasts_its_lease_runs_once(pool: str, tmp_path: Path, redis_url: str) -> None:
     """Running, waiting for a slot or prefetched; the solo pool's loop is blocked by the task meanwhile."""
@@ -134,6 +135,7 @@ def test_a_worker_that_stands_still_is_taken_over_from_and_learns_of_it(tmp_path
     scene.close()
 
 
+@pytest.mark.full  # the test above covers a takeover, too
 def test_a_worker_that_stands_still_is_taken_over_from(tmp_path: Path, redis_url: str) -> None:
     """One whose loop is held up by a task is not: its native thread keeps the lease (see the guardian's tests)."""
     scene = make_scene(tmp_path, redis_url, concurrency=4)
@@ -208,6 +210,7 @@ def test_redis_away_at_the_start_and_for_longer_than_a_lease(tmp_path: Path) -> 
     scene.close()
 
 
+@pytest.mark.full  # the quick tier has the promise cut_connection
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("solo", marks=full)])
 def test_cut_lines_lose_and_double_nothing(pool: str, tmp_path: Path, redis_url: str) -> None:
     """Takes, acks and retries whose fate is unknown, again and again."""

@@ -136,6 +136,7 @@ def test_a_worker_killed_between_store_and_ack_runs_the_task_again(
     assert stored_ids(store) == set(ids)
 
 
+@pytest.mark.full  # the quick tier has test_ack_waits_for_the_stored_result
 def test_a_worker_killed_while_results_wait_runs_the_tasks_again(
     store: RedisServer, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:
@@ -170,6 +171,7 @@ def test_a_worker_that_is_stopped_while_results_wait_ends_in_time_and_loses_noth
         wait_until(lambda: unacked(rabbitmq, scene.url) == 0 and scene.waiting() == 0, what="every ack")
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)  # brokers and workers are started and killed, where others have the machine
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full)])
 def test_killed_worker_and_killed_store_lose_no_result(

@@ -41,10 +41,13 @@ def test_a_task_that_ends_without_a_connection_sends_its_link_later_and_does_not
     scene = open_scene(kind, worker={"pool": pool, "concurrency": 20})
     with scene.worker(broker={"url": through(proxy, rabbitmq, scene.url)}) as worker:
         link = scene.client.signature("tests.linked", kwargs={"which": "link"})
-        ids = scene.send("work", 2.0, count=10, link=link)
+        gate = scene.folder / "gate"
+        ids = scene.send("held", str(gate), count=10, link=link)
         wait_until(lambda: len(scene.ids("begin")) == 10)
         proxy.refuse()
         proxy.cut()
+        worker.wait_for_line(LOST)
+        gate.touch()
         worker.wait_for_line("Dropping the replacement of a message from queue celery", count=10)
         proxy.refuse(False)
         wait_until(lambda: len(scene.ids("link")) >= 10, 20.0, "all links have run")
@@ -55,6 +58,7 @@ def test_a_task_that_ends_without_a_connection_sends_its_link_later_and_does_not
     assert len(scene.ids("link")) == 10
 
 
+@pytest.mark.full  # the quick tier has the promise cut_connection
 @pytest.mark.timing
 @pytest.mark.parametrize(
     ("pool", "kind"),
@@ -97,6 +101,7 @@ def test_cuts_under_load(pool: str, kind: str, proxy: Proxy, rabbitmq: RabbitMQ,
     assert slowest < 1.5
 
 
+@pytest.mark.full  # the quick tier has the promise frozen_connection
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=full)])
 def test_frozen_longer_than_the_heartbeat(pool: str, proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene) -> None:
     scene = open_scene("classic", worker={"pool": pool, "concurrency": 10}, broker={"heartbeat": "2s"})
@@ -113,6 +118,7 @@ def test_frozen_longer_than_the_heartbeat(pool: str, proxy: Proxy, rabbitmq: Rab
     assert not set(counted(scene.ids("begin"))) & set(ids[-2:]), "the running tasks went on"
 
 
+@pytest.mark.timing
 def test_an_idle_worker_ends_soon_though_its_broker_is_frozen(
     proxy: Proxy, rabbitmq: RabbitMQ, open_scene: OpenScene
 ) -> None:

@@ -21,7 +21,7 @@ full = pytest.mark.full
 CELLS = [
     pytest.param("gevent", "classic", marks=full),
     ("gevent", "quorum"),
-    ("gevent", "sqlite"),
+    pytest.param("gevent", "sqlite", marks=full),
     pytest.param("eventlet", "classic", marks=full),
     pytest.param("eventlet", "quorum", marks=full),
     pytest.param("eventlet", "sqlite", marks=full),
@@ -85,6 +85,8 @@ def test_ack_waits_for_the_stored_result(open_scene: OpenScene) -> None:
         wait_until(lambda: len(scene.ids("end")) == 40 and scene.waiting() == 0)
 
 
+@pytest.mark.full  # the quick tier has the promise inherited_tasks
+@pytest.mark.timing
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full)])
 def test_two_workers_on_one_file_share_the_work_and_inherit_it(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", worker={"pool": pool, "concurrency": 4}, broker={"lease_timeout": f"{LEASE_TIMEOUT}s"})

@@ -122,6 +122,7 @@ def test_a_cut_is_told_as_a_lost_connection_by_every_method(pool: str, rabbitmq:
         )
 
 
+@pytest.mark.full  # starts a RabbitMQ of its own; the quick tier has connections that are cut
 @in_full_each_pool
 def test_a_killed_broker_is_told_as_a_lost_connection(
     pool: str, request: pytest.FixtureRequest, tmp_path: Path

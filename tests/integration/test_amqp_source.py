@@ -72,6 +72,7 @@ def test_after_stop_nothing_is_handed_out_any_more(pool: str, rabbitmq_url: str)
     )
 
 
+@pytest.mark.full
 @in_full_each_pool
 def test_a_body_of_100_megabytes(pool: str, rabbitmq_url: str) -> None:
     run(

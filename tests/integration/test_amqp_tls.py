@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.conftest import skip_or_fail
 from tests.support import amqp_certificates
-from tests.support import rabbitmq as rabbitmq_support
 from tests.support.amqp_certificates import Certificates, make_certificates
 from tests.support.amqp_process import run
 from tests.support.greenproc import each_pool
 from tests.support.programs import load_program
-from tests.support.rabbitmq import RabbitMQ, free_port
+from tests.support.rabbitmq import RabbitMQ
 
 
 @pytest.fixture(scope="module")
@@ -25,31 +23,16 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates | Non
 
 
 @pytest.fixture(scope="module")
-def tls_session(
-    tmp_path_factory: pytest.TempPathFactory, certificates: Certificates | None
-) -> Iterator[tuple[RabbitMQ, int] | None]:
-    if rabbitmq_support.missing() or certificates is None:
-        yield None
-        return
-    port = free_port()
-    server = RabbitMQ(
-        tmp_path_factory.mktemp("rabbitmq-tls"),
-        f"listeners.ssl.1 = 127.0.0.1:{port}\n"
-        f"ssl_options.cacertfile = {certificates.ca}\n"
-        f"ssl_options.certfile = {certificates.certificate}\n"
-        f"ssl_options.keyfile = {certificates.key}\n",
-    )
-    server.start()
-    yield server, port
-    server.stop()
+def tls_port(rabbitmq_session: RabbitMQ | None, certificates: Certificates | None) -> int | None:
+    if rabbitmq_session is None or certificates is None:
+        return None
+    return rabbitmq_session.listen_with_tls(certificates.certificate, certificates.key)
 
 
 @pytest.fixture
-def tls_url(request: pytest.FixtureRequest, tls_session: tuple[RabbitMQ, int] | None) -> str:
-    skip_or_fail(request, rabbitmq_support.missing() or amqp_certificates.missing())
-    assert tls_session is not None
-    server, port = tls_session
-    return server.new_vhost().replace("amqp://", "amqps://").replace(f":{server.port}/", f":{port}/")
+def tls_url(request: pytest.FixtureRequest, rabbitmq: RabbitMQ, tls_port: int | None) -> str:
+    skip_or_fail(request, amqp_certificates.missing())
+    return rabbitmq.new_vhost().replace("amqp://", "amqps://").replace(f":{rabbitmq.port}/", f":{tls_port}/")
 
 
 @each_pool

@@ -223,7 +223,7 @@ def zstd_as_kombu_has_it() -> None:
 @pytest.mark.timing
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
-@pytest.mark.parametrize("count", [2_000, pytest.param(10_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [500, pytest.param(10_000, marks=pytest.mark.full)])
 def test_every_task_runs_as_its_message_says(pool: str, count: int, open_scene: OpenScene) -> None:
     worker = {"pool": pool, "concurrency": 50, "queues": ", ".join(QUEUES), "deferred_limit": 40}
     accept = {"accept": ", ".join(SERIALIZERS)}

@@ -20,7 +20,9 @@ APP = "from greenworker import App\napp = App('shop')\n"
 Make = Callable[..., Worker]
 
 
-@pytest.fixture(params=["rabbitmq", pytest.param("redis", marks=pytest.mark.full), "sqlite"])
+@pytest.fixture(
+    params=["rabbitmq", pytest.param("redis", marks=pytest.mark.full), pytest.param("sqlite", marks=pytest.mark.full)]
+)
 def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
     return open_scene(request.param)
 

@@ -51,5 +51,5 @@ def _elect_with_celery(scene: Scene, number: int) -> None:
     for name in ("first", "second", "third"):
         scene.celery.control.election(f"{name} {number}", "task", scene.celery.signature("shop.note", (number,)))
         with contextlib.suppress(AssertionError) if name != "third" else contextlib.nullcontext():
-            wait_until(lambda: number in _numbers(scene), what=f"the task {number}")
+            wait_until(lambda: number in _numbers(scene), 10.0, f"the task {number}")
             return

@@ -14,7 +14,10 @@ from tests.support.scene import OpenScene
 TASKS = ["-I", "tests.support.watchdog_tasks"]
 
 
-@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
+@pytest.mark.parametrize(
+    "pool",
+    ["gevent", pytest.param("eventlet", marks=pytest.mark.full), pytest.param("threads", marks=pytest.mark.full)],
+)
 def test_stacks_are_read_while_finalizers_release_the_gil(pool: str, open_scene: OpenScene) -> None:
     """In green pools the watchdog reads the task's stack, in the pool ``threads`` whoever answers SIGUSR1."""
     scene = open_scene("sqlite", results=True, worker={"pool": pool})

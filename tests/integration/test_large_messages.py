@@ -27,7 +27,7 @@ def most_at_once(scene: Scene, ids: list[str]) -> int:
     ("broker", "pool"),
     [
         ("rabbitmq", "gevent"),
-        ("redis", "gevent"),
+        pytest.param("redis", "gevent", marks=pytest.mark.full),
         ("sqlite", "threads"),
         pytest.param("quorum", "gevent", marks=pytest.mark.full),
         pytest.param("rabbitmq", "eventlet", marks=pytest.mark.full),

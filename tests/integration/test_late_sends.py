@@ -17,7 +17,7 @@ from tests.support.worker import environment
 CLIENT = load_program("late_sends/client")
 
 
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+@pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
 def test_a_task_is_sent_all_the_same(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     url = broker_url(broker, tmp_path, request)
     ways = ("atexit", "thread", "closed", "daemon")

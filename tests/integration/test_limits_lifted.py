@@ -16,11 +16,12 @@ from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock
 from tests.support.limits import open_limit_scene
 from tests.support.scene import BROKERS, waiting_on
+from tests.support.tiers import quick_only
 
 COUNT = CHUNK + 1
 
 
-@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.parametrize("broker", quick_only(BROKERS, "redis"))
 def test_they_go_back_to_their_queue(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """But not those of a task that has its limit still, or whose side queue is in use, or that others may know."""
     lifted, limited = SideQueue("celery", "limits.free", "one"), SideQueue("celery", "limits.here", "other")

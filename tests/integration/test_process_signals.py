@@ -154,15 +154,17 @@ def test_usr1_logs_where_all_tasks_are_and_the_others_do_no_harm(shop: Shop) -> 
         worker.send(signal.SIGUSR1)
         worker.wait_for_line("Running tasks: 3")
         worker.wait_for_line(r'shop/tasks.py", line \d+, in wait')
-        pausing = shop.call("pauses")
+        pausing = shop.call("pauses", str(shop.folder / "paused"))
         worker.wait_for_line("^pausing$")
         worker.send(signal.SIGUSR1)
         worker.wait_for_line(r'shop/tasks.py", line \d+, in pause$')
+        (shop.folder / "paused").touch()
         assert pausing.get(timeout=20) is None
-        spinning = shop.call("spin")
+        spinning = shop.call("spin", str(shop.folder / "spun"))
         worker.wait_for_line("Event loop blocked")
         worker.send(signal.SIGUSR1)
         worker.wait_for_line(r'shop/tasks.py", line \d+, in spin')
+        (shop.folder / "spun").touch()
         assert spinning.get(timeout=20) is None
         gate.touch()
         assert [each.get(timeout=20) for each in waiting] == ["old"] * 3

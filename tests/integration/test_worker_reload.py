@@ -36,7 +36,7 @@ def test_reload(tmp_path: Path) -> None:
         worker.wait_for_line(r"shop/words.py changed but failed to load", 20.0)
         worker.wait_for_line(r"SyntaxError: .*shop/words.py:1: WORD = 'unfinished")
         running = say(after=tmp_path / "end")
-        worker.wait_for_line(rf"{running.id}\] received")
+        worker.wait_for_line("say has started")
         words.write_text("WORD = 'brand new'")
         worker.wait_for_line(r"shop/words.py changed: restarting once running tasks have finished", 20.0)
         words.write_text("WORD = 'brand new")

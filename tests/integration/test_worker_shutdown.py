@@ -192,7 +192,7 @@ def test_quiet_and_on_again(pool: str, broker: str, open_scene: OpenScene, tmp_p
         there.send("work", 0.0, count=2)
         gate.touch()
         wait_until(lambda: len(there.ids("end")) == 2, what="what ran has ended")
-        assert there.waiting() == 6
+        wait_until(lambda: there.waiting() == 6, what="all the others on the broker", state=there.waiting)
         worker.send(signal.SIGCONT)
         wait_until(lambda: len(there.ids("end")) == 7, what="all but the one with an ETA have run")
         worker.send(signal.SIGTSTP)

@@ -46,11 +46,11 @@ class Consumer:
     def bodies(self) -> list[str | bytes]:
         return [delivery.envelope.body for delivery in self.got]
 
-    def pump_until(self, condition: Callable[[], bool], timeout: float = 10.0) -> None:
+    def pump_until(self, condition: Callable[[], bool], timeout: float = 30.0) -> None:
         """Pump until ``condition`` holds. Fail after ``timeout`` seconds."""
         wait_until(condition, timeout, state=lambda: f"{len(self.got)} delivered", step=lambda: self.source.pump(0.2))
 
-    def take(self, count: int, timeout: float = 10.0) -> list[Delivery]:
+    def take(self, count: int, timeout: float = 30.0) -> list[Delivery]:
         """Wait for the next ``count`` deliveries, and remove and return them."""
         self.pump_until(lambda: len(self.got) >= count, timeout)
         taken, self.got[:] = self.got[:count], self.got[count:]

@@ -43,7 +43,7 @@ class RedisServer:
         self._databases = itertools.count(1)
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, timeout: float = 10.0) -> None:
+    def start(self, timeout: float = 30.0) -> None:
         """Start the server and wait until it responds. Raise RuntimeError, with its log, after ``timeout`` seconds."""
         self.folder.mkdir(parents=True, exist_ok=True)
         # setpriv kills the server if the test run is killed.

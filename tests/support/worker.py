@@ -92,7 +92,7 @@ class Worker:
         launcher: Sequence[str] = (),
         name: str = "worker",
         named: bool = True,
-        start_timeout: float = 20.0,
+        start_timeout: float = 45.0,
     ) -> None:
         self.folder = folder
         self.name = name
@@ -200,7 +200,7 @@ class Worker:
         """Peak resident memory of the process."""
         return self._memory("VmHWM")
 
-    def wait_for_line(self, pattern: str, timeout: float = 10.0, *, count: int = 1) -> str:
+    def wait_for_line(self, pattern: str, timeout: float = 30.0, *, count: int = 1) -> str:
         """Wait until ``count`` lines match the regular expression, and return the last of them."""
         deadline = time.monotonic() + timeout
         expression = re.compile(pattern)

@@ -26,20 +26,20 @@ def wait(path):
     return WORD
 
 
-async def pause():
+async def pause(path):
     print("pausing", flush=True)
-    await asyncio.sleep(1.5)
+    while not os.access(path, os.F_OK):
+        await asyncio.sleep(0.2)
 
 
 @app.task(name="shop.pauses")
-async def pauses():
-    await pause()
+async def pauses(path):
+    await pause(path)
 
 
 @app.task(name="shop.spin")
-def spin():
-    end = time.monotonic() + 2.5
-    while time.monotonic() < end:
+def spin(path):
+    while not os.access(path, os.F_OK):
         pass
 
 
