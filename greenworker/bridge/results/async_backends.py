@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
@@ -91,6 +91,22 @@ class SharedRedis(ListeningBackend):
     def _store(self) -> Any:
         return self.client.register_script(_STORE)
 
+    def run_script(self, script: Any, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
+        """Run a registered script and return its reply.
+
+        Like Celery's own writes, it goes in a pipeline: Sentry records the arguments of single commands, which here
+        are the tasks' return values.
+        """
+        from redis.exceptions import NoScriptError
+
+        with self.client.pipeline(transaction=False) as pipeline:
+            (reply,) = pipeline.evalsha(script.sha, len(keys), *keys, *args).execute(raise_on_error=False)
+            if isinstance(reply, NoScriptError):
+                (reply,) = pipeline.eval(script.script, len(keys), *keys, *args).execute(raise_on_error=False)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
         token = _USES_SCRIPT.set(self.serializer == "json" and not getattr(self, "compression", None))
         try:
@@ -105,7 +121,7 @@ class SharedRedis(ListeningBackend):
         """``expires`` is passed by Celery 5.7, which can use a different expiry for failures."""
         seconds = next((each for each in expires if each is not None), self.expires)
         if _USES_SCRIPT.get():
-            if self._store(keys=[key], args=[value, int(seconds or 0)]) >= 0:
+            if self.run_script(self._store, [key], [value, int(seconds or 0)]) >= 0:
                 return
             found = self.client.get(key)
             if found and self.decode_result(found)["status"] == SUCCESS:

@@ -116,7 +116,7 @@ class RedisDocuments(BufferedResults):
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
         """See results/writer.BatchSink."""
         keys = [self._backend.get_key_for_task(record.task_id) for record in batch]
-        replies = self._script(keys=keys, args=[self._expires, *(record.body for record in batch)])
+        replies = self._backend.run_script(self._script, keys, [self._expires, *(record.body for record in batch)])
         return {
             record: ResultsError(f"Redis refused the write: {reply}")
             for record, reply in zip(batch, replies, strict=True)
