@@ -10,9 +10,11 @@ import importlib
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from greenworker.cli.order import command_first
+from greenworker.service.agents import keep_patched_modules, postpone_agents, start_agents
 from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:
@@ -33,12 +35,13 @@ def main() -> int:
         # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
         # the middle of patching has been seen to make the process hang on exit.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+        agents = postpone_agents()
         record_early_signals()
         gc.set_threshold(GC_THRESHOLD)
         from greenworker.settings.early import find_pool, is_supervised, wants_supervisor
 
         if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
-            findings = _patch(find_pool(arguments[1:], os.environ))
+            findings = _patch(find_pool(arguments[1:], os.environ), agents)
     try:
         from greenworker.cli.main import run
 
@@ -49,10 +52,12 @@ def main() -> int:
         return EXIT_INTERRUPTED
 
 
-def _patch(pool: str) -> tuple[PatchFinding, ...]:
+def _patch(pool: str, agents: Sequence[str]) -> tuple[PatchFinding, ...]:
     from greenworker.green.patching import cached_entry_points, patch
 
     findings = patch(pool)
+    keep_patched_modules()
+    start_agents(agents)
     with cached_entry_points():
         importlib.import_module("greenworker.cli.run_worker")  # also imports kombu, which looks for plugins
     # Everything imported so far is permanent. Freezing it saves 20 ms in the collection that follows the app's import.

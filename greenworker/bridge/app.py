@@ -27,6 +27,7 @@ from greenworker.bridge.sending import install_producers
 from greenworker.bridge.shortcuts import install_shortcuts
 from greenworker.bridge.signals import WorkerSignals
 from greenworker.bridge.tasks import wrap_task
+from greenworker.service.agents import connect_new_relic
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
 from greenworker.worker.controller import node_name
@@ -79,6 +80,7 @@ class CeleryApp(CeleryClient):
         worker_signals.connect(settings)
         install_producers(self)
         install_shortcuts(self.celery)
+        connect_new_relic()
         return settings
 
     def note_revoked(self, ids: Iterable[str]) -> None:

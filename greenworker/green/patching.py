@@ -78,6 +78,8 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(POOLS)}")
     if pool not in GREEN_POOLS:
         return ()
+    import _thread  # noqa: F401 - ddtrace-run unloads it, and _capture_findings needs its lock types
+
     before = dict(sys.modules)
     unpatched = {name: dict(vars(before[name])) for name in PATCHED_MODULES if name in before}
     findings = list(_thread_findings(before))
@@ -250,7 +252,7 @@ def _refuse_trio() -> None:
         module.select = SimpleNamespace(**{**vars(module.select), "epoll": epoll})
 
 
-def call_when_imported(name: str, call: Callable[[], None]) -> None:
+def call_when_imported(name: str, call: Callable[[], object]) -> None:
     """Call ``call`` right after the module ``name`` is imported, or immediately if it already has been."""
     if name in sys.modules:
         call()
@@ -261,31 +263,41 @@ def call_when_imported(name: str, call: Callable[[], None]) -> None:
 class _Finder:
     """An import hook that calls a function after a module has been imported."""
 
-    def __init__(self, name: str, call: Callable[[], None]) -> None:
+    def __init__(self, name: str, call: Callable[[], object]) -> None:
         self._name = name
         self._call = call
+        self._searching = False  # other hooks, such as those of APM agents, ask every finder in turn too
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return the spec that the other finders produce, with our callback added to its loader."""
-        if name != self._name:
+        """Return the spec that the other finders produce, with a loader that also calls our function."""
+        if name != self._name or self._searching:
             return None
-        others = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
-        spec = next((found for found in others if found is not None), None)
+        self._searching = True
+        try:
+            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            spec = next((found for found in specs if found is not None), None)
+        finally:
+            self._searching = False
         if spec is not None and spec.loader is not None:
-            _call_after_loading(spec.loader, self._call)
+            spec.loader = _Loader(spec.loader, self._call)  # type: ignore[assignment]
         return spec
 
 
-def _call_after_loading(loader: Any, call: Callable[[], None]) -> None:
-    load = loader.exec_module
+class _Loader:
+    """Wraps a loader, which must not be changed: it may be a proxy, or load other modules too."""
 
-    def exec_module(module: ModuleType) -> None:
-        load(module)
-        call()
+    def __init__(self, loader: Any, call: Callable[[], object]) -> None:
+        self._loader = loader
+        self._call = call
 
-    loader.exec_module = exec_module
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        self._call()
 
 
 def _is_cooperative(module: str) -> bool:
@@ -331,9 +343,12 @@ def _capture_findings(
 
 
 def _is_exempt(module: str) -> bool:
-    """Return True if ``module`` may hold originals: the standard library gets patched, and the backends need them."""
+    """Return True if ``module`` may hold originals: the standard library gets patched, and the backends need them.
+
+    So does ddtrace, for its native threads.
+    """
     top = module.partition(".")[0]
-    return top in sys.stdlib_module_names or top in (*GREEN_POOLS, "greenlet")
+    return top in sys.stdlib_module_names or top in (*GREEN_POOLS, "greenlet", "ddtrace")
 
 
 def inherit_context_in_threads() -> None:

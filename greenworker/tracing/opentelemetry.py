@@ -4,8 +4,8 @@
 
     GreenworkerInstrumentor().instrument()
 
-``opentelemetry-instrument`` discovers it automatically. Use that only for programs that send tasks: in a worker it
-would start its threads before monkey-patching, and the log warns about this.
+``opentelemetry-instrument`` discovers it automatically. It leaves the tasks of a Celery project to OpenTelemetry's
+Celery instrumentation, if that is loaded.
 
 Spans and attributes have the same names as in OpenTelemetry's Celery instrumentation, so existing dashboards show
 greenworker's tasks too, and a trace continues from one to the other.
@@ -16,6 +16,7 @@ the preceding task.
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping, MutableMapping
 from contextvars import ContextVar
@@ -64,6 +65,8 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
     # --- in the sender ------------------------------------------------------------------------------------------
 
     def _before_publish(self, sender: str, headers: MutableMapping[str, Any], routing_key: str, **_: Any) -> None:
+        if _celery_is_instrumented():
+            return
         preceding = None
         if not trace.get_current_span().get_span_context().is_valid:
             preceding = self._runs.get(headers["id"]) or self._runs.get(headers.get("parent_id") or "")
@@ -86,6 +89,8 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
     # --- in the worker, in the task's slot ----------------------------------------------------------------------
 
     def _on_prerun(self, task: Any, task_id: str, **_: Any) -> None:
+        if _celery_is_instrumented():
+            return
         request = task.request
         parent = propagate.extract(request.headers)
         attributes = {
@@ -117,6 +122,11 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
         if span is not None:
             span.set_attribute("celery.state", state or "")
             span.end()
+
+
+def _celery_is_instrumented() -> bool:
+    """Return whether this process serves a Celery project whose sends and runs already get spans."""
+    return "greenworker.bridge.app" in sys.modules and "opentelemetry.instrumentation.celery" in sys.modules
 
 
 def _remember(spans: OrderedDict[str, Span], task_id: str, span: Span) -> None:

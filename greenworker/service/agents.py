@@ -1,0 +1,65 @@
+"""Starts APM agents in an order that suits green threads.
+
+``opentelemetry-instrument`` and ``newrelic-admin`` put a ``sitecustomize`` module on PYTHONPATH, which imports ssl,
+kombu or redis and starts threads before the worker can patch. That cannot be undone, so the worker replaces its process
+with one that runs the same module after patching. ``ddtrace-run`` unloads what it has imported, and needs no such help.
+
+This runs before patching, so it imports nothing that touches sockets or threads.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+
+# How the names of the folders with these sitecustomize modules end
+AGENT_FOLDERS = ("/opentelemetry/instrumentation/auto_instrumentation", "/newrelic/bootstrap")
+POSTPONED_VARIABLE = "_GREENWORKER_AGENTS"  # the folders that were taken off PYTHONPATH for the exec
+OTEL_PATCH_VARIABLE = "OTEL_PYTHON_AUTO_INSTRUMENTATION_EXPERIMENTAL_GEVENT_PATCH"
+
+
+def postpone_agents() -> Sequence[str]:
+    """Replace this process if an agent has already started in it. In the new one, return the agents' folders."""
+    path = [folder for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
+    if postponed := os.environ.pop(POSTPONED_VARIABLE, ""):
+        os.environ["PYTHONPATH"] = os.pathsep.join([postponed, *path])  # for subprocesses and restarts
+        return postponed.split(os.pathsep)
+    # New Relic takes its folder off sys.path, and older versions of OpenTelemetry take theirs off PYTHONPATH.
+    agents = [folder for folder in dict.fromkeys([*path, *sys.path]) if folder.rstrip("/").endswith(AGENT_FOLDERS)]
+    if agents and not sys.flags.ignore_environment:
+        others = os.pathsep.join(folder for folder in path if folder not in agents)
+        environ = {**os.environ, "PYTHONPATH": others, POSTPONED_VARIABLE: os.pathsep.join(agents)}
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environ)
+    return ()
+
+
+def start_agents(folders: Sequence[str]) -> None:
+    """Start the agents that ``postpone_agents`` returned. Call after patching."""
+    for folder in folders:
+        import runpy
+
+        os.environ.pop(OTEL_PATCH_VARIABLE, None)  # patching again would undo parts of ours, or mix in another pool
+        try:
+            runpy.run_path(f"{folder}/sitecustomize.py", run_name="sitecustomize")
+        except Exception as exc:  # Python also goes on if a sitecustomize module fails
+            print(f"greenworker worker: the agent in {folder} did not start: {exc!r}", file=sys.stderr)
+
+
+def keep_patched_modules() -> None:
+    """Stop ``import ddtrace.auto`` in the app from replacing the patched ``threading`` and ``time`` with fresh ones."""
+    if "ddtrace.bootstrap.sitecustomize" not in sys.modules:  # ddtrace-run does so before patching, also after a reload
+        from greenworker.green.patching import call_when_imported
+
+        call_when_imported("ddtrace", lambda: os.environ.setdefault("DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE", "false"))
+
+
+def connect_new_relic() -> None:
+    """Let New Relic's agent connect now if it instruments Celery, as it does in each child of the prefork pool.
+
+    Otherwise it would connect when the first task starts, and not record that task.
+    """
+    if "newrelic.hooks.application_celery" in sys.modules:
+        import importlib
+
+        importlib.import_module("newrelic.agent").register_application()

@@ -1,0 +1,188 @@
+"""APM agents start a worker with their own commands, and report each task once, as they do with Celery's worker.
+
+Each agent sends to a sink on loopback, with its telemetry and its cloud look-ups turned off.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgpack
+import pytest
+from celery import Celery
+
+from tests.support.agent_sink import Sink, open_sink
+from tests.support.amqp_certificates import Certificates, make_certificates
+from tests.support.celery_versions import install
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.worker import REPOSITORY, Worker, write_ini
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+
+# docs/operating.md lists these versions
+AGENTS = (
+    "ddtrace==4.16.1",
+    "newrelic==14.1.0",
+    "opentelemetry-exporter-otlp-proto-http==1.45.3",
+    "opentelemetry-sdk==1.45.3",
+    "opentelemetry-distro==0.66b3",
+    *(f"opentelemetry-instrumentation-{name}==0.66b3" for name in ("celery", "redis", "requests")),
+    "requests",
+)
+TIMEOUT = 90.0
+AT_ONCE = 5
+RUNS = {"proj.fetch": 1, "proj.meet": AT_ONCE + 1, "proj.send": 1, "proj.endless": 1}
+NEW_RELIC_LOOKUPS = ("aws", "azure", "azureappservice", "azurefunction", "docker", "gcp", "kubernetes", "pcf")
+
+
+@dataclass
+class Project:
+    folder: Path
+    broker: str
+    backend: str
+    certificates: Certificates
+    http: Sink
+    https: Sink
+
+    @contextmanager
+    def worker(self, agent: Sequence[str], environ: Mapping[str, str], *arguments: str) -> Iterator[Worker]:
+        """Run a worker by the command ``agent``, and check that it had nothing to complain about."""
+        agents = install("agents", AGENTS, timeout=400.0)
+        environ = {
+            "PYTHONPATH": f"{agents}:{self.folder}:{REPOSITORY}",
+            "BROKER": self.broker,
+            "BACKEND": self.backend,
+            "CA_FILE": str(self.certificates.ca),
+            "no_proxy": "*",
+            **environ,
+        }
+        with Worker(
+            self.folder,
+            app="proj",
+            files={"proj.py": load_program("agents/project")},
+            environ=environ,
+            arguments=arguments,
+            launcher=[str(agents / "bin" / agent[0]), *agent[1:]] if agent else (),
+            start_timeout=TIMEOUT,
+        ) as worker:
+            yield worker
+            assert worker.stop(timeout=TIMEOUT) == 0
+            for complaint in ("Traceback", "Incompatible with green threads", "NOT LOOPBACK"):
+                assert complaint not in worker.output
+
+    def run_tasks(self) -> None:
+        """Run the tasks in RUNS."""
+        with Celery("client", broker=self.broker, backend=self.backend, set_as_current=False) as client:
+            assert client.send_task("proj.fetch", [f"https://127.0.0.1:{self.https.server_port}"]).get(TIMEOUT) == 200
+            results = [client.send_task("proj.meet", [AT_ONCE]) for _ in range(AT_ONCE)]
+            assert [result.get(TIMEOUT) for result in results] == [AT_ONCE] * AT_ONCE
+            assert client.AsyncResult(client.send_task("proj.send").get(TIMEOUT)).get(TIMEOUT) == 0
+            assert client.send_task("proj.endless").get(TIMEOUT) == "interrupted"
+
+
+@pytest.fixture
+def project(tmp_path: Path, redis_url: str) -> Iterator[Project]:
+    certificates = make_certificates(tmp_path / "tls")
+    with open_sink() as http, open_sink(certificates) as https:
+        yield Project(tmp_path, redis_url, redis_url, certificates, http, https)
+
+
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.parametrize("how", ["command", "import"])
+def test_datadog(project: Project, how: str, pool: str) -> None:
+    environ = {
+        "DD_TRACE_AGENT_URL": f"http://127.0.0.1:{project.http.server_port}",
+        "DD_DOGSTATSD_URL": f"udp://127.0.0.1:{project.http.server_port}",
+        "DD_TRACE_API_VERSION": "v0.4",
+        "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",
+        "DD_REMOTE_CONFIGURATION_ENABLED": "false",
+        "DD_CRASHTRACKING_ENABLED": "false",
+        **({"IMPORT_DDTRACE": "yes"} if how == "import" else {}),
+    }
+    with project.worker(["ddtrace-run"] if how == "command" else [], environ, "-P", pool):
+        project.run_tasks()
+    spans = [span for body in project.http.bodies("/traces") for trace in msgpack.loads(body) for span in trace]
+    runs = [span for span in spans if span["name"] == "celery.run"]
+    assert {name: sum(span["resource"] == name for span in runs) for name in RUNS} == RUNS
+    assert len({span["trace_id"] for span in runs if span["resource"] == "proj.meet"}) == RUNS["proj.meet"]
+    (fetch,) = (span["span_id"] for span in runs if span["resource"] == "proj.fetch")
+    assert [span["parent_id"] for span in spans if span["name"] == "requests.request"] == [fetch]
+
+
+def opentelemetry_environ(project: Project) -> dict[str, str]:
+    return {
+        "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{project.http.server_port}",
+        "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf",
+        "OTEL_METRICS_EXPORTER": "none",
+        "OTEL_LOGS_EXPORTER": "none",
+    }
+
+
+def check_opentelemetry_spans(project: Project) -> None:
+    sent = b"".join(project.http.bodies("/v1/traces"))
+    assert {name: sent.count(f"run/{name}".encode()) for name in RUNS} == RUNS
+    assert sent.count(b"apply_async/proj.meet") == 1
+    assert b"opentelemetry.instrumentation.requests" in sent
+
+
+@pytest.mark.parametrize(
+    ("broker", "arguments", "gevent_switch"),
+    [
+        ("redis", [], False),
+        ("rabbitmq", [], False),
+        ("redis", [], True),
+        ("redis", ["-P", "eventlet"], False),
+        ("redis", ["--processes", "1"], False),
+    ],
+)
+def test_opentelemetry(
+    project: Project, broker: str, arguments: list[str], gevent_switch: bool, request: pytest.FixtureRequest
+) -> None:
+    project.broker = request.getfixturevalue(f"{broker}_url")
+    switch = {"OTEL_PYTHON_AUTO_INSTRUMENTATION_EXPERIMENTAL_GEVENT_PATCH": "patch_all"} if gevent_switch else {}
+    with project.worker(["opentelemetry-instrument"], opentelemetry_environ(project) | switch, *arguments):
+        project.run_tasks()
+    check_opentelemetry_spans(project)
+
+
+def test_opentelemetry_after_a_reload(project: Project) -> None:
+    with project.worker(["opentelemetry-instrument"], opentelemetry_environ(project)) as worker:
+        worker.send(signal.SIGHUP)
+        worker.wait_for_line(r"@\S+ ready$", TIMEOUT, count=2)
+        project.run_tasks()
+    check_opentelemetry_spans(project)
+
+
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_new_relic(project: Project, pool: str) -> None:
+    """The agent only records tasks once it has connected, so it must connect without waiting for the first one."""
+    port, log = project.https.server_port, project.folder / "newrelic.log"
+    settings = {
+        "license_key": "0" * 40,
+        "app_name": "proj",
+        "host": "127.0.0.1",
+        "port": port,
+        "otlp_host": "127.0.0.1",
+        "otlp_port": port,
+        "ca_bundle_path": project.certificates.ca,
+        "log_file": log,
+        "log_level": "debug",
+        "shutdown_timeout": TIMEOUT,
+        **{f"utilization.detect_{name}": "false" for name in NEW_RELIC_LOOKUPS},
+    }
+    environ = {"NEW_RELIC_CONFIG_FILE": str(write_ini(project.folder / "newrelic.ini", {"newrelic": settings}))}
+    with project.worker(["newrelic-admin", "run-program"], environ, "-P", pool):
+        wait_until(lambda: "Starting data samplers" in log.read_text(), 30, "the agent is active", log.read_text)
+        project.run_tasks()
+    metrics = [metric for body in project.https.bodies("=metric_data") for metric in json.loads(body)[3]]
+    counts = {
+        name: sum(values[0] for key, values in metrics if key["name"] == f"OtherTransaction/Celery/{name}")
+        for name in RUNS
+    }
+    assert counts == RUNS
