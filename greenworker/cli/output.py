@@ -25,17 +25,23 @@ CONFIRMATION = "yes"
 def print_stderr(text: str) -> None:
     """Print to stderr. Write errors are ignored, because there is nowhere else to report them."""
     try:
-        print(text, file=sys.stderr, flush=True)
+        print(text, file=_unredirected("stderr"), flush=True)
     except OSError:
-        _discard_output(sys.stderr)
+        _discard_output(_unredirected("stderr"))
 
 
 def announce(text: str) -> None:
     """Print to stdout. Write errors are ignored, because the worker must keep running."""
     try:
-        print(text, flush=True)
+        print(text, file=_unredirected("stdout"), flush=True)
     except OSError:
-        _discard_output(sys.stdout)
+        _discard_output(_unredirected("stdout"))
+
+
+def _unredirected(name: str) -> Any:
+    """Return ``sys.stdout`` or ``sys.stderr``, or the original stream if Celery has redirected it to a logger."""
+    stream = getattr(sys, name)
+    return getattr(sys, f"__{name}__") or stream if hasattr(stream, "logger") else stream
 
 
 def escape_control_chars(value: Any) -> Any:

@@ -34,6 +34,7 @@ from greenworker.base.clock import SystemClock
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError
 from greenworker.execution.request import Request
+from greenworker.protocol.control_state import UNDO
 from greenworker.protocol.stamps import stamps_in
 
 logger = logging.getLogger(__name__)
@@ -103,6 +104,21 @@ def terminate(node: Node, task_id: TaskIds, *, signal: SentSignal = TERMINATE_SI
     This is ``revoke`` with ``terminate=True``.
     """
     return revoke(node, task_id, terminate=True, signal=signal)
+
+
+@commands.control
+def unrevoke(
+    node: Node, names: Annotated[str | list[str], Argument(ID, "task ids, or stamps as HEADER=VALUE", gather=list)]
+) -> Any:
+    """Let tasks with these ids or stamps run again. Revokes do not expire by themselves.
+
+    Tasks that were already skipped do not come back. Celery nodes do not support this command.
+    """
+    names = [names] if isinstance(names, str) else names
+    known = [name for name in names if name in node.revocations.by_id or name in node.revocations.by_stamp]
+    entries = [UNDO + name for name in names]
+    node.consumer.revoke(entries, entries)
+    return {"ok": f"no longer revoked: {', '.join(known)}" if known else "none of these was revoked"}
 
 
 @commands.control

@@ -2,6 +2,7 @@
 
 Celery's revokes expire after three hours. These do not expire: the task may have an ETA next week, or wait in a queue
 that has no consumer today. A revoke is forgotten once there are 50,000 newer ones, which also bounds memory.
+The ``unrevoke`` command undoes one, by a later entry with the prefix UNDO.
 
 A stamp is written as ``header=value``, as on Celery's command line.
 """
@@ -15,6 +16,7 @@ from greenworker.base.threads import QueueThread
 from greenworker.broker.task_stores import RevokedTasks, RevokeStore
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.state_table import StateTable
+from greenworker.protocol.control_state import UNDO
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.stamps import stamps_of
 
@@ -33,21 +35,28 @@ class Revocations:
     def __init__(self, ids: StateTable | None = None, stamps: StateTable | None = None) -> None:
         self._ids = ids or StateTable("revoked")
         self._stamps = stamps or StateTable("revoked_stamps")
+        # Revokes that were undone, which other nodes must not bring back. They are read from the broker at each start.
+        self._undone_ids, self._undone_stamps = StateTable("unrevoked"), StateTable("unrevoked_stamps")
         self.by_id = self._ids.entries
         self.by_stamp = self._stamps.entries
 
     def revoke(self, ids: Iterable[str]) -> None:
         """Revoke the tasks with these ids, including their retries."""
-        self._ids.put(dict.fromkeys(ids, True))
+        _apply(ids, self._ids, self._undone_ids)
 
     def revoke_stamped(self, stamps: Iterable[str]) -> None:
         """Revoke the tasks that carry one of ``stamps`` (see protocol/stamps.py)."""
-        self._stamps.put(dict.fromkeys(stamps, True))
+        _apply(stamps, self._stamps, self._undone_stamps)
 
-    def merge(self, ids: Iterable[str], stamps: Iterable[str] = ()) -> None:
-        """Add revokes learned from another node or from the broker."""
-        self.revoke([task_id for task_id in ids if task_id not in self.by_id])
-        self.revoke_stamped([stamp for stamp in stamps if stamp not in self.by_stamp])
+    def merge(self, ids: Iterable[str]) -> None:
+        """Add revokes learned from another node, except those that were undone."""
+        new = [each for each in ids if each not in self.by_id and each not in self._undone_ids.entries]
+        self.revoke([each for each in new if not each.startswith(UNDO)])
+
+    def load(self, stored: RevokedTasks) -> None:
+        """Apply what is stored on the broker."""
+        self.revoke([each for each in _latest(stored.ids) if each not in self.by_id])
+        self.revoke_stamped([each for each in _latest(stored.stamps) if each not in self.by_stamp])
 
     def covers(self, message: TaskMessage) -> bool:
         """Return whether the task of ``message`` is revoked."""
@@ -62,6 +71,21 @@ class Revocations:
     def stamps(self) -> list[str]:
         """Return the revoked stamps, oldest first."""
         return list(self.by_stamp)
+
+
+def _latest(entries: Iterable[str]) -> list[str]:
+    """Return the last entry for each id or stamp: either its revoke, or the entry that undoes it."""
+    return list({each.removeprefix(UNDO): each for each in entries}.values())
+
+
+def _apply(entries: Iterable[str], revoked: StateTable, undone: StateTable) -> None:
+    latest = _latest(entries)
+    added = [each for each in latest if not each.startswith(UNDO)]
+    removed = [each.removeprefix(UNDO) for each in latest if each.startswith(UNDO)]
+    undone.remove(*added)
+    undone.put(dict.fromkeys(removed, True))
+    revoked.remove(*removed)
+    revoked.put(dict.fromkeys(added, True))
 
 
 class SharedRevokes:
@@ -85,7 +109,7 @@ class SharedRevokes:
         except (BrokerError, StateFolderError) as exc:
             logger.warning("Tasks revoked while this worker was offline may still run: %s", exc)
         else:
-            revocations.merge(revokes.ids, revokes.stamps)
+            revocations.load(revokes)
 
     def publish(self, ids: Iterable[str], stamps: Iterable[str]) -> None:
         """Queue these revokes for writing to the store."""
@@ -97,9 +121,9 @@ class SharedRevokes:
         self._thread.stop(STORE_TIMEOUT)
 
     def _write(self, revokes: Sequence[RevokedTasks]) -> Sequence[RevokedTasks]:
-        batch = RevokedTasks(
-            [each for command in revokes for each in command.ids],
-            [each for command in revokes for each in command.stamps],
+        batch = RevokedTasks(  # a store need not keep the order within one write
+            _latest(each for command in revokes for each in command.ids),
+            _latest(each for command in revokes for each in command.stamps),
         )
         try:
             self._store.add(batch, STORE_TIMEOUT)

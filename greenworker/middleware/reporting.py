@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 from collections.abc import Callable
 
 from greenworker.app.registry import Registry
@@ -28,6 +29,7 @@ from greenworker.protocol import events as texts
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, PENDING, REJECTED, STARTED, ResultMeta
+from greenworker.protocol.stamps import stamps_of
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS
 from greenworker.results.store import ResultStore
 
@@ -98,13 +100,18 @@ def describe(request: Request, outcome: Outcome) -> str:
             text = f"rejected its message: {reason}"
         case Ignored():
             text = "asked to be ignored"
-        case Revoked("terminated"):
-            text = "was terminated"
         case Revoked(reason):
-            text = f"was skipped: {reason}"
+            text = _describe_revoked(request, reason)
         case Requeued():
             text = f"is requeued to {request.delivery.queue}: the worker is shutting down"
     return text
+
+
+def _describe_revoked(request: Request, reason: str) -> str:
+    if reason != "revoked":
+        return "was terminated" if reason == "terminated" else f"was skipped: {reason}"
+    names = shorten(shlex.join([request.id, *stamps_of(request.message)]))
+    return f"was skipped: revoked. A revoke never expires; to undo it: greenworker control unrevoke {names}"
 
 
 class TaskEvents(Middleware):

@@ -14,6 +14,10 @@ from greenworker.base.records import record
 
 QUEUE, RATE, TIME = "queue", "rate of", "time of"  # prefixes of subjects
 
+# Among revoked ids or stamps, an entry with this prefix undoes the earlier revokes. Deleting those would not be enough:
+# a node that was offline still has them in its state file, and would pass them on to the others.
+UNDO = "unrevoked:"
+
 # The commands that are persisted, each with the prefix of its subject and the argument that names the subject.
 _PERSISTED = {
     "pause": (QUEUE, "queue"),

@@ -30,7 +30,7 @@ from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.services import connect, control_state_store, revoke_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.task_stores import RevokedTasks
-from greenworker.protocol.control_state import to_persisted
+from greenworker.protocol.control_state import UNDO, to_persisted
 from greenworker.protocol.stamps import stamps_in
 
 logger = logging.getLogger(__name__)
@@ -110,6 +110,9 @@ class Control(ControlMethods):
         if revokes is not None:
             revoke_store(self.app.settings).add(revokes, REPLY_TIMEOUT)
             record_revoked(self.app.settings, revokes.ids)
+        if command == "unrevoke" and not (nodes or pattern) and (names := (arguments or {}).get("names")):
+            entries = [UNDO + name for name in ([names] if isinstance(names, str) else names)]
+            revoke_store(self.app.settings).add(RevokedTasks(entries, entries), REPLY_TIMEOUT)
         state_change = None if nodes or pattern else to_persisted(command, arguments or {})
         if state_change is not None:
             control_state_store(self.app.settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)

@@ -201,6 +201,15 @@ class ControlMethods:
         """
         return self.broadcast("terminate", {"task_id": task_id, "signal": signal}, destination, **options)
 
+    def unrevoke(
+        self, names: str | Sequence[str], destination: Nodes = None, **options: Unpack[BroadcastOptions]
+    ) -> Replies:
+        """Let tasks with these ids or stamps run again. Revokes do not expire by themselves.
+
+        Tasks that were already skipped do not come back. Celery nodes do not support this command.
+        """
+        return self.broadcast("unrevoke", {"names": names}, destination, **options)
+
     def rate_limit(
         self, task_name: str, rate_limit: str | float, destination: Nodes = None, **options: Unpack[BroadcastOptions]
     ) -> Replies:
@@ -313,7 +322,7 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task revoked slow stacks ping stats active_queues registered conf report clock hub
-memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate rate_limit time_limit add_consumer
+memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer
 cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events
 heartbeat shutdown election
 """
