@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 
 from greenworker.app.client import Client
@@ -10,7 +10,6 @@ from greenworker.app.options import SendOptions, check_names
 from greenworker.app.signature import Callee, Signature
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
-from greenworker.errors import AppError
 from greenworker.schedules import Schedule, as_schedule
 from greenworker.settings.named import MAX_NAME_BYTES
 
@@ -41,8 +40,16 @@ def task_id(name: str, at: datetime) -> str:
     return f"{name}:{at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-class OtherSchedulerError(AppError):
-    """The project's own scheduler sends the periodic tasks, not greenworker's beat."""
+@record
+class ProjectScheduler(PeriodicTask):
+    """A project's own scheduler, which sends its entries itself. ``call.task`` is the name of its class.
+
+    It is never due. It counts as a periodic task so that a lease covers it, and exactly one node runs it.
+    """
+
+    def run(self, wait: Callable[[float], bool]) -> None:
+        """Send what is due, and call ``wait`` with the seconds to pause, until that returns False."""
+        raise NotImplementedError
 
 
 def new_periodic_task(

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 
 from greenworker.app.app import App
-from greenworker.app.periodic import PeriodicTask
+from greenworker.app.periodic import PeriodicTask, ProjectScheduler
 from greenworker.app.send.messages import id_of
 from greenworker.app.send.publishers import signal_after, signal_before
 from greenworker.app.send.unique import claim_in, publish_locked, release_lock
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock
 from greenworker.base.threads import LoopThread, Pacer
+from greenworker.beat.delegation import SchedulerThread
 from greenworker.beat.leases import MAX_LEASES, Leases, NodeProfile
 from greenworker.beat.timetable import Due, Timetable, periodic_tasks
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
@@ -72,12 +74,16 @@ class Scheduler:
         self._list_pending = False  # progress was loaded, but our task list is not written yet
         self._role = self._missing = ""  # as last logged
         self._errors: dict[str, str] = {}  # last error logged per periodic task; broker errors are under ""
+        self._delegates = [SchedulerThread(task) for task in self.tasks if isinstance(task, ProjectScheduler)]
         self._thread = LoopThread(THREAD_NAME, self._run)
 
     def start(self) -> None:
         """Start the thread without waiting for the lease."""
         for problem in self._problems:
             logger.error("%s", problem)
+        for key in () if self._delegates else ("scheduler", "schedule_file", "max_interval"):
+            if not self._app.settings.origin("beat", key).is_default:
+                logger.warning("[beat] %s has no effect: greenworker's scheduler keeps its state on the broker", key)
         if not self.tasks:
             logger.warning(
                 "Beat has nothing to send: %s has no periodic tasks. Define them with [beat NAME] in the INI file or "
@@ -115,12 +121,23 @@ class Scheduler:
 
     def _step_down(self) -> None:
         self.leads = None
+        self._delegate((), 0.0)  # first, so that the next node finds what the project's scheduler has saved
         self._leases.close()
+
+    def _delegate(self, tasks: Sequence[PeriodicTask], deadline: float) -> None:
+        """Run the project's own scheduler until ``deadline`` if it is one of ``tasks``, and otherwise stop it."""
+        for delegate in self._delegates:
+            if delegate.task in tasks:
+                delegate.run_until(deadline)
+            else:
+                delegate.stop()
 
     def _run_once(self) -> float:
         """Send everything that is due and return the seconds until the next iteration."""
         pacer = Pacer()  # this may be a green thread with thousands of periodic tasks
+        expires = time.monotonic() + self._app.settings.beat.lease_timeout
         if not self._lead():
+            self._delegate((), 0.0)
             return self._interval
         pacer.step()
         now = self._clock.utcnow()
@@ -129,6 +146,7 @@ class Scheduler:
             if not self._leases.begin(progress):
                 return 0.0
             self._progress, self._list_pending = progress, False
+        self._delegate(self._leases.tasks if self._final else (), expires)
         if not self._final:
             return self._interval
         due: list[Tick] = []

@@ -18,7 +18,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from greenworker.app.app import App
-from greenworker.app.periodic import PeriodicTask
+from greenworker.app.periodic import PeriodicTask, ProjectScheduler
 from greenworker.app.signature import Signature
 from greenworker.base.records import record
 from greenworker.broker.beat import Progress
@@ -49,6 +49,8 @@ def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[st
         if isinstance(task.schedule, Unusable):
             problems.append(f"Periodic task {task.name!r} ({task.location}) is not sent: {task.schedule.reason}")
             del found[task.name]
+            continue
+        if isinstance(task, ProjectScheduler):
             continue
         if task.schedule.after(now, zone) is None:
             problems.append(

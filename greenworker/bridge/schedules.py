@@ -23,20 +23,19 @@ from celery.beat import DEFAULT_MAX_INTERVAL
 from dateutil.tz import tzlocal  # type: ignore[import-untyped]
 
 from greenworker.app.client import Client
-from greenworker.app.periodic import OtherSchedulerError, PeriodicTask, task_id
+from greenworker.app.periodic import PeriodicTask, task_id
 from greenworker.app.send.routes import configured_route, merge_options
 from greenworker.app.signature import Signature
 from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.bridge.client import CeleryClient
+from greenworker.bridge.schedulers import has_own_scheduler, own_scheduler
 from greenworker.broker.publisher import Outgoing
 from greenworker.schedules import Crontab, Schedule, Unusable, every, time_zone
 from greenworker.settings.named import PeriodicSettings
 from greenworker.settings.table import PERIODIC
 
 logger = logging.getLogger(__name__)
-
-REPLACED_SCHEDULERS = frozenset({"celery.beat.PersistentScheduler", "celery.beat.Scheduler"})
 
 SECOND = timedelta(seconds=1)
 MIN_INTERVAL = timedelta(milliseconds=1)
@@ -47,11 +46,12 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
     """Return the periodic tasks in ``beat_schedule``, which includes those added in code.
 
-    An invalid entry gets an Unusable schedule with the reason. Raise OtherSchedulerError if the project uses a custom
-    scheduler that stores its entries elsewhere.
+    An invalid entry gets an Unusable schedule with the reason. If the project has its own scheduler, that sends
+    these too, and is the only task returned. Raise SettingsError if it cannot be imported.
     """
+    if has_own_scheduler(app):
+        return [own_scheduler(app)]
     conf = app.celery.conf
-    _check_scheduler(app, conf.beat_scheduler)
     scheduler = beat.Scheduler(app.celery, lazy=True)
     scheduler.install_default_entries(conf.beat_schedule)
     entries = {**conf.beat_schedule, **scheduler.schedule}
@@ -62,20 +62,11 @@ def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
     return tasks
 
 
-def _check_scheduler(app: CeleryClient, given: Any) -> None:
-    name = given.replace(":", ".") if isinstance(given, str) else f"{given.__module__}.{given.__qualname__}"
-    if name not in REPLACED_SCHEDULERS:
-        raise OtherSchedulerError(
-            f"the periodic tasks of {app.name} are managed by {name} (beat_scheduler), which greenworker's beat cannot "
-            f"read, so it sends none. Run Celery's beat alongside the workers: celery -A {app.settings.worker.app} beat"
-        )
-
-
 def _django_placeholder(app: CeleryClient) -> PeriodicTask:
     """Return a placeholder for the periodic tasks defined in Django's admin, so that their absence is reported."""
     reason = (
         "only django_celery_beat's own scheduler can read periodic tasks from Django's database. If you have any, "
-        f"remove -B from the workers and run this alongside them: celery -A {app.settings.worker.app} beat -S django"
+        "add --scheduler django"
     )
     return PeriodicTask("all of django_celery_beat", Signature("?", app=app), Unusable(reason), "INSTALLED_APPS")
 
@@ -123,6 +114,25 @@ def as_section(task: PeriodicTask, timezone: str) -> PeriodicSettings | None:
     return section if can_be_written and not options else None
 
 
+class EntrySender(beat.Scheduler):  # type: ignore[misc]
+    """Sends an entry through ``apply_entry``, which Sentry wraps for its check-ins, without losing the errors."""
+
+    _error: Exception | None = None
+
+    def send(self, entry: Any, producer: Any) -> None:
+        """Send ``entry`` with ``producer``. Raise Celery's SchedulingError on failure."""
+        self.apply_entry(entry, producer=producer)
+        if self._error is not None:
+            raise self._error
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().apply_async(*args, **kwargs)
+        except Exception as exc:  # ``apply_entry`` would only log it
+            self._error = exc
+            return None
+
+
 @record
 class CeleryPeriodicTask(PeriodicTask):
     """A Celery beat entry. Its task ids are UUIDs, as in Celery, because projects may store them in UUID columns."""
@@ -147,11 +157,8 @@ class CeleryPeriodicTask(PeriodicTask):
         task = app.celery.tasks.get(self.entry.task)
         ignored = options.get("ignore_result", getattr(task, "ignore_result", False))
         entry = beat.ScheduleEntry(**{**dict(self.entry), "options": {**options, "ignore_result": True}})
-        scheduler = beat.Scheduler(app.celery, lazy=True)
-        return app.capture_messages(
-            lambda producer: scheduler.apply_async(entry, producer=producer, advance=False),
-            {"ignore_result": ignored},
-        )
+        scheduler = EntrySender(app.celery, lazy=True)
+        return app.capture_messages(lambda producer: scheduler.send(entry, producer), {"ignore_result": ignored})
 
     def _options(self, app: CeleryClient, at: datetime) -> dict[str, Any]:
         """Return the entry's options, merged over those of ``[route PATTERN]``.

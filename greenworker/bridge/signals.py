@@ -23,6 +23,7 @@ from greenworker.bootsteps import ConsumerStep
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.extensions import project_steps, serve_commands, share_revokes
 from greenworker.bridge.requests import CeleryRequest
+from greenworker.bridge.schedulers import has_own_scheduler
 from greenworker.bridge.senders import HeartFacade, WorkerFacade
 from greenworker.green.backends import get_backend
 from greenworker.protocol.message import Envelope
@@ -72,7 +73,7 @@ class WorkerSignals:
         self._app.steps["worker"].update(project_steps(celery.steps["worker"], lambda _: worker))
         self._register_tasks()
         serve_commands(self._app.node_commands, worker)
-        self._has_beat = settings.beat.enabled
+        self._has_beat = settings.beat.enabled and not has_own_scheduler(self._app)  # which sends the signals itself
         self._heartbeat_interval = _heartbeat_interval(settings)
         signals.worker_init.connect(self._start, weak=False)
         signals.task_unknown.connect(self._unknown, weak=False)

@@ -1,4 +1,4 @@
-"""The flags of ``celery worker`` that are not settings, so that a Celery command line also starts greenworker.
+"""The flags of ``celery worker`` and ``celery beat`` that are not settings, so that their command lines work.
 
 Flags that do correspond to settings, such as ``--time-limit``, are declared in the settings table.
 """
@@ -17,8 +17,6 @@ _FORKED = "child processes are always forked"
 _IGNORED_OPTIONS = {
     ("-O", "--optimization"): "a task is only ever handed to a free slot or child process, as with -O fair",
     ("-S", "--statedb"): "state is always persisted, in [worker] state_directory",
-    ("-s", "--schedule", "--schedule-filename"): "the schedule's state is stored on the broker",
-    ("--scheduler",): "the schedule's state is stored on the broker",
     ("--pool-start-method",): _FORKED,
     ("--executable",): _FORKED,
 }
@@ -26,6 +24,7 @@ _IGNORED_SWITCHES = {
     ("--disable-prefetch",): "prefetching cannot be disabled; the minimum is [worker] prefetch_multiplier = 1",
     ("--without-mingle",): "revoked tasks are always synchronized, and this does not delay a worker that is alone",
 }
+_IGNORED_BEAT_SWITCHES = {("--enable-remote-control",): "beat does not answer pings; beat --list shows what it sends"}
 _DESCRIPTION = "These work as in Celery. The following are accepted but have no effect: {}."
 
 
@@ -33,12 +32,32 @@ def add_celery_flags(parser: argparse.ArgumentParser, *, shown: bool = True) -> 
     """Add the flags. ``ignored_flags`` reports those with no effect, and ``process.prepare`` applies the others."""
     ignored = (names[-1] for names in (*_IGNORED_OPTIONS, *_IGNORED_SWITCHES))
     group = parser.add_argument_group("Celery worker flags", _DESCRIPTION.format(", ".join(ignored)) if shown else "")
+    purge_help = "Delete all queued messages before starting." if shown else argparse.SUPPRESS
+    group.add_argument("--purge", "--discard", action="store_true", help=purge_help)
+    _add_process_flags(group, shown)
+    for names in _IGNORED_OPTIONS:
+        group.add_argument(*names, action=_Ignored, help=argparse.SUPPRESS)
+    for names in _IGNORED_SWITCHES:
+        group.add_argument(*names, action=_Ignored, nargs=0, help=argparse.SUPPRESS)
 
+
+def add_celery_beat_flags(parser: argparse.ArgumentParser) -> None:
+    """Like ``add_celery_flags``, for the flags of ``celery beat``."""
+    group = parser.add_argument_group("Celery beat flags", _DESCRIPTION.format("--enable-remote-control"))
+    group.add_argument(
+        "-S", dest="beat.scheduler", metavar="CLASS", default=argparse.SUPPRESS, help="Same as --scheduler."
+    )
+    _add_process_flags(group, shown=True)
+    group.add_argument("--no-enable-remote-control", action="store_true", help=argparse.SUPPRESS)
+    for names in _IGNORED_BEAT_SWITCHES:
+        group.add_argument(*names, action=_Ignored, nargs=0, help=argparse.SUPPRESS)
+
+
+def _add_process_flags(group: argparse._ArgumentGroup, shown: bool) -> None:
     def add(*names: str, help: str, **options: Any) -> None:
         group.add_argument(*names, help=help if shown else argparse.SUPPRESS, **options)
 
     add("-f", dest="log.file", metavar="FILE", default=argparse.SUPPRESS, help="Same as --logfile.")
-    add("--purge", "--discard", action="store_true", help="Delete all queued messages before starting.")
     add("-q", "--quiet", action="store_true", help="Do not print the startup banner.")
     add("--workdir", metavar="DIR", help="Change to this directory after reading the settings.")
     add("--pidfile", metavar="FILE", help="Write the PID to this file. Refuse to start if it names a running process.")
@@ -48,15 +67,12 @@ def add_celery_flags(parser: argparse.ArgumentParser, *, shown: bool = True) -> 
     add("--loader", metavar="CLASS", help="Celery loader class, for a Celery project.")
     add("--skip-checks", action="store_true", help="Skip Django's system checks in a Celery project.")
     group.add_argument("-D", "--detach", action=_Detach, nargs=0, help=argparse.SUPPRESS)
-    for names in _IGNORED_OPTIONS:
-        group.add_argument(*names, action=_Ignored, help=argparse.SUPPRESS)
-    for names in _IGNORED_SWITCHES:
-        group.add_argument(*names, action=_Ignored, nargs=0, help=argparse.SUPPRESS)
 
 
 def ignored_flags(namespace: argparse.Namespace) -> Mapping[str, str]:
     """Return the given flags that have no effect, each with the reason."""
-    reasons = {name: reason for names, reason in (_IGNORED_OPTIONS | _IGNORED_SWITCHES).items() for name in names}
+    tables = _IGNORED_OPTIONS, _IGNORED_SWITCHES, _IGNORED_BEAT_SWITCHES
+    reasons = {name: reason for table in tables for names, reason in table.items() for name in names}
     ignored = {option: reasons[option] for option in getattr(namespace, "ignored", ())}
     pool = getattr(namespace, "worker.pool", None)
     return {**ignored, f"-P {pool}": NO_PREFORK_POOL} if is_prefork_pool(pool) else ignored
@@ -81,6 +97,6 @@ class _Detach(argparse.Action):
         self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: Any, option: str | None = None
     ) -> NoReturn:
         parser.error(
-            f"{option}: the worker always runs in the foreground, so that its output and exit code are visible. Remove "
+            f"{option}: greenworker always runs in the foreground, so its output and exit code are visible. Remove "
             "this flag, and use systemd (systemd/greenworker@.service) or a container to run it in the background"
         )

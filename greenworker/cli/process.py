@@ -190,7 +190,7 @@ def node_path(template: str, hostname: str) -> str:
 @contextlib.contextmanager
 def pid_file(name: str | None) -> Iterator[None]:
     """Hold the pid file ``name`` for the duration of the block. Raise UsageError if a running process holds it."""
-    if name is None:
+    if not name:  # containers often pass --pidfile=
         yield
         return
     path = Path(name)

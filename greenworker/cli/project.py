@@ -106,6 +106,14 @@ def project_steps(app: App) -> Mapping[str, Iterable[Any]]:
     return {name: extensions.project_steps(steps, lambda parent: parent) for name, steps in celery.steps.items()}
 
 
+def send_beat_init(app: App) -> None:
+    """Tell a Celery project that ``greenworker beat`` is starting. A native App has no such signal."""
+    if _celery(app) is not None:
+        from greenworker.bridge import schedulers  # imports Celery
+
+        schedulers.send_beat_init(cast(Any, app))
+
+
 def _celery(app: App) -> Any:
     """Return the ``celery.Celery`` that ``app`` wraps, or None for a native App."""
     return getattr(app, "celery", None)

@@ -335,6 +335,24 @@ class BeatSettings:
         Duration(minimum=units.SECOND, maximum=5 * units.MINUTE),
         "If the active beat node disappears, another takes over after this time.",
     )
+    scheduler: str | None = optional(
+        one_word("CLASS", "a class such as redbeat.RedBeatScheduler, or django"),
+        "The scheduler class of a Celery project. The active beat node runs it.",
+        flags=("--scheduler",),
+        default_note="the project's beat_scheduler",
+    )
+    schedule_file: str | None = optional(
+        _FILE,
+        "The file in which a Celery project's own scheduler class keeps its state, if it needs one.",
+        flags=("-s", "--schedule", "--schedule-filename"),
+        default_note="the project's beat_schedule_filename",
+    )
+    max_interval: float | None = optional(
+        Duration(),
+        "The longest time that a Celery project's own scheduler class waits before it checks its entries again.",
+        flags=("--max-interval",),
+        default_note="the project's beat_max_loop_interval",
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.app.app import App
-from greenworker.app.periodic import OtherSchedulerError
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.consumer.consumer import Consumer
@@ -147,13 +146,13 @@ class PoolStep(Step[WorkController]):
 
 
 class Beat(StartStopStep[WorkController]):
-    """Sends periodic tasks when ``-B`` or ``[beat] enabled`` is set, unless the project has its own scheduler."""
+    """Sends periodic tasks when ``-B`` or ``[beat] enabled`` is set."""
 
     name: ClassVar[str] = "beat"
     service: Scheduler
 
     def include_if(self, parent: WorkController) -> bool:
-        return parent.settings.beat.enabled and _can_send(parent.app)
+        return parent.settings.beat.enabled
 
     def make(self, parent: WorkController) -> Scheduler:
         from greenworker.beat.scheduler import Scheduler, beat_store  # lazy: few workers run beat
@@ -162,16 +161,6 @@ class Beat(StartStopStep[WorkController]):
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {"sends": bool(self.service.leads), "tasks": len(self.service.tasks)}
-
-
-def _can_send(app: App) -> bool:
-    """Return True if beat can send the periodic tasks of ``app``. Otherwise log the reason."""
-    try:
-        list(app.periodic_tasks)
-    except OtherSchedulerError as exc:
-        logger.error("This worker will not send periodic tasks despite -B: %s", exc)
-        return False
-    return True
 
 
 class ConsumerBootStep(Step[WorkController]):

@@ -40,10 +40,10 @@ def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request
     assert sum("this node sends" in worker.output for worker in workers) >= 1
 
 
-def test_a_scheduler_of_the_projects_own_stays_with_celery_beat(tmp_path: Path) -> None:
+def test_a_scheduler_that_cannot_be_imported_is_refused(tmp_path: Path) -> None:
     source = fill(PROJECT, url="amqp://broker.invalid") + '\napp.conf.beat_scheduler = "shop.Scheduler"\n'
     (tmp_path / "project.py").write_text(source)
     refused = run(tmp_path, "beat", "-A", "project")
     assert refused.returncode == 78
-    assert "managed by shop.Scheduler" in refused.stderr
-    assert "celery -A project beat" in refused.stderr
+    assert "beat_scheduler of project: expected an installed scheduler class" in refused.stderr
+    assert "No module named 'shop'" in refused.stderr

@@ -35,6 +35,8 @@ _TEXTS = {
     "queues": "alpha, beta",
     "exclude_queues": "alpha, beta",
     "keys": "0123456789abcdefghijklmnopqrstuv, ABCDEFGHIJKLMNOPQRSTUVWXYZ+/=_-.",
+    "scheduler": "shop.beat:Scheduler",
+    "schedule_file": "/srv/shop/schedule",
     "timezone": "Europe/Berlin",
     "listen": "[::1]:9270",
     "token": "correct;horse#battery%staple",

@@ -19,13 +19,13 @@ from typing import Any
 from celery.app.routes import prepare
 from kombu.entity import Exchange
 
-from greenworker.app.periodic import OtherSchedulerError
 from greenworker.app.send.routes import configured_route
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config import conf
 from greenworker.bridge.config.report import customized_names, likely_typos, without_effect
 from greenworker.bridge.config.servers import LAYOUT, TLS_FILES
 from greenworker.bridge.config.settings import READ_BY_CELERY, TARGETS, from_project
+from greenworker.bridge.schedulers import has_own_scheduler
 from greenworker.bridge.schedules import as_section
 from greenworker.broker.connection import KOMBU_PREFIX
 from greenworker.settings import table
@@ -274,12 +274,10 @@ def _limits(celery: Any, remark: Remark) -> Iterator[tuple[str, LimitSettings]]:
 
 
 def _periodic(app: CeleryClient, remark: Remark) -> Iterator[tuple[str, Any]]:
-    try:
-        tasks = app.periodic_tasks
-    except OtherSchedulerError as exc:
-        remark("beat_scheduler", str(exc))
+    if has_own_scheduler(app):
+        remark("beat_scheduler", "it sends the periodic tasks, so they stay in the project")
         return
-    for task in tasks:
+    for task in app.periodic_tasks:
         if task.call.task.startswith("celery."):  # Celery's result backend cleanup
             continue
         section = as_section(task, app.settings.beat.timezone)

@@ -90,6 +90,7 @@ COMBINED = {
 TARGETS: dict[str, tuple[str, str]] = {**COMBINED, **{each.name: (each.section, each.key) for each in MAPPED}}
 
 _BACKEND = "results are stored in Redis or SQLite, or sent over rpc:// ([results] url)"
+_BEAT = "the broker records what beat has sent"
 _PER_QUEUE = "set it per queue in [queue NAME]"
 _SETTLED = "a failed task is acknowledged; one that raises Reject is not"
 _DIED = "with [task] acks_late, the messages of a crashed process are redelivered, up to [task] max_crashes times"
@@ -102,7 +103,7 @@ READ_BY_CELERY = {
     **dict.fromkeys(("couchbase_*", "database_*", "elasticsearch_*", "gcs_*", "mongodb_*", "s3_*"), _BACKEND),
     "beat_cron_starting_deadline": "catch_up_limit in [beat NAME]",
     "beat_schedule": "[beat NAME], or app.schedule(...)",
-    "beat_scheduler": "the broker records what beat has sent",
+    **dict.fromkeys(("beat_scheduler", "beat_max_loop_interval", "beat_schedule_filename", "beat_sync_every"), _BEAT),
     "broker_login_method": "the user and password are part of the URL",
     "broker_pool_acquire_timeout": "[broker] publish_timeout",
     "broker_pool_limit": "[broker] publish_connections",
@@ -146,7 +147,6 @@ READ_BY_CELERY = {
     **dict.fromkeys(("worker_task_log_datefmt", "worker_task_log_format"), _LOG),
 }
 
-_BEAT = "the broker records what beat has sent"
 _CONNECTING = "the worker retries until it is connected"
 _CONTROL = "remote control uses Celery's default names, so that all nodes find each other"
 _EVENTS = "events are published as JSON to the celeryev exchange, where monitors expect them by default"
@@ -154,10 +154,7 @@ _EVENTS = "events are published as JSON to the celeryev exchange, where monitors
 # Settings that have no effect, each with the reason.
 WITHOUT_EFFECT = {
     "beat_enable_remote_control": "greenworker beat --list shows what beat does",
-    "beat_max_loop_interval": _BEAT,
     "beat_remote_control_max_tick_age": "greenworker beat --list shows what beat does",
-    "beat_schedule_filename": _BEAT,
-    "beat_sync_every": _BEAT,
     "broker_channel_error_retry": _CONNECTING,
     "broker_connection_max_retries": _CONNECTING,
     "broker_connection_retry": _CONNECTING,

@@ -5,23 +5,25 @@ from __future__ import annotations
 import argparse
 import logging
 import signal
+import socket
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, tzinfo
 
 from greenworker.app.app import App
-from greenworker.app.periodic import PeriodicTask
+from greenworker.app.periodic import PeriodicTask, ProjectScheduler
 from greenworker.base.clock import SystemClock
 from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
+from greenworker.cli.celery_flags import add_celery_beat_flags, ignored_flags
 from greenworker.cli.output import warn, warn_about_settings
-from greenworker.cli.process import Invocation
-from greenworker.cli.project import app_name, load_project, with_app_config_file
+from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
+from greenworker.cli.project import app_name, load_project, send_beat_init, with_app_config_file
 from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.schedules import time_zone
 from greenworker.service.early_signals import DEFERRED_SIGNALS
-from greenworker.service.logs import set_up
 from greenworker.settings.command_line import BROKER_SETTINGS, add_arguments, settings_from
 from greenworker.worker.process.restart import RESTART_REFUSED, Preflight
 from greenworker.worker.process.signals import HangupAction
@@ -30,7 +32,8 @@ logger = logging.getLogger(__name__)
 
 COMMAND = "beat"
 SUMMARY = "Send periodic tasks on schedule, or list them."
-SHOWN = ("worker.app", *BROKER_SETTINGS, "beat.timezone", "beat.lease_timeout", "log.level", "log.format")
+_BEAT_SETTINGS = ("beat.timezone", "beat.lease_timeout", "beat.scheduler", "beat.schedule_file", "beat.max_interval")
+SHOWN = ("worker.app", *BROKER_SETTINGS, *_BEAT_SETTINGS, "log.level", "log.format")
 _HEADINGS = ("NAME", "TASK", "SCHEDULE", "LAST", "NEXT")
 _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -51,6 +54,7 @@ examples:
   greenworker beat -A shop.tasks:app -C shop.ini
   greenworker beat -A shop.tasks:app -C shop.ini --list
   greenworker beat -A proj                   (a Celery project, with its beat_schedule)
+  greenworker beat -A proj -S django         (with django-celery-beat)
 """
 
 
@@ -61,6 +65,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--list", action="store_true", help="list the periodic tasks with their schedules and last and next run times"
     )
     add_arguments(parser, shown=SHOWN)
+    add_celery_beat_flags(parser)
 
 
 def run(namespace: argparse.Namespace) -> int:
@@ -69,6 +74,9 @@ def run(namespace: argparse.Namespace) -> int:
     settings = settings_from(namespace)
     name = app_name(settings)
     warn_about_settings(COMMAND, settings)
+    for flag, reason in ignored_flags(namespace).items():
+        warn(COMMAND, f"{flag} has no effect here: {reason}")
+    prepare(namespace)
     app = load_project(name)
     app.use_settings(with_app_config_file(settings, app, namespace))
     with app:
@@ -76,8 +84,12 @@ def run(namespace: argparse.Namespace) -> int:
             return EXIT_OK
         if namespace.list:
             return _list(app)
-        set_up(settings.log, get_backend("threads"))  # nothing is patched here
-        restart = _serve(app, Preflight(invocation.spawn_preflight))
+        node = f"celerybeat@{socket.gethostname()}"  # for the placeholders in paths
+        is_flag = settings.origin("log", "file").kind == "override"  # otherwise it is the worker's log file
+        log = settings.log if is_flag else replace(settings.log, file=None)
+        set_up_logging(log, get_backend("threads"), node)  # nothing is patched here
+        with pid_file(namespace.pidfile and node_path(namespace.pidfile, node)):
+            restart = _serve(app, Preflight(invocation.spawn_preflight))
     if restart:
         invocation.reexec({})
     return EXIT_OK
@@ -89,6 +101,7 @@ def _serve(app: App, preflight: Preflight) -> bool:
     hangup = HangupAction.detect()
     handled = {*_EXIT_SIGNALS, *DEFERRED_SIGNALS} - ({signal.SIGHUP} if hangup is HangupAction.IGNORED else set())
     signal.pthread_sigmask(signal.SIG_BLOCK, handled)  # before starting threads, which inherit the mask
+    send_beat_init(app)
     scheduler.start()
     restart = False
     while not restart:
@@ -146,8 +159,9 @@ def _rows(
     for task in tasks:
         state = None if progress is None else progress.get(task.name)
         sent = datetime.fromtimestamp(state.sent, UTC) if state is not None and state.sent else None
-        last = "?" if progress is None else shown(sent)
-        rows.append((task.name, task.call.task, task.schedule.words, last, shown(_next(task, state, now, zone))))
+        times = "?" if progress is None else shown(sent), shown(_next(task, state, now, zone))
+        known = ("?", "?") if isinstance(task, ProjectScheduler) else times
+        rows.append((task.name, task.call.task, task.schedule.words, *known))
     return rows
 
 

@@ -17,7 +17,6 @@ from celery.schedules import BaseSchedule, crontab
 from kombu import Queue
 from kombu.common import Broadcast
 
-from greenworker.app.periodic import OtherSchedulerError
 from greenworker.app.send.publishers import decode_call
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.bridge.app import CeleryApp
@@ -184,15 +183,16 @@ def test_celerys_schedulers_are_replaced(celery: Celery, scheduler: str) -> None
 
 def test_other_schedulers_are_not(celery: Celery) -> None:
     celery.conf.beat_scheduler = "redbeat.RedBeatScheduler"
-    with pytest.raises(OtherSchedulerError, match=r"managed by redbeat.RedBeatScheduler .* celery -A shop beat"):
-        periodic_tasks(served(celery, {"GREENWORKER_WORKER_APP": "shop"}), AT)
+    celery.conf.beat_schedule = {"sent by RedBeat": {"task": "shop.report", "schedule": 1}}
+    (task,), problems = periodic_tasks(served(celery), AT)
+    assert (task.call.task, problems) == ("redbeat.schedulers.RedBeatScheduler", [])
 
 
 def test_those_in_djangos_database_are_missed_aloud(celery: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "django_celery_beat.models", ModuleType("django_celery_beat.models"))
     tasks, (problem,) = periodic_tasks(served(celery, {"GREENWORKER_WORKER_APP": "shop"}), AT)
     assert tasks == []
-    assert "celery -A shop beat -S django" in problem
+    assert "--scheduler django" in problem
 
 
 def test_a_broadcast_is_for_all_who_listen(celery: Celery) -> None:

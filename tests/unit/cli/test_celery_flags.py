@@ -67,10 +67,10 @@ def test_what_a_flag_sets(arguments: Sequence[str], section: str, key: str, valu
 
 def test_flags_without_effect_are_noted_with_the_names_that_were_typed() -> None:
     given = parsed(
-        "-O", "fair", "--max-tasks-per-child=5", "--without-mingle", "-s", "/tmp/x", "-c", "5", "-P", "prefork"
+        "-O", "fair", "--max-tasks-per-child=5", "--without-mingle", "-S", "/tmp/x", "-c", "5", "-P", "prefork"
     )
     ignored = ignored_flags(given)
-    assert list(ignored) == ["-O", "--without-mingle", "-s", "-P prefork"]
+    assert list(ignored) == ["-O", "--without-mingle", "-S", "-P prefork"]
     assert "as with -O fair" in ignored["-O"]
     assert "-P threads --isolation process" in ignored["-P prefork"]
     assert ignored_flags(parsed("-P", "solo")) == {}
@@ -109,4 +109,4 @@ def test_detach_is_refused_with_advice(flag: str, capsys: pytest.CaptureFixture[
     with pytest.raises(SystemExit) as caught:
         parsed("-A", "proj", flag)
     assert caught.value.code == 64
-    assert f"{flag}: the worker always runs in the foreground" in capsys.readouterr().err
+    assert f"{flag}: greenworker always runs in the foreground" in capsys.readouterr().err
