@@ -142,7 +142,8 @@ class WorkerSettings:
         "shared",
         Choice(("shared", "weighted", "strict")),
         "How queues share the slots: in order of arrival (shared), by the weight in [queue NAME] (weighted), or in the "
-        "order listed (strict).",
+        "order listed (strict). On Redis, a higher priority in any queue comes first with shared, and always for a "
+        "Celery project.",
     )
     name: str = setting(
         "greenworker@%h",

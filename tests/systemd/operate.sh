@@ -130,4 +130,5 @@ echo "by the manual: $(state $unit ActiveState) $(as_producer call shop.add 2 3 
 systemctl stop $unit
 
 echo "identifiers: $(journalctl -u $unit LOGGER=greenworker.task -o json | grep -o '"SYSLOG_IDENTIFIER":"[^"]*"' | sort -u)"
-echo "denied: $(journalctl --no-pager -o cat | grep -i -c 'operation not permitted')"
+# In a container, D-Bus says when it starts that it cannot raise its own limit of open files.
+echo "denied: $(journalctl --no-pager | grep -v ' dbus-daemon\[' | grep -i -c 'operation not permitted')"
