@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import io
 import os
 import signal
 import sys
@@ -37,6 +38,8 @@ def main() -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         agents = postpone_agents()
         record_early_signals()
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)  # or what tasks print would reach a pipe only at exit
         gc.set_threshold(GC_THRESHOLD)
         from greenworker.settings.early import find_pool, is_supervised, wants_supervisor
 

@@ -223,6 +223,8 @@ def set_up_project_logging(celery: Any, settings: Settings) -> None:
         celery_signals.after_setup_logger.send(sender=None, logger=root, format=formats[0], **signal_args)
         tasks = _set_up_tasks(celery, settings, handler.clone())
         celery_signals.after_setup_task_logger.send(sender=None, logger=tasks, format=formats[1], **signal_args)
+        if celery.conf.worker_redirect_stdouts:
+            celery.log.redirect_stdouts(celery.conf.worker_redirect_stdouts_level)
     celery.log.already_setup = True  # otherwise a task that calls app.log.setup would add handlers
     logging.captureWarnings(True)
     if not logging.getLogger("greenworker.task").isEnabledFor(logging.getLevelNamesMapping()[settings.log.tasks]):

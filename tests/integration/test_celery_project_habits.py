@@ -12,7 +12,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.scene import OpenScene, Scene
+from tests.support.scene import OpenScene, Scene, node
 from tests.support.worker import Worker
 
 SHOP = load_program("celery_project_habits/shop")
@@ -62,3 +62,17 @@ def test_a_block_warning_names_the_line_of_the_project(scene: Scene, worker: Wor
         gate.touch()
     assert re.search(r"is at \S+/shop\.py:\d+ \(computes\)", line)
     wait_until(result.ready)
+
+
+def test_what_a_task_prints_is_logged(scene: Scene, worker: Worker) -> None:
+    result = scene.celery.send_task("shop.prints", ["hello"])
+    for text in ("hello", "hello to stderr"):
+        worker.wait_for_line(rf"WARNING celery.redirected \[shop.prints\[{result.id}\]\]: {text}$", 20.0)
+    assert f"\n{node('worker')} ready\n" in worker.output
+
+
+def test_without_redirection_it_is_printed_at_once(open_scene: OpenScene) -> None:
+    scene = open_scene("redis")
+    with project_worker(scene, worker_redirect_stdouts=False) as worker:
+        scene.send("shop.prints", "hello")
+        worker.wait_for_line("^hello$", 20.0)

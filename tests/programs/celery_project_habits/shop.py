@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import sys
 import time
 
 from celery import Celery, signals
@@ -35,3 +36,9 @@ def revoked(request, terminated, signum, **_):
 def computes(until):
     while not os.path.exists(until):
         pass
+
+
+@app.task
+def prints(text):
+    print(text)
+    print(f"{text} to stderr", file=sys.stderr)
