@@ -238,6 +238,11 @@ heartbeat_sent = Signal("heartbeat_sent")
 worker_shutting_down = Signal("worker_shutting_down", "sig", "how", "exitcode")
 worker_shutdown = Signal("worker_shutdown")
 
+# Sender: the node name. Sent in each process that runs tasks: every child process, and the worker unless all its tasks
+# have ``isolation = process``.
+worker_process_init = Signal("worker_process_init")
+worker_process_shutdown = Signal("worker_process_shutdown", "pid", "exitcode")
+
 # Not in Celery. Sender: the name of another node that started, stopped, or stopped sending heartbeats.
 node_join = Signal("node_join", "pid")
 node_leave = Signal("node_leave", "pid")

@@ -164,6 +164,12 @@ class Client(ABC):
         """The result store. Raises ResultsError or StateFolderError if it cannot be opened."""
         return self._resources.access(self._resources.results.get)
 
+    def flush_results(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds until the states that this process has stored are written."""
+        results = self._resources.results.peek()
+        if results is not None:
+            results.flush(timeout)
+
     def use_results(self, results: ResultStore) -> None:
         """Use ``results`` as the result store. The caller (the worker) starts and stops it."""
         self._resources.results.set(results)

@@ -75,6 +75,10 @@ class Lazy(Generic[Instance]):
                     self._instance, self._owned = instance, True
         return instance
 
+    def peek(self) -> Instance | None:
+        """Return the object if this process has one already."""
+        return self._instance if self._pid == os.getpid() else None
+
     def set(self, instance: Instance) -> None:
         """Use ``instance`` from now on. The caller keeps ownership."""
         self._instance, self._owned, self._pid = instance, False, os.getpid()

@@ -35,6 +35,7 @@ from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
 
 from greenworker.middleware.release import uses_django
+from greenworker.signals import worker_init
 
 if TYPE_CHECKING:
     DatabaseWrapper = Any
@@ -68,7 +69,9 @@ def share_connections(permits: int, timeout: float = WAIT_TIMEOUT) -> None:
     pool_sizes = [_pool_size(database["OPTIONS"]) for database in connections.settings.values()]
     count = min(size or permits for size in pool_sizes)
     overflow = 0 if any(pool_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
-    connections.create_connection = _connection_factory(connections, DatabasePermits(count, timeout, overflow))
+    shared = DatabasePermits(count, timeout, overflow)
+    connections.create_connection = _connection_factory(connections, shared)
+    worker_init.connect(shared.count_children, weak=False)
     signals.task_postrun.connect(_drop_unfinished, weak=False)
 
 
@@ -139,6 +142,7 @@ class DatabasePermits:
         self._logging_has_stalled = False  # once True, handlers borrow without waiting for another stall
         self._changed_at = 0.0  # monotonic time when a permit was last acquired or released
         self._count = count
+        self._children: Callable[[], int] = int  # each child process may hold a connection
         self._overflow = overflow
         self._timeout = timeout
         self._local = LocalPermit()
@@ -152,6 +156,10 @@ class DatabasePermits:
     def current(self) -> DatabasePermit:
         """The current green thread's permit, whether or not it is acquired."""
         return self._local.permit
+
+    def count_children(self, sender: Any, **kwargs: Any) -> None:
+        """Leave a permit for each child process of the worker ``sender``."""
+        self._children = lambda: sender.isolation.child_count()  # noqa: PLW0108 - that attribute is set later
 
     def acquire(self, permit: DatabasePermit) -> None:
         """Block until ``permit`` is acquired. Raise Django's OperationalError on timeout."""
@@ -236,7 +244,10 @@ class DatabasePermits:
 
     def _has_free_permit(self) -> bool:
         self._released.clear()
-        return len(self._acquired) < self._count or any(self._reclaim(permit) for permit in list(self._acquired))
+        count = max(1, self._count - self._children())
+        return len(self._acquired) < count or any(
+            self._reclaim(permit) and len(self._acquired) < count for permit in list(self._acquired)
+        )
 
     def _reclaim(self, permit: DatabasePermit) -> bool:
         """Release a permit that has not been used since the last attempt. Return whether that succeeded."""

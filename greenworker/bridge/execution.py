@@ -26,6 +26,7 @@ from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
 from greenworker.bridge.client import CeleryClient
+from greenworker.bridge.handoff import CeleryHandoff
 from greenworker.bridge.plain import PlainTracer, count_accepted
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
@@ -227,6 +228,8 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
                 celery.on_failure(_exception_info(celery_errors.WorkerLostError(lost)))
         case Failed(WorkerLostError() as lost):
             celery.on_failure(_exception_info(celery_errors.WorkerLostError(*lost.args)))
+            if request.requeue is not None:
+                return Rejected(str(lost), request.requeue)
         case Rejected(crashes=crashes) if crashes:
             # Avoid Celery's WorkerLostError, for which the task's options could requeue it forever.
             celery.on_failure(_exception_info(outcome.error))
@@ -294,6 +297,7 @@ ENGINE = Engine(
     settler=CelerySettler,
     links=CeleryLinks,
     task_log=CeleryTaskLog,
+    handoff=CeleryHandoff,
     results=_results,
     releases_django=False,  # bridge/databases handles Django's connections
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -29,9 +29,8 @@ from greenworker.execution.request import RUNNING, Request, cache_run_options
 from greenworker.protocol.message import Envelope, TaskMessage, embed, encode_task
 
 if TYPE_CHECKING:
-    from greenworker.execution.interruption import TimeLimits
+    from greenworker.execution.executor import StartLimits
     from greenworker.execution.links import Link
-    from greenworker.pool.base import Run
     from greenworker.results.record import Record
 
 
@@ -75,7 +74,7 @@ class CeleryRequest(Request):
         super().__init__(*args)
         self.reported = self.announced = self.runs_plainly = False
         self.requeue: bool | None = None
-        self.start_limits: Callable[[Request, Run], TimeLimits | None] | None = None
+        self.start_limits: StartLimits | None = None
         self._celery: Any = None
         self._celery_context: Any = None
         self.record: Record | None = None
@@ -105,6 +104,11 @@ class CeleryRequest(Request):
         if self._celery is None:
             self._celery = self._make()
         return self._celery
+
+    @property
+    def has_celery_request(self) -> bool:
+        """Whether ``celery`` has been created."""
+        return self._celery is not None
 
     def use(self, celery: Any) -> None:
         """Adopt the Request that Celery's strategy has created."""

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 HEARTBEAT_INTERVAL = 2.0  # seconds
 
+PREFORK_POOL = "celery.concurrency.prefork:TaskPool"
 TASK_LOGGER = "celery.task"
 HIJACKED = ("celery", TASK_LOGGER, "celery.redirected")
 FORMATS = (
@@ -76,6 +77,8 @@ class WorkerSignals:
         self._has_beat = settings.beat.enabled and not has_own_scheduler(self._app)  # which sends the signals itself
         self._heartbeat_interval = _heartbeat_interval(settings)
         signals.worker_init.connect(self._start, weak=False)
+        signals.worker_process_init.connect(self._init_process, weak=False)
+        signals.worker_process_shutdown.connect(_process_shutdown, weak=False)
         signals.task_unknown.connect(self._unknown, weak=False)
         signals.task_rejected.connect(self._rejected, weak=False)
         signals.worker_shutting_down.connect(_shutting_down, weak=False)
@@ -85,15 +88,19 @@ class WorkerSignals:
         )
 
     def _start(self, sender: WorkController, **kwargs: Any) -> None:
-        """Send worker_process_init once, before the first task. Projects use it to open per-process resources."""
         self._worker.start(sender)
         consumer_steps = project_steps(self._celery.steps["consumer"], self._worker.consumer_for_steps)
         sender.consumer_steps += [signals_step(self), *consumer_steps]
-        self._celery.loader.init_worker_process()
-        celery_signals.worker_process_init.send(sender=self._hostname)
         if self._has_beat:
             celery_signals.beat_init.send(sender=self._worker)
             celery_signals.beat_embedded_init.send(sender=self._worker)
+
+    def _init_process(self, **kwargs: Any) -> None:
+        """Send worker_process_init before a process's first task. Projects use it to open per-process resources."""
+        if os.getpid() != self._worker.pid:
+            self._worker.pool_cls = PREFORK_POOL  # so that Django's fixup keeps no connection pool in each child
+        self._celery.loader.init_worker_process()
+        celery_signals.worker_process_init.send(sender=self._hostname)
 
     def ready(self) -> None:
         """Send worker_ready. Called on the first connection, just before consuming starts."""
@@ -135,8 +142,11 @@ class WorkerSignals:
 
     def _shutdown(self, **kwargs: Any) -> None:
         self._celery.loader.shutdown_worker()
-        celery_signals.worker_process_shutdown.send(sender=self._hostname, pid=os.getpid(), exitcode=0)
         celery_signals.worker_shutdown.send(sender=self._worker)
+
+
+def _process_shutdown(sender: str, pid: int, exitcode: int, **kwargs: Any) -> None:
+    celery_signals.worker_process_shutdown.send(sender=sender, pid=pid, exitcode=exitcode)
 
 
 def _shutting_down(sender: str, sig: str, how: str, exitcode: int, **kwargs: Any) -> None:

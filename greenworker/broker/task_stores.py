@@ -102,6 +102,11 @@ def this_process() -> str:
     return f"{socket.gethostname()} {boot_id()} {os.getpid()} {_started_at(os.getpid())}"
 
 
+def dead_process() -> str:
+    """Return a name like those of ``this_process``, for a child of it that has died."""
+    return f"{socket.gethostname()} {boot_id()} {os.getpid()} child"
+
+
 def is_alive(process: str) -> bool:
     """Return whether the named process is still running on this machine.
 

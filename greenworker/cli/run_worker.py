@@ -10,6 +10,7 @@ import os
 import resource
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 
 import greenworker
 from greenworker.app.app import App
@@ -40,6 +41,7 @@ from greenworker.settings.command_line import ExtraArguments, settings_from, set
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
+from greenworker.worker.child import start_fork_server
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.node_name import NodeName
@@ -101,8 +103,15 @@ def _run(
     _report_unpatched(namespace.patch_findings, settings)
     _raise_open_file_limit(settings.worker.slots.maximum)
     family = None if identity is None else os.environ.get(FAMILY_VARIABLE)
+    own_descriptors = node_name.lock, None if identity is None else identity.descriptor
     controller = WorkController(
-        app, settings, STEPS, on_ready=_print_ready, spawn_preflight=invocation.spawn_preflight, family=family
+        app,
+        settings,
+        STEPS,
+        on_ready=_print_ready,
+        spawn_preflight=invocation.spawn_preflight,
+        family=family,
+        start_fork_server=partial(start_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
     finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
@@ -238,6 +247,8 @@ def banner(controller: WorkController) -> str:
         "queues": ", ".join(_queue(queue) for queue in controller.queues.values()),
         "loop": loop,
     }
+    if (children := controller.isolation.describe()) is not None:
+        rows["children"] = children
     lines = [f"greenworker {greenworker.__version__} {controller.hostname}"]
     return "\n".join(lines + [f"  {name:<8} {value}" for name, value in rows.items()])
 

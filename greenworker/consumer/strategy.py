@@ -59,6 +59,7 @@ class TaskServices:
     clock: Clock
     set_aside: Callable[[Delivery], bool] | None = None
     crash_count: Callable[[], int] = lambda: 0
+    extra_prefetch: Callable[[], int] = lambda: 0  # for tasks that wait for a child process
 
 
 class Intake:

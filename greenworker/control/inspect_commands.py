@@ -174,7 +174,7 @@ def _describe(request: Request, hostname: str) -> dict[str, Any]:
         "time_start": time.time() - (time.monotonic() - request.started_at) if running else None,
         "acknowledged": request.delivery.settled is not None,
         "delivery_info": request.delivery_info,
-        "worker_pid": os.getpid() if running else None,
+        "worker_pid": (os.getpid() if request.child is None else request.child.pid) if running else None,
     }
 
 
@@ -213,6 +213,7 @@ def stats(node: Node) -> Any:
     The keys match Celery's. greenworker nodes also include each boot step's info under ``steps``.
     """
     steps = node.worker.info()
+    children = steps.get("pool", {}).get("isolation", {}).get("children")
     return {
         "total": dict(node.dispatcher.started),
         "pid": os.getpid(),
@@ -223,6 +224,7 @@ def stats(node: Node) -> Any:
             "max-concurrency": node.pool.size,
             "busy": node.pool.busy,
             "waiting": node.pool.waiting,
+            **({"processes": children} if children else {}),
         },
         "broker": _broker(node.settings.broker),
         "prefetch_count": steps.get("consumer", {}).get("tasks", {}).get("prefetch_count", 0),
@@ -343,6 +345,15 @@ def hub(node: Node) -> Any:
     Celery nodes do not support this command.
     """
     return node.loop_watch.snapshot()
+
+
+@commands.inspect
+def isolation(node: Node) -> Any:
+    """Show the child processes, and the tasks that run in them and why.
+
+    Celery nodes do not support this command.
+    """
+    return node.worker.info()["pool"]["isolation"]
 
 
 @commands.inspect

@@ -269,15 +269,28 @@ class Dispatcher:
 
     # --- from anywhere ------------------------------------------------------------------------------------------
 
-    def resume(self, request: Request) -> None:
-        """Resubmit a request that middleware deferred before it started (``Middleware.may_start``)."""
-        self._call_soon(functools.partial(self._resume, request))
+    def resume(self, request: Request, delay: float | None = None) -> None:
+        """Resubmit a request that middleware deferred before it started (``Middleware.may_start``).
 
-    def _resume(self, request: Request) -> None:
+        With ``delay``, park its message for that many seconds instead.
+        """
+        self._call_soon(functools.partial(self._resume, request, delay))
+
+    def deferral_room(self) -> int | None:
+        """Return how many more requests may wait in memory, or None if the broker cannot park the others."""
+        return self._deferred_limit - self.deferred if self._can_park else None
+
+    def refresh_prefetch(self) -> None:
+        """Have the loop update its prefetch count, as it does after every call."""
+        self._call_soon(lambda: None)
+
+    def _resume(self, request: Request, delay: float | None) -> None:
         if request.stage is not WAITING:
             return  # requeued meanwhile
         if request.delivery.channel.closed:
             self._requeue(request)  # another worker may have the message; a redelivery here is a new request
+        elif delay is not None:
+            self._park(request, delay)
         else:
             self._to_slot(request)
 

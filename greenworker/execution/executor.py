@@ -40,7 +40,7 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, START, Request
+from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, START, Request, RunningLimits
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.settlement import Settler
 from greenworker.pool.base import Run
@@ -51,6 +51,8 @@ from greenworker.protocol.tracebacks import traceback_text
 logger = logging.getLogger(__name__)
 
 REQUEUE_DELAY = 5.0  # seconds before a message that could not be settled is requeued
+
+StartLimits = Callable[[Request, Any], RunningLimits | None]  # called with a request and its Run, as the body starts
 
 RETURNED_NONE = Succeeded(None)  # most tasks return None, so this outcome is shared
 
@@ -86,10 +88,12 @@ class TaskExecutor:
         on_stuck: OnStuck,
         limits: bool,
         ack_early: Callable[[Request], None] = lambda request: request.settle(ACK),
+        start_limits: StartLimits | None = None,
     ) -> None:
         """``on_overdue`` and ``on_stuck`` handle bodies that outlive their hard time limit: see TimeLimits.
 
-        ``limits`` says whether the pool can interrupt a running body. For ``ack_early`` see ``EarlyAcks.ack``.
+        ``limits`` says whether the pool can interrupt a running body. For ``ack_early`` see ``EarlyAcks.ack``. A child
+        process passes ``start_limits``, because its worker keeps the time limits.
         """
         self.started: Counter[str] = Counter()
         self._hostname = hostname
@@ -104,6 +108,7 @@ class TaskExecutor:
         self._on_stuck = on_stuck
         self._limits = limits
         self._ack_early = ack_early
+        self._start_limits = start_limits or self._start_own_limits
 
     def perform(self, run: Run) -> None:
         """Run and settle the request that is the subject of ``run``."""
@@ -124,7 +129,7 @@ class TaskExecutor:
                 request.started_at = self._clock.monotonic()
             if outcome is None:
                 self.started[request.message.task] += 1
-                outcome = self.execute(request, run, hooks)
+                outcome = self.execute(request, run, hooks) if request.child is None else self._delegate(request, hooks)
             else:
                 for on_skipped in hooks.on_skipped:
                     on_skipped(request, outcome)
@@ -199,6 +204,13 @@ class TaskExecutor:
             after_run(request, outcome)
         return outcome
 
+    def _delegate(self, request: Request, hooks: HookLists) -> Outcome:
+        """Like ``execute``, for a request that has a child process."""
+        assert request.child is not None
+        request.hostname = self._hostname
+        CURRENT.set(request)
+        return request.child.execute(request, hooks)
+
     def _run_body(self, request: Request, run: Run) -> Outcome:
         if request.stopping is not None:  # stopped while a hook ran before the body
             return request.stopping
@@ -236,7 +248,7 @@ class TaskExecutor:
             return Ignored()
         return Failed(exc, traceback_of(exc), expected=isinstance(exc, task.throws))
 
-    def _start_limits(self, request: Request, run: Run) -> TimeLimits | None:
+    def _start_own_limits(self, request: Request, run: Run) -> RunningLimits | None:
         if not self._limits or (request.soft_time_limit is None and request.time_limit is None):
             return None
         limits = TimeLimits(

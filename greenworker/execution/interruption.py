@@ -41,6 +41,8 @@ OnStuck = Callable[[Request], None]
 def interrupt(request: Request, run: Run, outcome: Outcome) -> bool:
     """Stop the body of ``request`` with ``outcome``. Return False if it has finished or cannot be interrupted."""
     request.stopping = outcome
+    if request.child is not None:
+        return request.child.throw(StopTask(outcome))
     return run.throw(StopTask(outcome), partial(kill_subprocesses, request) if isinstance(outcome, Revoked) else None)
 
 

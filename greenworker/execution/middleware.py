@@ -30,6 +30,7 @@ class Middleware:
     """
 
     redeliveries_only = False  # only for redelivered messages, which some worker has held before
+    runs_in_child = False  # for a task in a child process, the child calls ``before_run`` and ``after_run`` on its copy
 
     @property
     def enabled(self) -> bool:
@@ -100,6 +101,8 @@ class HookLists:
     may_start: Sequence[Callable[[Request], bool]]
     before_run: Sequence[Callable[[Request], None]]
     after_run: Sequence[Callable[[Request, Outcome], None]]
+    before_child: Sequence[Callable[[Request], None]]  # ``before_run`` for a task in a child process
+    after_child: Sequence[Callable[[Request, Outcome], None]]  # ``after_run`` for one, unless the child has died
     on_skipped: Sequence[Callable[[Request, Outcome], None]]
     on_success: Sequence[Callable[[Request, Outcome], None]]  # ``on_outcome`` for Succeeded, the common case
     on_outcome: Sequence[Callable[[Request, Outcome], None]]  # for any other outcome
@@ -136,6 +139,7 @@ class MiddlewareStack:
 
 def _collect_hooks(middleware: Sequence[Middleware]) -> HookLists:
     inwards, outwards = middleware, middleware[::-1]
+    in_worker = [each for each in inwards if not each.runs_in_child]
     return HookLists(
         on_refused=[each.on_refused for each in inwards if each.uses_hook(Middleware.on_refused)],
         on_received=[each.on_received for each in inwards if each.uses_hook(Middleware.on_received)],
@@ -143,6 +147,8 @@ def _collect_hooks(middleware: Sequence[Middleware]) -> HookLists:
         may_start=[each.may_start for each in inwards if each.uses_hook(Middleware.may_start)],
         before_run=[each.before_run for each in inwards if each.uses_hook(Middleware.before_run)],
         after_run=[each.after_run for each in outwards if each.uses_hook(Middleware.after_run)],
+        before_child=[each.before_run for each in in_worker if each.uses_hook(Middleware.before_run)],
+        after_child=[each.after_run for each in in_worker[::-1] if each.uses_hook(Middleware.after_run)],
         on_skipped=[each.on_skipped for each in outwards if each.uses_hook(Middleware.on_skipped)],
         on_success=[
             each.on_outcome for each in outwards if each.uses_hook(Middleware.on_outcome) and each.observes_success

@@ -109,13 +109,25 @@ class RunningLimits(Protocol):
     def raise_due(self, *, locking: bool = False) -> None: ...
 
 
+class Child(Protocol):
+    """The child process that runs a request. See ``isolation.children.ChildProcess``."""
+
+    pid: int
+    crashed: bool
+
+    def execute(self, request: Request, hooks: Any) -> Outcome: ...
+
+    def throw(self, exc: BaseException) -> bool: ...
+
+
 class Request:
     """A task message in this worker. A task may name a subclass as its ``Request``.
 
     * Immutable: ``message``, ``identity`` (see ``identity_of``), ``task``, ``received_at``, ``acks_late``.
     * Written by the loop: ``delivery`` (a redelivery replaces it), ``returned`` (the message was redelivered, on this
       queue or an earlier one), ``timer``, and ``run``, which the slot also sets.
-    * Written by its slot: ``started_at``, ``hostname``, ``limits``, and ``runtime`` (seconds) once there is an outcome.
+    * Written by its slot: ``started_at``, ``hostname``, ``limits``, ``child``, and ``runtime`` (seconds) once there is
+      an outcome.
     * ``stopping`` is written by whatever interrupts the body (time limit, shutdown, revoke) or drops the request before
       it runs. The slot reads it.
     * ``stage`` is written by ``move``.
@@ -126,6 +138,7 @@ class Request:
     __slots__ = (
         "_context",
         "acks_late",
+        "child",
         "delivery",
         "hostname",
         "identity",
@@ -162,6 +175,7 @@ class Request:
         self.runtime = 0.0
         self.stage = _RECEIVED
         self.run: Run | None = None
+        self.child: Child | None = None  # None if it runs in the worker's own process
         self.timer: TimerEntry | None = None
         self.stopping: Outcome | None = None
         self.limits: RunningLimits | None = None  # None unless the body is running with limits

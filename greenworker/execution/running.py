@@ -54,13 +54,14 @@ class RunningTasks:
         starting, use ``Dispatcher.revoke``.
         """
         running = self.find(ids, stamps)
-        if running and not self._pool.capabilities.terminate:
+        green = [request for request in running if request.child is None]
+        if green and not self._pool.capabilities.terminate:
             raise CannotTerminateError(
-                f"cannot terminate {len(running)} running task(s), including {running[0]}: this worker's pool cannot "
-                "interrupt a task; [worker] pool = gevent can"
+                f"cannot terminate {len(green)} running task(s), including {green[0]}: this worker's pool cannot "
+                "interrupt a task; [worker] pool = gevent can, and so can isolation = process"
             )
         if error is not None:
-            return sum(request.run.throw(error()) for request in running if request.run is not None)
+            return sum((request.child or request.run).throw(error()) for request in running if request.run is not None)
         return sum(
             interrupt(request, request.run, Revoked("terminated")) for request in running if request.run is not None
         )

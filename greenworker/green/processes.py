@@ -4,13 +4,12 @@ gevent and eventlet patch ``subprocess`` but not ``multiprocessing``, whose pipe
 Rules:
 
 * The default start method is ``spawn``. A forked child would inherit the worker's connections and locks.
-* If the project forks anyway, none of the inherited greenlets runs in the child.
+* If the project forks anyway, none of the inherited greenlets runs in the child (``forking``).
 * Only the main thread's event loop is notified when a child exits. Other native threads use the unpatched functions.
 """
 
 from __future__ import annotations
 
-import gc
 import importlib
 import math
 import os
@@ -22,6 +21,8 @@ import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+
+from greenworker.green.forking import patch_fork
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.05  # seconds
 
@@ -36,7 +37,7 @@ def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], N
     def is_main_thread() -> bool:
         return bool(thread_ident() == main_thread)
 
-    os.register_at_fork(after_in_child=partial(_abandon_greenlets, pool))
+    patch_fork(pool)
     os.system = partial(_system, is_main_thread)
     os.waitpid = partial(_waitpid, os.waitpid, is_main_thread)
     os.wait = partial(os.waitpid, -1, 0)
@@ -58,26 +59,6 @@ def _native_ident(pool: str) -> Any:
     from eventlet import patcher
 
     return patcher.original("_thread").get_ident
-
-
-def _abandon_greenlets(pool: str) -> None:
-    """Start a forked child with a fresh event loop, so that none of the parent's greenlets runs.
-
-    Those greenlets are frozen: if they were garbage-collected, their ``finally`` clauses would run in the child.
-    """
-    gc.freeze()
-    if pool == "gevent":
-        from gevent._hub_local import get_hub_if_exists, set_hub
-
-        hub = get_hub_if_exists()
-        if hub is not None:
-            hub.loop.reinit()
-            hub.loop.destroy()
-            set_hub(None)
-    else:
-        from eventlet import hubs
-
-        hubs.use_hub()
 
 
 def _system(is_main_thread: Callable[[], bool], command: str) -> int:

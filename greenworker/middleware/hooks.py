@@ -40,6 +40,8 @@ HOOK_TIMEOUT = 30.0  # seconds; hooks are meant for bookkeeping, not for real wo
 class Hooks(Middleware):
     """Calls the hooks of all tasks that have any."""
 
+    runs_in_child = True
+
     def __init__(
         self,
         tasks: Registry[Task],

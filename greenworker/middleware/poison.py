@@ -13,6 +13,7 @@ So:
   max_crashes``. Another task that ran alongside it, and was not yet a suspect, may still have been the cause. So those
   tasks run first, without it and without other suspects. If the process survives, the presumed task is dead-lettered.
   If not, it becomes a suspect again.
+* The crash of a child process counts as a death for the one task that it ran.
 
 Suspects do not wait forever for a slow one. After ISOLATION_TIME, which doubles with each further death, the next ones
 start alongside it. A task that runs for hours therefore does not hold them up, and one that kills its process only
@@ -29,7 +30,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from greenworker.base.clock import Timer, TimerEntry
-from greenworker.broker.task_stores import StartLog, StartRecord, is_alive, this_process
+from greenworker.broker.task_stores import StartLog, StartRecord, dead_process, is_alive, this_process
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Outcome, Rejected
 from greenworker.execution.request import Request
@@ -126,7 +127,9 @@ class PoisonDetector(Middleware):
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         history = self._histories.get(request)
         if history is not None:
-            history.delete_record = True
+            history.delete_record = not (request.child is not None and request.child.crashed and outcome.runs_again)
+            if not history.delete_record:
+                self._write(history, StartRecord(history.deaths, True, dead_process()))
             self.on_release(request)
 
     def on_release(self, request: Request) -> None:

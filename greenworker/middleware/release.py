@@ -29,6 +29,7 @@ from greenworker.errors import SettingsError
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
+from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +105,14 @@ class Releases(Middleware):
                 logger.error("Task %s: [worker] release %s was interrupted: %s", request, name, exc)
             except BaseException:  # not even SystemExit or a shutdown may change the task's outcome
                 logger.exception("Task %s: [worker] release %s failed", request, name)
+
+
+def worker_releases(settings: Settings, timer: Timer, *, django: bool, limits: bool) -> Releases:
+    """Return the middleware for ``[worker] release``. With ``django``, add Django's if the project uses it."""
+    names = settings.worker.release
+    if DJANGO not in names and django and uses_django():
+        names = (*names, DJANGO)  # last, since the others may use its connections
+    return Releases(find_releases(names), timer, limits=limits)
 
 
 def uses_django() -> bool:

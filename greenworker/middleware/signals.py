@@ -57,6 +57,8 @@ SIGNALS_BY_HOOK: Mapping[Hook, Sequence[Signal]] = {
 class Signals(Middleware):
     """Sends the task signals that have receivers."""
 
+    runs_in_child = True
+
     def __init__(self, clock: Clock, consumer: Callable[[], Any]) -> None:
         """``consumer`` returns the sender of ``task_received``, which is created later."""
         self._clock = clock

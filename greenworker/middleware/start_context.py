@@ -49,6 +49,8 @@ PER_THREAD_PACKAGES = sys.stdlib_module_names | {"greenworker", "gevent", "event
 class StartContext(Middleware):
     """Restores in each task's slot what ``capture`` found. Disabled, and free, if it found nothing."""
 
+    runs_in_child = True
+
     def __init__(self) -> None:
         self._values: list[tuple[Callable[[Any], object], Any, Callable[[Any], Any] | None]] = []  # set, value, copy
 

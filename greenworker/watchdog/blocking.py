@@ -77,6 +77,7 @@ class BlockPolicy:
     # Called in the native thread for every sample during a block, with the loop's thread, the current time, and the
     # time at which the beat was due (both monotonic).
     on_sample: Callable[[int, float, float], None] = lambda thread, now, due: None
+    advice: Callable[[str], str] = lambda task: ""  # returns a sentence to append to the warning about a task
 
 
 @record
@@ -176,7 +177,8 @@ class BlockWatch:
             block = self._unlogged.popleft()
             logger.warning(
                 "Event loop was blocked for %.1f s while %s was at %s: it is CPU-bound, or makes a blocking call%s",
-                *(block.seconds, describe_task(block.task, block.id), block.location, blocking_hint(block.location)),
+                *(block.seconds, describe_task(block.task, block.id), block.location),
+                blocking_hint(block.location) + self._policy.advice(block.task),
             )
         if self._held:
             self._policy.on_held(self._held.popleft())

@@ -7,6 +7,7 @@ import functools
 import gc
 import logging
 import math
+import os
 import signal
 import socket
 import threading
@@ -31,17 +32,26 @@ from greenworker.execution.running import RunningTasks
 from greenworker.execution.state_table import StateTable
 from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
+from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
-from greenworker.signals import worker_init, worker_ready, worker_shutdown, worker_shutting_down
+from greenworker.signals import (
+    worker_init,
+    worker_process_init,
+    worker_process_shutdown,
+    worker_ready,
+    worker_shutdown,
+    worker_shutting_down,
+)
 from greenworker.watchdog.guardian import Guardian
 from greenworker.watchdog.loop_monitor import LoopWatch
 from greenworker.watchdog.preemption import Blocker, preemption
 from greenworker.worker.engine import Engine
+from greenworker.worker.isolation import Isolation
 from greenworker.worker.process.restart import Restarter, SpawnPreflight
 from greenworker.worker.process.signals import (
     PAUSE_SIGNALS,
@@ -68,7 +78,7 @@ class WorkController:
     Any code may read the following attributes. They are set by:
 
     * the constructor: app, settings, engine, hostname, family, backend, capabilities, clock, prefetch_bytes, ledger,
-      measures (None if no metrics are served);
+      isolation, measures (None if no metrics are served);
     * the step of the same name, in its ``create``: timer, hub, queues, pool, consumer;
     * the pool step: pool_size, loop_watch;
     * the state_db step: revocations, paused_queues, changed_at, changed_limits, logical_clock;
@@ -100,11 +110,14 @@ class WorkController:
         on_ready: Callable[[str], None] | None = None,
         spawn_preflight: SpawnPreflight | None = None,
         family: str | None = None,
+        start_fork_server: Callable[[WorkController], ForkServer] | None = None,
     ) -> None:
         """Build the worker from ``steps`` (see worker/steps).
 
         ``on_ready`` is called once, with the node name, when the worker starts consuming. ``spawn_preflight`` is passed
         to ``Preflight``. Workers with the same ``family`` count as one for limits of scope "worker".
+
+        Without ``start_fork_server`` all tasks are green, as they must be in a worker embedded in another program.
         """
         app.import_tasks()  # a no-op if a command has already loaded the app by name
         app.set_current()
@@ -147,6 +160,12 @@ class WorkController:
         http = settings.http
         self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)
+        self.isolation = Isolation(app, settings, may_fork=start_fork_server is not None)
+        self.settings = self.isolation.settings
+        if start_fork_server is not None and self.isolation.needs_server:
+            self.isolation.server = start_fork_server(self)  # before any step opens a connection
+        if self.isolation.in_worker:
+            worker_process_init.send(self.hostname)
         self.blueprint.apply(self)
         self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
@@ -230,6 +249,8 @@ class WorkController:
             self.blueprint.stop(self)
             if self.shutdown.begun:
                 logger.info("Stopped; all running tasks finished")
+        if self.isolation.in_worker:
+            worker_process_shutdown.send(self.hostname, pid=os.getpid(), exitcode=0)
         worker_shutdown.send(self)
         if self.guardian.has_deadline:
             self.guardian.exit_within(EXIT_TIMEOUT)

@@ -11,6 +11,7 @@ from greenworker.base.records import record
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.links import LinkBuilder
 from greenworker.execution.settlement import Settler
+from greenworker.isolation.handoff import Handoff
 from greenworker.middleware.reporting import TaskLog
 from greenworker.results.store import ResultStore
 
@@ -28,6 +29,7 @@ class Engine:
     settler: type[Settler] = Settler
     links: type[LinkBuilder] = LinkBuilder
     task_log: type[TaskLog] = TaskLog
+    handoff: Callable[[Any], Handoff] = Handoff
     results: Callable[[Any], ResultStore] = own_results
     releases_django: bool = True  # release Django's connections after every task by default (middleware/release.py)
     acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks

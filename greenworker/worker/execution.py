@@ -46,7 +46,7 @@ from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.hooks import Hooks
 from greenworker.middleware.max_running import MaxRunningLimiter, RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
-from greenworker.middleware.release import DJANGO, Releases, find_releases, uses_django
+from greenworker.middleware.release import uses_django, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
@@ -74,10 +74,9 @@ class Execution:
         self._worker = worker
         self._app = app = worker.app
         self.start_context = _prepare_project(worker)
-        released = worker.settings.worker.release
-        if DJANGO not in released and worker.engine.releases_django and uses_django():
-            released = (*released, DJANGO)  # last, since the others may use its connections
-        self._releases = Releases(find_releases(released), worker.timer, limits=worker.capabilities.limits)
+        self._releases = worker_releases(
+            worker.settings, worker.timer, django=worker.engine.releases_django, limits=worker.capabilities.limits
+        )
         self._coroutines = CoroutineRunner(
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
@@ -104,7 +103,16 @@ class Execution:
             worker.timer,
             worker.settings.task.max_crashes,
             self._resume,
-            on_deaths=lambda: worker.call_soon(_refresh_prefetch),
+            on_deaths=self._refresh_prefetch,
+        )
+        self._children = worker.isolation.make_scheduler(
+            engine=worker.engine,
+            pool=worker.pool,
+            timer=worker.timer,
+            key=inflight_key(worker),
+            prefetch_bytes=worker.prefetch_bytes,
+            send_event=self.events.send,
+            restart=worker.restart,
         )
         self._middleware.use(self._ordered_middleware())
 
@@ -116,6 +124,8 @@ class Execution:
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self.results, self._replacer)
         dispatcher = self._make_dispatcher(executor, rates)
+        if self._children is not None:
+            self._children.dispatcher = dispatcher
         self.task_limits = TaskLimits(
             app.tasks, rates, dispatcher.rate_changed, worker.changed_limits, worker.changed_at
         )
@@ -133,6 +143,7 @@ class Execution:
             clock=worker.clock,
             set_aside=None if self._limiter is None else self._limiter.set_aside,
             crash_count=lambda: self._poison_detector.deaths,
+            extra_prefetch=int if self._children is None else self._children.extra_prefetch,
         )
 
     def start(self) -> None:
@@ -141,6 +152,8 @@ class Execution:
             self._limit_calls.start()
         if self._limiter is not None:
             self._limiter.start()
+        if self._children is not None:
+            self._children.start()
         self._removed_limits.start()
         self.task_limits.apply()
         self.results.start()
@@ -148,6 +161,8 @@ class Execution:
 
     def stop(self) -> None:
         """Stop, after the consumer: first the services that still publish or store, then the stores and publishers."""
+        if self._children is not None:
+            self._children.stop()
         self._coroutines.stop()
         self._replacer.stop()
         if self._limit_calls is not None:
@@ -188,6 +203,8 @@ class Execution:
         yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
         if self._limiter is not None:
             yield self._limiter
+        if self._children is not None:
+            yield self._children  # after the limits, or one tenant's backlog would fill the queue for children
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
         yield TaskEvents(self.events)
@@ -226,7 +243,7 @@ class Execution:
             on_overdue=self.running.settle_overdue,
             on_stuck=self._release_permit,
             limits=worker.capabilities.limits,
-            ack_early=self._early_acks.ack,
+            ack_early=self._early_acks.ack if self._children is None else self._ack_early,
         )
 
     def _make_dispatcher(self, executor: TaskExecutor, rates: RateLimits) -> Dispatcher:
@@ -300,6 +317,14 @@ class Execution:
     def _resume(self, request: Request) -> None:
         self.tasks.dispatcher.resume(request)
 
+    def _ack_early(self, request: Request) -> None:
+        assert self._children is not None
+        self._early_acks.ack(request)
+        self._children.after_early_ack(request)
+
+    def _refresh_prefetch(self) -> None:
+        self.tasks.dispatcher.refresh_prefetch()
+
     def _release_permit(self, request: Request) -> None:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
         if self._limiter is not None:
@@ -309,6 +334,8 @@ class Execution:
 def _prepare_project(worker: WorkController) -> StartContext:
     """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
+    if not worker.isolation.in_worker:
+        return StartContext()
     SharedState().watch(tasks)
     if worker.capabilities.terminate:
         track_subprocesses()
@@ -323,10 +350,6 @@ def _prepare_project(worker: WorkController) -> StartContext:
             ", ".join(withheld),
         )
     return context
-
-
-def _refresh_prefetch() -> None:
-    """Do nothing. Scheduling this makes the loop update its prefetch count, as it does after every call."""
 
 
 def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDispatcher:

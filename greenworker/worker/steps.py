@@ -121,6 +121,7 @@ class PoolStep(Step[WorkController]):
             held_limit=2 * (parent.settings.broker.heartbeat or DEFAULT_HEARTBEAT),
             on_held=parent.on_gil_held,
             on_sample=on_sample,
+            advice=parent.isolation.advice,
         )
         parent.loop_watch = LoopWatch(parent.backend, parent.ledger, parent.timer, parent.clock, block_policy)
 
@@ -142,7 +143,13 @@ class PoolStep(Step[WorkController]):
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         pool = parent.pool
-        return {"size": pool.size, "busy": pool.busy, "waiting": pool.waiting, "loop": parent.loop_watch.snapshot()}
+        return {
+            "size": pool.size,
+            "busy": pool.busy,
+            "waiting": pool.waiting,
+            "loop": parent.loop_watch.snapshot(),
+            "isolation": parent.isolation.info(),
+        }
 
 
 class Beat(StartStopStep[WorkController]):

@@ -1,8 +1,8 @@
 """An unchanged Celery project: greenworker does with its tasks what Celery's prefork worker does.
 
 One client program (everything_client.CHECKS) is run against both workers. What its clients get, and what hooks,
-signals and errbacks were told, must be equal, but for DIFFERENCES. Here it is run twice: tasks without hooks of their
-own need no tracer of Celery's, and must have the same answers.
+signals and errbacks were told, must be equal, but for DIFFERENCES. greenworker runs it in the worker and in child
+processes, each with and without task hooks: tasks without them bypass Celery's tracer.
 """
 
 from __future__ import annotations
@@ -128,27 +128,32 @@ BETTER = {
 }
 
 
-@pytest.mark.timeout(180)  # two workers and two clients at once are slow where other tests run beside them
+@pytest.mark.timeout(240)  # several workers and clients at once are slow where other tests run beside them
+@pytest.mark.parametrize(
+    "isolations", [("green", "green", "process"), pytest.param(("process", "auto", "auto"), marks=pytest.mark.full)]
+)
 def test_every_check_has_celerys_answer(
-    subtests: pytest.Subtests, request: pytest.FixtureRequest, tmp_path: Path
+    subtests: pytest.Subtests, request: pytest.FixtureRequest, tmp_path: Path, isolations: tuple[str, str, str]
 ) -> None:
+    """``isolations`` are those of a worker without task hooks, and of two with them."""
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
-    places = [environment(tmp_path / name, request) for name in ("ours", "plain", "celerys")]
-    places[1]["PROJECT_HOOKS"] = "no"
-    ours, without_hooks, celerys = (Path(place["PROJECT_JOURNAL"]).parent for place in places)
-    plain = Worker(without_hooks, app=PROJECT, environ=places[1], ini={"log": {"level": "debug"}})
-    workers: list[AbstractContextManager[Any]] = [
-        Worker(ours, arguments=["-C", str(imported_ini(ours, PROJECT, places[0]))], environ=places[0]),
-        plain,
-        CeleryWorker(celerys, PROJECT, places[2], pool="prefork"),
+    ways = ["plain", "imported settings", "Celery's tracer"]
+    places = [environment(tmp_path / name, request) for name in ("plain", "imported", "tracer", "celerys")]
+    places[0]["PROJECT_HOOKS"] = "no"
+    folders = [Path(place["PROJECT_JOURNAL"]).parent for place in places]
+    apps = [("-A", PROJECT), ("-C", str(imported_ini(folders[1], PROJECT, places[1]))), ("-A", PROJECT)]
+    ours = [
+        Worker(folder, arguments=[*app, "--isolation", isolation, "--children", "12", "-l", "debug"], environ=place)
+        for folder, app, isolation, place in zip(folders, apps, isolations, places, strict=False)
     ]
-    with ThreadPoolExecutor() as all_three:
-        found, found_plain, expected = all_three.map(answers, workers, places, [(), FOLLOWED, BETTER])
-    assert found.keys() == expected.keys() | BETTER.keys()
-    assert f"Task {PROJECT}.fails uses the fast path" in plain.output
-    for way, answers_here in (("Celery's tracer", found), ("plain", found_plain)):
+    workers: list[AbstractContextManager[Any]] = [*ours, CeleryWorker(folders[3], PROJECT, places[3], pool="prefork")]
+    with ThreadPoolExecutor() as together:
+        *found, expected = together.map(answers, workers, places, [FOLLOWED, (), (), BETTER])
+    assert found[1].keys() == expected.keys() | BETTER.keys()
+    assert f"Task {PROJECT}.fails uses the fast path" in ours[0].output
+    for way, isolation, answers_here in zip(ways, isolations, found, strict=True):
         for name, answer in answers_here.items():
-            with subtests.test(f"{name} ({way})"):
+            with subtests.test(f"{name} ({way}, {isolation})"):
                 if name in BETTER:
                     assert answer[0]["value"] == BETTER[name].value
                 else:
@@ -220,7 +225,7 @@ def answers(
             env={**os.environ, **environ},
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=180,
             check=False,
         )
         assert client.returncode == 0, client.stderr[-5000:]

@@ -17,7 +17,7 @@ import os
 from celery import Celery
 
 app = Celery("proj", broker=os.environ["PROJECT_BROKER"])
-app.conf.update(worker_concurrency=4, worker_max_tasks_per_child=9, task_default_queue="proj_queue")
+app.conf.update(worker_concurrency=4, worker_state_db="state", task_default_queue="proj_queue")
 """
 TASKS = load_program("celery_project_flags/tasks")
 
@@ -40,12 +40,13 @@ def test_a_workers_command_line(tmp_path: Path, rabbitmq_url: str) -> None:
     assert stat.S_IMODE((folder / "notes").stat().st_mode) == 0o600
     assert not (folder / "worker.pid").exists()
     log = (folder / "worker.log").read_text()
-    for flag in ("-O", "--max-memory-per-child", "-P prefork"):
+    for flag in ("-O", "-P prefork"):
         assert f"{flag} has no effect here: " in log
     assert "--purge: deleted 1 message(s) from proj_queue" in log
     assert "Tasks are acknowledged when they start" in log
     assert "tasks run at once" not in log
-    assert "No effect here: worker_max_tasks_per_child" in log
+    assert "No effect here: worker_state_db" in log
+    assert "max_memory_per_child applies only to tasks in child processes" in log
 
 
 def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path) -> None:
@@ -54,7 +55,7 @@ def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path)
     assert (done.returncode, done.stderr) == (0, "")
     assert re.search(r"broker_url +\[broker\] url = amqp://u:\*\*\*@h:5672//\n", done.stdout)
     assert re.search(r"worker_concurrency +\[worker\] concurrency: overridden \(command line\)\n", done.stdout)
-    assert re.search(r"worker_max_tasks_per_child +use \[worker\] max_tasks with \[worker\] processes\n", done.stdout)
+    assert re.search(r"worker_state_db +revokes are always persisted", done.stdout)
     (tmp_path / "proj.py").write_text('from celery import Celery\napp = Celery("p")\napp.conf.task_time_limit = "x"\n')
     done = run(tmp_path, "check-config", "-A", "proj", "--import")
     assert done.returncode == 78 and done.stdout == ""

@@ -117,6 +117,13 @@ class InspectMethods:
         """
         return self.ask("hub")
 
+    def isolation(self) -> Any:
+        """Show the child processes, and the tasks that run in them and why.
+
+        Celery nodes do not support this command.
+        """
+        return self.ask("isolation")
+
     def memsample(self) -> Any:
         """Sample the memory usage, and record it for memdump."""
         return self.ask("memsample")
@@ -322,8 +329,8 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task revoked slow stacks ping stats active_queues registered conf report clock hub
-memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer
-cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events
-heartbeat shutdown election
+isolation memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit
+add_consumer cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events
+disable_events heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

@@ -64,6 +64,10 @@ def _sum(key: str) -> Callable[[Overview], Values]:
     return lambda overview: [((), sum(each.metrics.get(key, 0) for each in overview.workers))]
 
 
+def _isolation(key: str) -> Callable[[Overview], Values]:
+    return lambda overview: [((), overview.isolation()[key])]
+
+
 def _free_slots(overview: Overview) -> Values:
     yield (), sum(max(0, each.metrics.get("slots", 0) - each.report.running) for each in overview.workers)
 
@@ -139,6 +143,17 @@ METRICS = (
     MetricRow("greenworker_slots", "gauge", "Slots: the maximum number of concurrent tasks.", (), _sum("slots")),
     MetricRow(
         "greenworker_tasks_prefetched", "gauge", "Prefetched tasks that have not started.", (), _sum("prefetched")
+    ),
+    MetricRow("greenworker_children", "gauge", "Child processes for tasks.", (), _isolation("children")),
+    MetricRow(
+        "greenworker_tasks_waiting_for_child", "gauge", "Tasks waiting for a child process.", (), _isolation("waiting")
+    ),
+    MetricRow(
+        "greenworker_task_isolated",
+        "gauge",
+        "1 for each task that runs in child processes.",
+        ("task",),
+        lambda overview: [((each["name"],), 1) for each in overview.isolation()["tasks"]],
     ),
     MetricRow("greenworker_results_waiting", "gauge", "Results waiting to be stored.", (), _sum("results_waiting")),
     MetricRow("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),

@@ -204,6 +204,7 @@ class Overview:
             },
             "processes": [self.process(child) for child in workers],
             "tasks": tasks,
+            "isolation": self.isolation(),
             "failures": [
                 {
                     "exception": exception,
@@ -218,6 +219,16 @@ class Overview:
             "queues_fault": self.backlog_error if detailed or not self.backlog_error else "see the log",
             "dead": [{"queue": queue, "count": count} for queue, count in self.backlog.get("dead", {}).items()],
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
+        }
+
+    def isolation(self) -> dict[str, Any]:
+        """Return the child processes of all workers in total, and the tasks that run in them, with the reasons."""
+        found = [each for child in self.workers if (each := child.metrics.get("isolation"))]
+        reasons = {name: reason for each in found for name, reason in each["tasks"].items()}
+        return {
+            "children": sum(len(each["children"]) for each in found),
+            **{key: sum(each[key] for each in found) for key in ("max_children", "busy", "waiting")},
+            "tasks": [{"name": name, "reason": reason} for name, reason in reasons.items()],
         }
 
     def history(self) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class WorkerInspector:
         worker = self._worker
         running = worker.ledger.at(Stage.RUNNING)
         by_task = Counter(request.message.task for request in running)
-        paused = worker.consumer.queues.paused
+        paused, isolation = worker.consumer.queues.paused, worker.isolation.info()
         return {
             "node": worker.hostname,
             "idle_because": self._idle_reason(),
@@ -71,6 +71,7 @@ class WorkerInspector:
             "lag": max(worker.loop_watch.lag.delays(), default=0.0),
             "running": dict(by_task.most_common(MAX_SERIES)),
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
+            "isolation": {**isolation, "tasks": dict(itertools.islice(isolation["tasks"].items(), MAX_SERIES))},
             "added": self._added(),
             **self._measures.take(),
         }
@@ -135,6 +136,8 @@ class WorkerInspector:
         if request is None:
             return None
         stack = self._worker.loop_watch.stack_of(request)
+        if request.child is not None:
+            stack = f"No stack: the task runs in child process {request.child.pid}."
         return {
             **_describe(request, time.monotonic(), False),
             "stack": stack or "No stack: the task has just finished or resumed.",

@@ -79,6 +79,11 @@ class NodeName:
         """The settings with this name filled in."""
         return replace(self._settings, worker=replace(self._settings.worker, name=self.name))
 
+    @property
+    def lock(self) -> int | None:
+        """The descriptor that locks the name, if any."""
+        return self._lock
+
     def exec_environ(self) -> dict[str, str]:
         """Return the environment variables that preserve the name and its lock across an exec."""
         if self._conflicts is None:

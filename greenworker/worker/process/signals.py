@@ -229,7 +229,7 @@ class HandlerGuard:
         run = request.run if isinstance(request, Request) else None
         if run is not None:
             run_class: Any = type(run)
-            overrides = {"__slots__": (), "interruptible": property(lambda run: False, _exit_child)}
+            overrides = {"__slots__": (), "interruptible": property(lambda run: False, exit_forked_process)}
             run.__class__ = type(run_class.__name__, (run_class,), overrides)
         for signum in signal.Signals:
             handler = signal.getsignal(signum)
@@ -362,7 +362,7 @@ class UserHandler:
                 raise
 
 
-def _exit_child(run: object, interruptible: bool) -> None:
+def exit_forked_process(run: object, interruptible: bool) -> None:
     """Exit a task's forked child once it leaves the task body, which is when ``Run.interruptible`` is cleared.
 
     Only the parent may settle the task's message. The child exits like a program that had raised the same exception, or

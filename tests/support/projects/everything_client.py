@@ -24,7 +24,7 @@ from tests.support.projects import everything as project
 from tests.support.projects.everything import add, app, fails, request, retries, shown, total
 
 BEGIN = time.monotonic()
-DEADLINE = BEGIN + 40.0  # for all results together
+DEADLINE = BEGIN + 100.0  # for all results together
 SOON = 3.0  # countdown of tasks that get revoked first: remote control can be slow on a busy machine
 
 

@@ -307,13 +307,13 @@ def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
 
 
 def test_the_start_tells_what_nobody_chose() -> None:
-    app = project(worker_pool="eventlet", worker_max_tasks_per_child=9, worker_lost_wait=10.0)
+    app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
     early, many, pool, idle = startup_notes(merged(app), app)
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert many.startswith("Up to 1000 tasks run at once") and "max_running" in many
     assert "-P eventlet" in pool
-    assert idle.startswith("No effect here: worker_max_tasks_per_child (")
+    assert idle.startswith("No effect here: worker_state_db (")
     [vain] = startup_notes(
         merged(project(task_acks_late=True, worker_concurrency=4), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}),
         project(),

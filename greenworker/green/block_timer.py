@@ -1,0 +1,145 @@
+"""Measures how long code runs without letting other tasks run, whether it is in Python or in C.
+
+The watchdog's samples are not enough for this: it cannot run while C code holds the GIL, and misses short blocks.
+
+Rule: only a task's own time counts. Waiting for a CPU on a busy machine, garbage collection and imports do not.
+"""
+
+from __future__ import annotations
+
+import gc
+import posix
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextvars import ContextVar
+from time import monotonic, thread_time
+from typing import Any
+
+from greenlet import getcurrent, settrace
+
+from greenworker.green.base import Backend
+
+MIN_BLOCK = 0.03  # seconds; shorter ones do not count
+RECENT_BLOCKS = 100
+
+OnBlock = Callable[[object, float], None]
+
+
+def block_timer(backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> BlockTimer:
+    """Return a timer that calls ``on_block`` with the blocking code's value of ``owner``, and the seconds."""
+    return (HubBlockTimer if backend.green else BlockTimer)(backend, owner, on_block)
+
+
+class BlockTimer:
+    """The timer for native threads, which block each other only by computing with the GIL. It counts CPU time."""
+
+    needs_reset = True  # whether ``reset`` must be called at the start of each task
+
+    def __init__(self, backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> None:
+        self._backend = backend
+        self._owner = owner
+        self._on_block = on_block
+        self._local = threading.local()
+
+    def start(self) -> None:
+        """Start measuring."""
+
+    def stop(self) -> None:
+        """Stop measuring. Idempotent."""
+
+    def reset(self) -> None:
+        """Forget the calling thread's time so far."""
+        self._local.since = thread_time()
+
+    def lap(self) -> None:
+        """Report the caller's time so far, if it is a block."""
+        self._local.last = seconds = thread_time() - getattr(self._local, "since", thread_time())
+        if seconds > MIN_BLOCK:
+            self._on_block(self._owner.get(None), seconds)
+
+    def blocked_since(self, since: float) -> float:
+        """Return for how long the caller's task, which started at ``since``, could not have waited concurrently."""
+        return float(self._local.last)
+
+
+class HubBlockTimer(BlockTimer):
+    """The timer for the greenlets of the thread that starts it. It costs about 0.3 us per switch."""
+
+    needs_reset = False
+
+    def __init__(self, backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> None:
+        super().__init__(backend, owner, on_block)
+        self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_BLOCKS)  # end and duration of each block
+        self._get_ident = backend.original("_thread", "get_ident")
+        self._thread = self._other = None
+        self._since = self._collecting_since = 0.0  # monotonic: the last switch, and the start of a collection
+        self._check_at = float("inf")  # reading the CPU wait takes 10 us, so it is only done every MIN_BLOCK
+        self._cpu_wait = 0.0
+
+    def start(self) -> None:
+        self._thread, self._cpu_wait = self._get_ident(), cpu_wait()
+        self._since = self._check_at = monotonic()
+        self._other = settrace(self._on_switch)  # a profiler's, perhaps
+        gc.callbacks.append(self._on_collection)
+        sys.meta_path.insert(0, self)
+
+    def stop(self) -> None:
+        if self._thread is not None:
+            self._thread, self._check_at = None, float("inf")
+            settrace(self._other)
+            gc.callbacks.remove(self._on_collection)
+            sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
+
+    def reset(self) -> None:
+        self._since = monotonic()
+
+    def lap(self) -> None:
+        now = monotonic()
+        if now > self._check_at:
+            self._check(getcurrent(), now)
+        self._since = now
+
+    def blocked_since(self, since: float) -> float:
+        return sum(min(seconds, end - since) for end, seconds in self._recent if end > since)
+
+    def find_spec(self, *args: Any) -> None:
+        """Act as an import hook that finds nothing. It splits an import into its modules, each too short to count."""
+        if self._get_ident() == self._thread:
+            self.lap()
+
+    def _on_collection(self, phase: str, info: dict[str, int]) -> None:
+        if phase == "start":
+            self._collecting_since = monotonic()
+        else:
+            self._since += monotonic() - self._collecting_since
+
+    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
+        now = monotonic()
+        if now > self._check_at:
+            self._check(greenlets[0], now)
+        self._since = now
+        if self._other is not None:
+            self._other(event, greenlets)
+
+    def _check(self, greenlet: Any, now: float) -> None:
+        before, self._cpu_wait, self._check_at = self._cpu_wait, cpu_wait(), now + MIN_BLOCK
+        seconds = now - self._since
+        if seconds > MIN_BLOCK and greenlet is not self._backend.hub():
+            self._recent.append((now, seconds))
+            own = seconds - (self._cpu_wait - before)
+            if own > MIN_BLOCK and greenlet.gr_context is not None:
+                self._on_block(greenlet.gr_context.get(self._owner), own)
+
+
+def cpu_wait() -> float:
+    """Return the seconds that the calling thread has spent waiting for a CPU, or 0 if the kernel does not say."""
+    try:
+        file = posix.open("/proc/thread-self/schedstat", posix.O_RDONLY)
+        try:
+            return int(posix.read(file, 100).split()[1]) / 1e9
+        finally:
+            posix.close(file)
+    except (OSError, IndexError):
+        return 0.0

@@ -1,0 +1,130 @@
+"""What a forked process does with the event loop that it inherits. None of the parent's greenlets may run in it.
+
+* A process that a task forks gets a new loop, because the old one is in the middle of running other tasks. Its sockets
+  are moved to the new loop.
+* The fork server and its children keep the loop, so that the queues, locks and sockets that the app created at import
+  still work. That is safe because no task has run yet.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import posix
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from greenlet import getcurrent
+
+from greenworker.green.base import Backend
+
+READ, WRITE = 1, 2  # libev's events
+
+
+class _ForkState:
+    keeps_hub = False  # true during ``fork_keeping_hub``; ``os.register_at_fork`` cannot pass arguments
+
+
+def patch_fork(pool: str) -> None:
+    """Make every fork leave the parent's greenlets behind."""
+    os.register_at_fork(after_in_child=partial(_abandon_greenlets, pool))
+    if pool == "gevent":
+        os.fork = partial(_fork_with_sockets, os.fork)
+
+
+def _abandon_greenlets(pool: str) -> None:
+    """Start a forked child with a fresh event loop.
+
+    The parent's greenlets are frozen: if they were garbage-collected, their ``finally`` clauses would run in the child.
+    """
+    gc.freeze()
+    if pool == "eventlet":  # its sockets and locks look up the hub whenever they wait
+        from eventlet import hubs
+
+        hubs.use_hub()
+    elif not _ForkState.keeps_hub:
+        from gevent._hub_local import get_hub_if_exists, set_hub
+
+        hub = get_hub_if_exists()
+        if hub is not None:
+            hub.loop.reinit()
+            hub.loop.destroy()
+            set_hub(None)
+
+
+def _fork_with_sockets(fork: Callable[[], int]) -> int:
+    """``os.fork`` for gevent, whose sockets have watchers in the loop that they were created in."""
+    from gevent import get_hub
+    from gevent._socketcommon import SocketMixin
+
+    old_hub = get_hub()
+    pid = fork()
+    if pid == 0:
+        hub = get_hub()
+        for each in _referrers(old_hub):
+            if issubclass(type(each), SocketMixin) and each._read_event is not None:
+                _ABANDONED.append((each._read_event, each._write_event))
+                each.hub, descriptor = hub, each._sock.fileno()
+                usable = descriptor >= 0
+                each._read_event = hub.loop.io(descriptor, READ) if usable else None
+                each._write_event = hub.loop.io(descriptor, WRITE) if usable else None
+    return pid
+
+
+_ABANDONED: list[object] = []  # watchers of a destroyed loop, whose finalizers would fail
+
+
+def _referrers(target: object) -> list[Any]:
+    """Return the objects that refer to ``target``, even frozen ones. This only reads memory, so it copies no pages."""
+    gc.unfreeze()
+    try:
+        return gc.get_referrers(target)
+    finally:
+        gc.freeze()
+
+
+def fork_keeping_hub(backend: Backend, *, again: bool = False) -> int:
+    """Like an unpatched ``os.fork``: everything open stays usable, and threads that wait for I/O or a timer end.
+
+    ``again`` means that this process came from such a fork, and has not entered its loop since.
+    """
+    is_gevent = backend.name == "gevent"
+    if is_gevent and not again:
+        time.sleep(1e-6)  # a timer resumes this greenlet, so the hub has no callback half done
+    gc.freeze()  # or every collection would copy the pages that the two processes share
+    _ForkState.keeps_hub = True
+    try:
+        pid = posix.fork()
+    finally:
+        _ForkState.keeps_hub = False
+    if pid == 0 and is_gevent:
+        import gevent
+
+        gevent.reinit()
+        if not again:
+            _stop_watchers(gevent.get_hub().loop)
+    return pid
+
+
+def _stop_watchers(loop: Any) -> None:
+    for each in _referrers(loop):
+        kind = type(each)
+        if kind.__name__ in ("io", "timer", "child") and kind.__module__.startswith("gevent."):
+            each.stop()
+
+
+class MainInterrupter:
+    """Raises exceptions in the greenlet that creates it, or in the main thread, on behalf of a signal handler."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._main = getcurrent()
+        self._caller = backend.make_caller() if backend.green else None
+
+    def throw(self, exc: BaseException, admit: Callable[[], bool]) -> None:
+        """Raise ``exc`` now, or from the hub if the greenlet is waiting, provided that ``admit()`` is true then."""
+        if self._caller is not None and getcurrent() is not self._main:
+            self._caller.call(lambda: admit() and self._main.throw(exc))
+        elif admit():
+            raise exc

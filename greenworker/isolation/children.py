@@ -1,0 +1,283 @@
+"""Child processes as the worker sees them: running one task in a child, and the pool of idle children.
+
+Rules:
+
+* The worker keeps the time limits, because a child that is in C code cannot. They start when the task's body does.
+* A task that is told to stop has KILL_DELAY to clean up. Then its child is killed, along with its subprocesses.
+* A child that was interrupted is not reused: the exception may have left its connections in any state.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import posix
+import signal
+import socket
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from os import kill
+from pathlib import Path
+from typing import Any
+
+from greenworker.base.clock import Timer, TimerEntry
+from greenworker.base.records import record
+from greenworker.errors import EncodeError, StopTask
+from greenworker.execution.middleware import HookLists
+from greenworker.execution.outcome import Failed, Outcome, TimedOut
+from greenworker.execution.request import Request
+from greenworker.isolation.channel import INTERRUPT_SIGNAL, Job, JobResult, Receiver, ReportKind, Usage, frame
+from greenworker.isolation.fork_server import ForkServer, kill_group
+from greenworker.isolation.handoff import Handoff
+
+logger = logging.getLogger(__name__)
+
+# All in seconds
+KILL_DELAY = 1.0
+START_TIMEOUT = 60.0  # for worker_process_init, and for a child to read its job
+EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
+IDLE_TIMEOUT = 60.0
+
+
+@record
+class ChildServices:
+    """What children need from their worker."""
+
+    server: ForkServer
+    handoff: Handoff
+    timer: Timer
+    soft_limit_error: type[Exception]
+    send_event: Callable[[str, Mapping[str, Any]], object]
+
+
+class ChildProcess:
+    """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
+
+    ``crashed`` and ``usage`` describe its last task. A ``retired`` child gets no more tasks.
+    """
+
+    def __init__(self, services: ChildServices) -> None:
+        """Start a child, and wait until it is ready. Raise OSError."""
+        self.crashed = self.retired = False
+        self.usage: Usage | None = None
+        self.names: set[str] = set()  # of the tasks that it has run
+        self._services = services
+        self._number = 0  # of the current or next job
+        self._stopped = False  # its task was told to stop
+        self._exit_code: int | None = None
+        self._entries: list[TimerEntry] = []
+        self._jobs, jobs = socket.socketpair()
+        self._reports, reports = socket.socketpair()
+        with jobs, reports:
+            self.pid = services.server.fork(jobs.fileno(), reports.fileno())
+        self._receiver = Receiver(self._reports.recv)
+        self._jobs.settimeout(START_TIMEOUT)
+        self._reports.settimeout(START_TIMEOUT)
+        try:
+            while self._receiver.receive()[0] != ReportKind.READY:
+                pass  # an event from a receiver of worker_process_init
+        except EOFError:
+            raise OSError(f"it ended during worker_process_init: {_describe_exit(self._kill())}") from None
+        except TimeoutError:
+            self._kill()
+            raise OSError(f"worker_process_init did not finish within {START_TIMEOUT:g} s") from None
+        self._reports.settimeout(None)  # a task may run for as long as its time limits allow
+
+    def execute(self, request: Request, hooks: HookLists) -> Outcome:
+        """Run the task in the child and return its outcome. Call the hooks that the child does not call itself."""
+        for before_run in hooks.before_child:
+            before_run(request)
+        handoff, state, after = self._services.handoff, None, hooks.after_run
+        try:
+            outcome, state, self.usage, retire = self._run(request)
+            self.retired, after = self.retired or retire, hooks.after_child
+        except (EOFError, OSError):
+            reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
+            self.crashed = request.stopping is None
+            if self.crashed:
+                logger.error("Task %s crashed its child process %d. %s", request, self.pid, reason)
+            outcome = request.stopping or handoff.crashed(request, reason)
+        except Exception as exc:  # pickle runs the project's code
+            self._kill()
+            problem = f"its message or outcome cannot be passed between processes: {type(exc).__name__}: {exc}"
+            outcome = Failed(EncodeError(f"{problem}. Use plain values, or isolation = green"), "")
+        finally:
+            self._cancel_timers()
+        outcome = handoff.conclude(request, outcome, state)
+        for after_run in after:
+            after_run(request, outcome)
+        return outcome
+
+    def _run(self, request: Request) -> JobResult:
+        delivery, self.usage = request.delivery, None
+        job = Job(
+            self._number,
+            delivery.envelope,
+            request.message if request.task.Strategy else None,
+            (delivery.queue, delivery.exchange, delivery.routing_key, delivery.redelivered),
+            request.acks_late,
+            bool(request.time_limit or request.soft_time_limit),
+            self._services.handoff.export(request, self.pid),
+        )
+        self._jobs.sendall(frame(pickle.dumps(job)))
+        while True:
+            kind, value = self._receiver.receive()
+            if kind == ReportKind.DONE:
+                self._number += 1
+                result: JobResult = value
+                return result
+            if kind == ReportKind.BODY_STARTED:
+                self._start_limits(request)
+            elif kind == ReportKind.BODY_ENDED:
+                self._cancel_timers()
+            else:
+                self._services.send_event(*value)
+
+    def _start_limits(self, request: Request) -> None:
+        timer, soft, hard = self._services.timer, request.soft_time_limit, request.time_limit
+        if soft is not None:
+            self._entries.append(timer.call_later(soft, partial(self._soft_limit, request, soft)))
+        if hard is not None:
+            self._entries.append(timer.call_later(hard, partial(self._hard_limit, request, hard)))
+
+    def _soft_limit(self, request: Request, limit: float) -> None:
+        logger.info("Task %s has reached its soft time limit of %g s", request, limit)
+        self.throw(self._services.soft_limit_error(limit))
+
+    def _hard_limit(self, request: Request, limit: float) -> None:
+        request.stopping = TimedOut(limit)
+        self.throw(StopTask(request.stopping))
+
+    def _cancel_timers(self) -> None:
+        while self._entries:
+            self._entries.pop().cancel()
+
+    def throw(self, exc: BaseException) -> bool:
+        """Raise ``exc`` in the task's body. After StopTask, kill the child unless the body exits in time."""
+        self.retired = True
+        if isinstance(exc, StopTask) and not self._stopped:
+            self._stopped = True
+            self._entries.append(self._services.timer.call_later(KILL_DELAY, self._kill_group))
+        with suppress(OSError):  # it has died, which its slot notices
+            if self._exit_code is None:
+                self._reports.send(frame(pickle.dumps((self._number, exc))))
+                kill(self.pid, INTERRUPT_SIGNAL)
+        return True
+
+    def is_alive(self) -> bool:
+        """Return whether an idle child is still there. It never writes to this socket, so a read means its end."""
+        try:
+            return bool(posix.read(self._jobs.fileno(), 1))
+        except OSError as exc:
+            return isinstance(exc, BlockingIOError)
+
+    def is_computing(self) -> bool:
+        """Return whether it is using or waiting for a CPU right now."""
+        with suppress(OSError):  # it has exited
+            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
+        return False
+
+    def stop(self) -> None:
+        """Let an idle child exit, and kill it if it does not. Idempotent."""
+        with suppress(OSError, EOFError):  # it is gone, or takes too long
+            self._jobs.shutdown(socket.SHUT_WR)
+            self._reports.settimeout(EXIT_TIMEOUT)
+            while True:
+                self._receiver.receive()
+        # As in prefork, programs that a finished task has left running are none of the worker's business.
+        self._kill(group=self._stopped)
+
+    def _kill_group(self) -> None:
+        if self._exit_code is None:
+            kill_group(self.pid)
+
+    def _kill(self, *, group: bool = True) -> int:
+        """Kill the child if it is still running, and return its exit code. Idempotent."""
+        self.retired = True
+        if self._exit_code is None:
+            if group:
+                self._kill_group()
+            self._exit_code = -signal.SIGKILL
+            self._jobs.close()
+            self._reports.close()
+            with suppress(OSError):  # it died with the fork server
+                kill(self.pid, signal.SIGKILL)
+                self._exit_code = self._services.server.reap(self.pid)
+        return self._exit_code
+
+
+def _describe_exit(exit_code: int) -> str:
+    """Describe an exit code in the words of Celery's prefork pool."""
+    if exit_code >= 0:
+        return f"exitcode {exit_code}"
+    names = {each.value: f" ({each.name})" for each in signal.Signals}
+    return f"signal {-exit_code}{names.get(-exit_code, '')}"
+
+
+class ChildPool:
+    """Starts children on demand, and stops those that stay idle. Thread-safe. The caller limits their number."""
+
+    def __init__(self, services: ChildServices) -> None:
+        self.server = services.server
+        self._services = services
+        self._lock = threading.Lock()
+        self._busy: set[ChildProcess] = set()
+        self._idle: dict[ChildProcess, TimerEntry] = {}
+        self._stopping: set[threading.Thread] = set()
+
+    def __len__(self) -> int:
+        return len(self._busy) + len(self._idle)
+
+    @property
+    def pids(self) -> list[int]:
+        """The ids of all children."""
+        return sorted(child.pid for child in (*self._busy.copy(), *self._idle.copy()))
+
+    def acquire(self) -> ChildProcess:
+        """Return an idle child or a new one. Raise OSError if none can be started."""
+        while (child := self._take_idle()) is not None and not child.is_alive():
+            self._retire(child)
+        child = child or ChildProcess(self._services)
+        self._busy.add(child)
+        return child
+
+    def _take_idle(self) -> ChildProcess | None:
+        with self._lock:
+            if not self._idle:
+                return None
+            child, entry = self._idle.popitem()  # the most recently used, so that the others can time out
+        entry.cancel()
+        return child
+
+    def release(self, child: ChildProcess) -> None:
+        """Take back a child whose task has ended."""
+        self._busy.discard(child)
+        if child.retired:
+            self._retire(child)
+        else:
+            self._idle[child] = self._services.timer.call_later(IDLE_TIMEOUT, partial(self._expire, child))
+
+    def _expire(self, child: ChildProcess) -> None:
+        with self._lock:
+            entry = self._idle.pop(child, None)
+        if entry is not None:
+            self._retire(child)
+
+    def _retire(self, child: ChildProcess) -> None:
+        def stop() -> None:
+            child.stop()
+            self._stopping.discard(thread)
+
+        thread = threading.Thread(target=stop, name="child-exit", daemon=True)
+        self._stopping.add(thread)
+        thread.start()
+
+    def stop(self) -> None:
+        """Let the idle children exit, and kill those that still run a task, whose message was requeued."""
+        while (child := self._take_idle()) is not None:
+            self._retire(child)
+        for thread in self._stopping.copy():
+            thread.join(EXIT_TIMEOUT)
+        self.server.stop()

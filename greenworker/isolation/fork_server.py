@@ -1,0 +1,194 @@
+"""The fork server: a copy of the worker, made once the app is imported, which forks the child processes.
+
+A child therefore starts in milliseconds, runs the same code as the worker even if the files have changed since, and
+inherits none of the connections and locks that the worker's tasks hold. A new interpreter would take a second of CPU.
+
+Rules:
+
+* The server reaps a child only when the worker asks, so the worker never signals a process id that has been reused.
+* Every child leads a process group, which contains the subprocesses of its tasks.
+* No process outlives the worker, however the worker ends.
+"""
+
+from __future__ import annotations
+
+import _socket
+import ctypes
+import gc
+import os
+import posix
+import signal
+import socket
+import struct
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from types import FrameType
+from typing import Any, NoReturn
+
+from greenworker.green.base import Backend
+from greenworker.green.forking import fork_keeping_hub
+
+NUMBER = struct.Struct("q")
+FORK = 0  # a request; any other is the id of a child to reap
+REPLY_TIMEOUT = 30.0  # seconds
+PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
+# systemd and ``pkill`` send these to every process, but it is the worker that decides when a task ends.
+WORKER_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGTSTP)
+WORKER_DIED_SIGNAL = signal.SIGRTMAX - 3
+
+Serve = Callable[[int, int], None]  # a child's main function, called with the descriptors of its two sockets
+
+
+class ForkServer:
+    """The worker's handle on the server. Thread-safe. ``failure`` says why it can no longer fork, if so."""
+
+    def __init__(self, backend: Backend, serve: Serve, close: Iterable[int]) -> None:
+        """Start the server. ``close`` lists the descriptors that only the worker may hold. Call in the main thread."""
+        self.failure: OSError | None = None
+        self._lock = threading.Lock()
+        self._pid = 0
+        # Not green sockets: the server never enters the event loop, so nothing that the app has spawned runs there.
+        ours, theirs = _socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        gc.collect()
+        flush_streams()
+        try:
+            self._pid = fork_keeping_hub(backend)
+        except OSError as exc:
+            self.failure = exc
+        else:
+            if self._pid == 0:
+                _run_and_exit(lambda: _serve_forks(theirs, backend, serve, (ours.detach(), *close)))
+        theirs.close()
+        self._socket = socket.socket(fileno=ours.detach())
+        self._socket.settimeout(REPLY_TIMEOUT)
+
+    def fork(self, *descriptors: int) -> int:
+        """Start a child that serves these descriptors, and return its id. Raise OSError."""
+        pid = self._ask(FORK, descriptors)
+        if pid < 0:
+            raise OSError(-pid, f"fork: {os.strerror(-pid)}")
+        return pid
+
+    def reap(self, pid: int) -> int:
+        """Return the exit code of a child that has exited or been killed; negative for a signal. Raise OSError."""
+        return self._ask(pid, ())
+
+    def _ask(self, request: int, descriptors: Iterable[int]) -> int:
+        with self._lock:
+            if self.failure is None:
+                try:
+                    socket.send_fds(self._socket, [NUMBER.pack(request)], descriptors)
+                    return int(NUMBER.unpack(self._socket.recv(NUMBER.size))[0])
+                except (OSError, struct.error) as exc:  # a late reply would be taken for the next one, so give up
+                    self.failure = OSError(f"the fork server (process {self._pid}) has died or does not reply")
+                    self.failure.__cause__ = exc
+            raise OSError(*self.failure.args)
+
+    def stop(self) -> None:
+        """Stop the server, which kills the remaining children. Idempotent."""
+        pid, self._pid = self._pid, 0
+        with self._lock:
+            self._socket.close()
+        if pid:
+            with suppress(ChildProcessError, ProcessLookupError):  # gevent has reaped it
+                if self.failure is not None and os.waitpid(pid, os.WNOHANG)[0] == 0:
+                    os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+
+
+def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[int]) -> None:
+    """Answer the worker's requests until it closes its socket or dies."""
+    for descriptor in close:
+        posix.close(descriptor)
+    os.setpgid(0, 0)
+    for signum in WORKER_SIGNALS:
+        signal.signal(signum, _ignore)
+    # The socket alone is not enough: a process that a task has forked in the worker may keep it open.
+    signal.signal(WORKER_DIED_SIGNAL, lambda signum, frame: worker.shutdown(socket.SHUT_RD))
+    _signal_on_parent_death(WORKER_DIED_SIGNAL)
+    children: set[int] = set()
+    while True:
+        request, descriptors, _, _ = socket.recv_fds(worker, NUMBER.size, 2)
+        if not request:
+            break
+        if (pid := NUMBER.unpack(request)[0]) == FORK:
+            reply = _fork_child(worker, backend, serve, descriptors)
+            children.add(reply)
+        else:
+            children.discard(pid)
+            reply = os.waitstatus_to_exitcode(posix.waitpid(pid, 0)[1])
+        with suppress(ConnectionError):  # the worker has died, which the next read notices
+            worker.send(NUMBER.pack(reply))
+    for pid in children:
+        if pid > 0:
+            kill_group(pid)
+            posix.waitpid(pid, 0)
+
+
+def _fork_child(worker: Any, backend: Backend, serve: Serve, descriptors: list[int]) -> int:
+    """Return the id of a new child, or a negative errno."""
+
+    def start() -> None:
+        worker.close()
+        os.setpgid(0, 0)
+        _signal_on_parent_death(signal.SIGKILL)
+        signal.signal(WORKER_DIED_SIGNAL, signal.SIG_DFL)
+        os.register_at_fork(after_in_child=_restore_signals)
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+        serve(*descriptors)
+
+    try:
+        pid = fork_keeping_hub(backend, again=True)
+    except OSError as exc:
+        pid = -(exc.errno or 1)
+    if pid == 0:
+        _run_and_exit(start)
+    for descriptor in descriptors:
+        posix.close(descriptor)
+    return pid
+
+
+def _ignore(signum: int, frame: FrameType | None) -> None:
+    """Do nothing. SIG_IGN would be inherited by the programs that tasks run."""
+
+
+def _restore_signals() -> None:
+    """Let a process that a task has forked be terminated as usual."""
+    for signum in WORKER_SIGNALS:
+        if signal.getsignal(signum) is _ignore:
+            signal.signal(signum, signal.SIG_DFL)
+
+
+def _signal_on_parent_death(signum: int) -> None:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signum)
+
+
+def kill_group(pid: int) -> None:
+    """Kill a child and the subprocesses in its process group."""
+    for kill in (os.kill, os.killpg):  # a task may have moved the child to another group
+        with suppress(ProcessLookupError, PermissionError):
+            kill(pid, signal.SIGKILL)
+
+
+def _run_and_exit(main: Callable[[], None]) -> NoReturn:
+    """Run ``main`` in a forked process, which must never return into the worker's code or run its exit handlers."""
+    exit_code = 1
+    try:
+        main()
+        exit_code = 0
+    except BaseException:  # logging may be what failed
+        traceback.print_exc()
+    finally:
+        flush_streams()
+        os._exit(exit_code)
+
+
+def flush_streams() -> None:
+    """Flush standard output and error."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):  # it is closed, or was replaced by None
+            stream.flush()

@@ -1,0 +1,75 @@
+"""Handoff: the parts of running a task in a child process that depend on the kind of app."""
+
+from __future__ import annotations
+
+import pickle
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.errors import EncodeError, WorkerLostError
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
+from greenworker.execution.request import Request
+from greenworker.isolation.channel import RemoteValue
+from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.serialization import decode, encode
+from greenworker.results.store import MAX_RESULT_DEPTH
+
+FLUSH_TIMEOUT = 10.0  # seconds for the states that a task has stored with ``update_state``
+
+
+class Handoff:
+    """Serves a greenworker App. The child returns the task's value, and the worker stores it and sends its links."""
+
+    def __init__(self, app: App) -> None:
+        self.app = app
+
+    # --- in the worker ------------------------------------------------------------------------------------------
+
+    def export(self, request: Request, pid: int) -> Any:
+        """Prepare a request for running in process ``pid``. Return the state that ``restore`` gets there."""
+
+    def conclude(self, request: Request, outcome: Outcome, state: Any) -> Outcome:
+        """Return the request's final outcome. ``state`` comes from ``report``, and is None if the child died."""
+        return outcome
+
+    def crashed(self, request: Request, reason: str) -> Outcome:
+        """Return the outcome of a task whose child died. With a late ack it runs again, up to ``max_crashes``."""
+        if request.acks_late:
+            return Rejected(reason, requeue=True)
+        return Failed(WorkerLostError(reason), "")
+
+    # --- in the child -------------------------------------------------------------------------------------------
+
+    def start_child(self) -> None:
+        """Prepare a new child, before ``worker_process_init``."""
+
+    def restore(self, request: Request, state: Any) -> None:
+        """Complete the child's copy of a request."""
+
+    def report(self, request: Request, outcome: Outcome) -> tuple[Outcome, Any]:
+        """Return the outcome and the state to send to the worker."""
+        self.app.flush_results(FLUSH_TIMEOUT)  # or a progress state could overwrite the final one
+        if isinstance(outcome, Succeeded) and outcome.value is not None:
+            return Succeeded(self._portable(outcome.value)), None
+        return outcome, None
+
+    def _portable(self, value: Any) -> Any:
+        """Return a return value in a form that pickle accepts, and that is stored as the original would be."""
+        try:
+            return _Pickled(pickle.dumps(value))
+        except Exception:  # pickling runs the project's code. A defaultdict with a lambda, for one, is still valid JSON
+            serializer = self.app.settings.results.serializer
+            try:
+                return decode(*encode(value, serializer), (serializer,), MAX_RESULT_DEPTH)
+            except EncodeError:
+                return RemoteValue(bounded_repr(value))
+
+
+class _Pickled:
+    """A value that is already pickled. It is unpickled as that value."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self._data,)

@@ -1,0 +1,137 @@
+"""What is known about each task name: its isolation setting, how much it blocks, and so where it runs."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from greenworker.app.app import App
+from greenworker.app.send.routes import find_section
+from greenworker.settings.named import AUTO, GREEN, PROCESS
+
+logger = logging.getLogger(__name__)
+
+WINDOW = 50  # runs that the mean blocking time covers, roughly
+# Seconds of blocking in the average run. A name moves to child processes above the first, and back below the second.
+HEAVY, LIGHT = 0.01, 0.003
+MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
+MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
+SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
+
+
+def isolation_modes(app: App) -> dict[str, str]:
+    """Return the isolation of each task, by name. Celery's built-in tasks follow the project's."""
+    modes = {}
+    for task in app.tasks.values():
+        section = find_section(app.settings.tasks, task.name)
+        modes[task.name] = (section and section.isolation) or task.isolation
+    own = {mode for name, mode in modes.items() if not name.startswith("celery.")}
+    return modes | {name: PROCESS if own == {PROCESS} else GREEN for name in modes if name.startswith("celery.")}
+
+
+@dataclass(slots=True, eq=False)
+class Profile:
+    """The recent runs of one task name. Times are in seconds.
+
+    ``runs`` and ``blocked`` are sums in which older runs count less. ``waited`` (the time that a run yields for),
+    ``seconds`` (its whole time) and ``load`` (the share of a CPU that it wants) are moving averages.
+    """
+
+    name: str
+    mode: str
+    moved: bool = False  # its tasks run in child processes
+    known: bool = False  # a run has been seen, so ``moved`` means something
+    runs: float = 0.0
+    blocked: float = 0.0
+    waited: float = 0.0
+    seconds: float = 0.0
+    load: float = 1.0
+    announced: bool = False  # the value of ``moved`` that was last logged
+
+    @property
+    def mean_blocked(self) -> float:
+        """The seconds for which the average run blocks."""
+        return self.blocked / max(self.runs, 1.0)
+
+    def add_block(self, seconds: float, started: int) -> None:
+        """Record that a run in the worker has blocked. ``started`` counts the runs since the worker's start."""
+        if not self.blocked:
+            self.runs = min(max(0, started - 1), WINDOW)  # runs that do not block are not tracked
+        self.blocked += min(seconds, MAX_BLOCK)
+        self.moved = self.moved or self.blocked >= HEAVY * max(self.runs + 1, MIN_RUNS)
+
+    def add_run(self, seconds: float, waited: float, blocked: float = 0.0) -> None:
+        """Record a finished run. ``blocked`` is what ``add_block`` has not recorded already."""
+        weight = 0.2 if self.seconds else 1.0
+        self.seconds += weight * (seconds - self.seconds)
+        self.waited += weight * (max(0.0, waited) - self.waited)
+        self.runs = self.runs * (1 - 1 / WINDOW) + 1
+        self.blocked = self.blocked * (1 - 1 / WINDOW) + min(blocked, MAX_BLOCK)
+        if self.mode == AUTO and self.mean_blocked < LIGHT:
+            self.moved = False
+            if self.mean_blocked < LIGHT / 100:
+                self.blocked = 0.0
+
+    def needs_child(self, children: int) -> bool:
+        """Return whether its tasks should wait for one of ``children`` child processes rather than run in the worker.
+
+        Moving a name must not lower its throughput. The worker can run 1 / blocked tasks a second, and the children
+        ``children`` / (blocked + waited).
+        """
+        blocked = self.mean_blocked
+        return self.moved and (self.mode == PROCESS or blocked * children >= blocked + self.waited)
+
+    def reason(self) -> str:
+        """Say why its tasks run in child processes."""
+        if self.mode == PROCESS:
+            return "isolation = process"
+        return f"its average run keeps other tasks from running for {self.mean_blocked * 1000:.0f} ms"
+
+
+class ProfileFile:
+    """Remembers the profiles of ``auto`` tasks across restarts. Workers of the same app share the file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._warned = False
+
+    def load(self, modes: Mapping[str, str]) -> dict[str, Profile]:
+        """Return a profile for each task that may run in a child."""
+        profiles = {name: Profile(name, mode) for name, mode in modes.items() if mode != GREEN}
+        saved = self._read()
+        for name, profile in profiles.items():
+            if profile.mode == PROCESS:
+                profile.moved = profile.known = profile.announced = True
+            elif name in saved:
+                for key in SAVED:
+                    setattr(profile, key, saved[name][key])
+                profile.moved, profile.known = bool(profile.moved), True
+        return profiles
+
+    def save(self, changed: Mapping[str, Profile]) -> None:
+        """Write these profiles, and keep the others that the file has."""
+        rows = {name: {key: getattr(profile, key) for key in SAVED} for name, profile in changed.items()}
+        temporary = self._path.with_suffix(f".{os.getpid()}.tmp")
+        try:
+            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            temporary.write_text(json.dumps(self._read() | rows))
+            temporary.replace(self._path)
+        except OSError as exc:
+            if not self._warned:
+                logger.info("Cannot save which tasks block, so it will be learned again after a restart: %s", exc)
+            self._warned = True
+
+    def _read(self) -> dict[str, dict[str, float]]:
+        try:
+            rows = json.loads(self._path.read_text()).items()
+            return {name: row for name, row in rows if all(0 <= row[key] < math.inf for key in SAVED)}
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, TypeError, KeyError, AttributeError) as exc:
+            logger.debug("Ignoring %s, so which tasks block is learned again: %r", self._path, exc)
+            return {}

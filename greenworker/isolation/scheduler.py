@@ -1,0 +1,342 @@
+"""Middleware that decides whether a task runs in the worker or in a child process, and queues it for a child.
+
+Rules:
+
+* A task that waits for a child has not started: it has no slot, is not acked, and its time limits are not running. The
+  exception is a task whose name moved while it was being acked early (``after_early_ack``).
+* Waiting tasks do not use up the prefetch of green tasks. The prefetch grows by their number, and those that would wait
+  for long are parked on the broker, where other workers can take them too.
+* By default no more children compute than there are CPUs. Otherwise tasks would hit time limits that they used to meet.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from greenworker.app.context import CURRENT
+from greenworker.base.clock import Timer
+from greenworker.base.records import record
+from greenworker.execution.dispatch import Dispatcher
+from greenworker.execution.middleware import Hook, Middleware
+from greenworker.execution.outcome import Outcome
+from greenworker.execution.request import Request
+from greenworker.green.base import Backend
+from greenworker.green.block_timer import block_timer
+from greenworker.isolation.children import ChildPool, ChildProcess
+from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.settings.named import AUTO, PROCESS
+
+logger = logging.getLogger(__name__)
+
+# A task that fetches before it computes looks light at first. So only TRIAL_RUNS tasks of a new name start until one
+# has finished or blocked, or TRIAL_TIMEOUT has passed. Otherwise a whole backlog would have started in the worker.
+TRIAL_RUNS = 3
+# All in seconds
+TRIAL_TIMEOUT = 1.0
+CHECK_INTERVAL = 0.1  # between checks of the queue, while tasks are waiting
+MAX_WAIT = 20.0  # a task that would wait longer for a child is parked
+MAX_PARK_DELAY = 300.0
+START_RETRY_DELAY = 10.0  # after a child could not be started
+SAVE_DELAY = 0.5
+
+
+@record
+class ChildLimits:
+    """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
+
+    ``shared`` means that the worker has green tasks too. Only then are waiting tasks parked, beyond ``waiting_bytes``
+    at the latest.
+    """
+
+    children: Callable[[], int]
+    cpus: int | None
+    shared: bool
+    waiting_bytes: int
+
+
+class ChildScheduler(Middleware):
+    """Gives tasks their child processes. Hooks run in slots, ``_check`` in the timer, and ``_on_block`` anywhere."""
+
+    dispatcher: Dispatcher  # set once it exists
+
+    def __init__(
+        self,
+        *,
+        pool: ChildPool,
+        limits: ChildLimits,
+        profiles: dict[str, Profile],
+        file: ProfileFile,
+        backend: Backend,
+        timer: Timer,
+        restart: Callable[[], None],
+    ) -> None:
+        """``restart`` restarts the worker, which is the only way to get a new fork server."""
+        self._pool = pool
+        self._limits = limits
+        self._profiles = profiles
+        self._file = file
+        self._timer = timer
+        self._restart = restart
+        self._block_timer = block_timer(backend, CURRENT, self._on_block)
+        self._lock = threading.Lock()  # guards everything below
+        self._waiting: dict[Request, threading.Event | None] = {}  # in order; with an event if it waits in its slot
+        self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
+        self._trials: dict[str, int] = {}  # new name -> runs started
+        self._after_trial: dict[str, list[Request]] = {}
+        self._unsaved: dict[str, Profile] = {}
+        self._checking = False
+        self._retry_at = self._parked_until = 0.0  # monotonic
+
+    def start(self) -> None:
+        """Start measuring, and log what is remembered. Call in the thread of the hub."""
+        if any(profile.mode == AUTO for profile in self._profiles.values()):
+            self._block_timer.start()
+        for profile in self._profiles.values():
+            self._announce(profile, " (remembered from an earlier run)")
+
+    def stop(self) -> None:
+        """Stop the children, and save the profiles."""
+        self._block_timer.stop()
+        self._pool.stop()
+        self._unsaved |= {name: each for name, each in self._profiles.items() if each.moved and each.mode == AUTO}
+        self._save()
+
+    def info(self) -> dict[str, Any]:
+        """Return the children and the names that use them, as JSON-compatible data."""
+        return {
+            "children": self._pool.pids,
+            "max_children": self._limits.children(),
+            "busy": len(self._loads),
+            "waiting": len(self._waiting),
+            "tasks": {name: profile.reason() for name, profile in self._profiles.items() if profile.moved},
+        }
+
+    def child_count(self) -> int:
+        """Return the number of child processes."""
+        return len(self._pool)
+
+    def extra_prefetch(self) -> int:
+        """Return the number of waiting tasks for which the prefetch must grow."""
+        return len(self._waiting) if self._limits.shared else 0
+
+    # --- hooks --------------------------------------------------------------------------------------------------
+
+    def uses_hook(self, hook: Hook) -> bool:
+        return super().uses_hook(hook) and (hook is not Middleware.before_run or self._block_timer.needs_reset)
+
+    def may_start(self, request: Request) -> bool:
+        profile = self._profiles.get(request.message.task)
+        if profile is None or (profile.known and not profile.moved) or request.stopping is not None:
+            return True
+        if not profile.known and not profile.moved:
+            return self._start_trial(request, profile)
+        if profile.moved != profile.announced or not profile.known:
+            self._review(profile)
+        with self._lock:
+            if request not in self._loads:
+                needs_child = self._needs_child(profile)
+                # A task that can do without a child leaves half of them to those that cannot.
+                if self._waiting or not self._has_room(profile, 1 if needs_child else 2):
+                    if needs_child:
+                        self._enqueue(request)
+                    return not needs_child
+                self._loads[request] = profile.load
+        return self._take_child(request, profile)
+
+    def after_early_ack(self, request: Request) -> None:
+        """Wait for a child if the name has moved since ``may_start``. A backlog passes that hook before any runs."""
+        profile = self._profiles.get(request.message.task)
+        if profile is None or not profile.moved or request.child is not None or not self._needs_child(profile):
+            return
+        woken = threading.Event()
+        with self._lock:
+            self._enqueue(request, woken)
+            self._grant()
+        while request.stopping is None and not woken.wait(CHECK_INTERVAL):
+            pass
+        if request.stopping is None and request in self._loads:
+            self._take_child(request, profile)
+
+    def before_run(self, request: Request) -> None:
+        self._block_timer.reset()
+
+    def after_run(self, request: Request, outcome: Outcome) -> None:
+        self._block_timer.lap()  # now, while the request is still the current one
+        profile = self._profiles.get(request.message.task)
+        if profile is None or (profile.known and not profile.blocked and not profile.moved):
+            return
+        child = request.child
+        if not isinstance(child, ChildProcess):
+            seconds = time.monotonic() - request.started_at
+            profile.add_run(seconds, seconds - self._block_timer.blocked_since(request.started_at))
+        elif (usage := child.usage) is not None:
+            profile.load = (profile.load + min(1.0, usage.cpu / usage.total)) / 2
+            if request.name in child.names or not profile.seconds:  # a child's first run also imports and connects
+                profile.add_run(usage.total, usage.total - max(usage.blocked, usage.cpu), usage.blocked)
+            child.names.add(request.name)
+        self._review(profile)
+
+    def on_release(self, request: Request) -> None:
+        if request not in self._loads and request not in self._waiting:
+            return
+        child, request.child = request.child, None
+        if isinstance(child, ChildProcess):
+            self._pool.release(child)
+        with self._lock:
+            self._waiting.pop(request, None)
+            self._loads.pop(request, None)
+            self._grant()
+
+    # --- learning -----------------------------------------------------------------------------------------------
+
+    def _on_block(self, request: object, seconds: float) -> None:
+        """Called in the middle of a greenlet switch, so it must not log, lock or wait."""
+        if isinstance(request, Request) and request.child is None:
+            profile = self._profiles.get(request.message.task)
+            if profile is not None:
+                profile.add_block(seconds, self.dispatcher.started.get(profile.name, 0))
+
+    def _start_trial(self, request: Request, profile: Profile) -> bool:
+        with self._lock:
+            runs = self._trials[profile.name] = self._trials.get(profile.name, 0) + 1
+            if runs <= TRIAL_RUNS or profile.known:
+                return True
+            self._after_trial.setdefault(profile.name, []).append(request)
+        if runs == TRIAL_RUNS + 1:
+            self._timer.call_later(TRIAL_TIMEOUT, partial(self._review, profile))
+        return False
+
+    def _review(self, profile: Profile) -> None:
+        """End the name's trial, and act on a change of where it runs."""
+        if profile.known and profile.moved == profile.announced:
+            return
+        self._announce(profile)
+        with self._lock:
+            profile.known = True
+            for request in self._after_trial.pop(profile.name, ()):
+                self.dispatcher.resume(request)
+            if not self._unsaved:
+                self._timer.call_later(SAVE_DELAY, self._save)
+            self._unsaved[profile.name] = profile
+
+    def _announce(self, profile: Profile, note: str = "") -> None:
+        if profile.moved == profile.announced:
+            return
+        profile.announced = profile.moved
+        if profile.moved:
+            logger.info("Task %s moves to child processes: %s%s", profile.name, profile.reason(), note)
+        else:
+            logger.info("Task %s moves back from child processes: it no longer blocks other tasks", profile.name)
+
+    def _save(self) -> None:
+        with self._lock:
+            unsaved, self._unsaved = self._unsaved, {}
+        if unsaved:
+            self._file.save(unsaved)
+
+    # --- the queue for children ---------------------------------------------------------------------------------
+
+    def _needs_child(self, profile: Profile) -> bool:
+        can_do_without = profile.mode == AUTO and time.monotonic() < self._retry_at
+        return profile.needs_child(self._limits.children()) and not can_do_without
+
+    def _has_room(self, profile: Profile, divisor: int = 1) -> bool:
+        if len(self._loads) >= self._limits.children() // divisor or time.monotonic() < self._retry_at:
+            return False
+        cpus = self._limits.cpus
+        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + 0.5
+
+    def _take_child(self, request: Request, profile: Profile) -> bool:
+        try:
+            request.child = request.child or self._pool.acquire()
+        except OSError as exc:
+            self._start_failed(exc, profile)
+            with self._lock:
+                self._loads.pop(request, None)
+                if profile.mode == PROCESS:
+                    self._enqueue(request)
+                    return False
+        return True
+
+    def _start_failed(self, exc: OSError, profile: Profile) -> None:
+        now = time.monotonic()
+        if now >= self._retry_at:
+            logger.error(
+                "Cannot start a child process: %s. For the next %g s, tasks with isolation = auto run in the worker "
+                "itself, and those with isolation = process wait",
+                *(exc, START_RETRY_DELAY),
+            )
+        self._retry_at = now + START_RETRY_DELAY
+        if profile.mode == PROCESS and self._pool.server.failure is not None:
+            logger.error("Restarting the worker, because task %s cannot run without child processes", profile.name)
+            self._timer.call_later(CHECK_INTERVAL, self._restart)
+
+    def _enqueue(self, request: Request, woken: threading.Event | None = None) -> None:
+        self._waiting[request] = woken
+        if self._limits.shared:
+            self.dispatcher.refresh_prefetch()
+        if not self._checking:
+            self._checking = True
+            self._timer.call_later(CHECK_INTERVAL, self._check)
+
+    def _dequeue(self, request: Request, park_delay: float | None = None) -> None:
+        woken = self._waiting.pop(request)
+        if woken is None:
+            self.dispatcher.resume(request, park_delay)
+        else:
+            woken.set()
+
+    def _grant(self) -> None:
+        """Resume as many waiting requests as there is room for."""
+        while self._waiting:
+            request = next(iter(self._waiting))
+            profile = self._profiles[request.name]
+            if not self._has_room(profile):
+                return
+            self._loads[request] = profile.load
+            self._dequeue(request)
+
+    def _check(self) -> None:
+        with self._lock:
+            # A task that has stopped computing leaves its CPU to the next one, which may be what it is waiting for.
+            for request, load in self._loads.items():
+                if isinstance(child := request.child, ChildProcess) and self._limits.cpus is not None:
+                    self._loads[request] = (load + child.is_computing()) / 2
+            self._grant()
+            if self._limits.shared:
+                self._shorten_queue()
+            self._checking = bool(self._waiting)
+            if self._checking:
+                self._timer.call_later(CHECK_INTERVAL, self._check)
+
+    def _shorten_queue(self) -> None:
+        """Resume the requests that no longer need a child, and park those that would wait too long for one."""
+        now, parallel = time.monotonic(), max(1, len(self._loads))
+        # Until a name has finished a run, the oldest running task gives an estimate.
+        elapsed = max((now - each.started_at for each in self._loads if each.started_at), default=CHECK_INTERVAL)
+        room, free_bytes = self.dispatcher.deferral_room(), self._limits.waiting_bytes
+        wait, kept = 0.0, 0
+        for request, in_slot in list(self._waiting.items()):
+            profile = self._profiles[request.name]
+            seconds = (profile.seconds or elapsed) / parallel
+            free_bytes -= request.delivery.size
+            if not self._needs_child(profile):
+                self._dequeue(request)
+            elif in_slot or room is None or kept < parallel or (wait < MAX_WAIT and kept < room and free_bytes > 0):
+                wait, kept = wait + seconds, kept + 1
+            else:
+                self._dequeue(request, self._park_delay(now, wait, seconds))
+
+    def _park_delay(self, now: float, wait: float, seconds: float) -> float:
+        """Return a delay that brings parked tasks back twice as fast as they can run, so that no child stays idle."""
+        self._parked_until = max(self._parked_until, now + wait / 2) + seconds / 2
+        if self._parked_until <= now + MAX_PARK_DELAY:
+            return self._parked_until - now
+        self._parked_until = now + MAX_PARK_DELAY
+        return MAX_PARK_DELAY * random.uniform(0.5, 1.0)

@@ -1,0 +1,300 @@
+"""The main loop of a child process, which runs one task at a time in its main thread.
+
+The child has the same executor as the worker, and the middleware that runs the project's code: signals, hooks and
+releases. The worker keeps the delivery, the time limits and all settlement (``isolation/children``).
+"""
+
+from __future__ import annotations
+
+import _socket
+import logging
+import os
+import pickle
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from greenworker.app.context import CURRENT
+from greenworker.base.resources import resident_bytes
+from greenworker.broker.delivery import Delivery
+from greenworker.consumer.strategy import resolve
+from greenworker.errors import StopTask
+from greenworker.execution.coroutines import CoroutineRunner
+from greenworker.execution.ledger import Ledger
+from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.outcome import Succeeded
+from greenworker.execution.request import START, SUBMIT, Request
+from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.block_timer import block_timer, cpu_wait
+from greenworker.green.forking import MainInterrupter
+from greenworker.isolation.channel import (
+    INTERRUPT_SIGNAL,
+    Job,
+    JobResult,
+    Receiver,
+    ReportKind,
+    Usage,
+    dumps_with_errors,
+    frame,
+)
+from greenworker.isolation.fork_server import ForkServer, flush_streams
+from greenworker.middleware.django_caches import reuse_cache_connections
+from greenworker.middleware.hooks import Hooks
+from greenworker.middleware.release import uses_django, worker_releases
+from greenworker.middleware.signals import Signals
+from greenworker.middleware.start_context import StartContext
+from greenworker.protocol.message import Limits, decode_task
+from greenworker.settings.named import AUTO
+from greenworker.signals import worker_process_init, worker_process_shutdown
+from greenworker.worker.controller import WorkController
+from greenworker.worker.execution import DeadChannel
+from greenworker.worker.process.signals import exit_forked_process
+from greenworker.worker.timer import HeapTimer
+
+logger = logging.getLogger(__name__)
+
+FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
+
+
+def start_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
+    """Start the server that forks the children of ``worker``, which close the descriptors ``close``."""
+    # All children would share the connections that the app has opened so far. They reopen on demand.
+    worker.app.close()
+    if uses_django():
+        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+            connection.close()
+            if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
+                connection.close_pool()
+    return ForkServer(worker.backend, partial(serve_child, worker), close)
+
+
+def serve_child(worker: WorkController, jobs: int, reports: int) -> None:
+    """Run the jobs that arrive on the descriptor ``jobs``, until the worker closes it."""
+    # A green socket, so that background threads such as an exporter's run while the child is idle.
+    job_socket = socket.socket(fileno=jobs)
+    job_socket.settimeout(None)
+    child = ChildWorker(worker, reports)
+    # A process that a task forks must not keep the sockets open, or the worker would not notice a crash.
+    os.register_at_fork(after_in_child=partial(_detach, [jobs, reports]))
+    receiver = Receiver(job_socket.recv)
+    with suppress(EOFError, BrokenPipeError):
+        child.send(ReportKind.READY)
+        while True:
+            copy_context().run(child.run, receiver.receive())
+    child.stop()
+
+
+def _detach(descriptors: list[int]) -> None:
+    """Replace the descriptors with /dev/null, once. Closing them would let their socket objects close other files."""
+    while descriptors:
+        null = os.open(os.devnull, os.O_RDWR)
+        os.dup2(null, descriptors.pop(), inheritable=False)
+        os.close(null)
+
+
+class ChildWorker:
+    """The services of a child process."""
+
+    def __init__(self, worker: WorkController, reports: int) -> None:
+        """Create the services, and send ``worker_process_init``."""
+        app, engine, hostname, backend = worker.app, worker.engine, worker.hostname, worker.backend
+        settings, clock = app.settings, worker.clock
+        self._app = app
+        self._hostname = hostname
+        # Not green: a write must not yield halfway, and a signal handler reads from it.
+        self._reports = _socket.socket(fileno=reports)
+        self._reports.setblocking(True)
+        self._send_lock = backend.original("_thread", "RLock")()
+        self._interrupts = Receiver(lambda size: self._reports.recv(size, socket.MSG_DONTWAIT))
+        self._pending: list[tuple[int, BaseException]] = []  # job number, and an exception to raise in that job
+        self._interrupter = MainInterrupter(backend)
+        self._current: ChildRun | None = None
+        self._blocked = 0.0  # seconds, in the current job
+        signal.signal(INTERRUPT_SIGNAL, self._on_signal)
+
+        backend.install_context_inheritance()
+        self._timer = timer = HeapTimer(clock)
+        releases = worker_releases(settings, timer, django=engine.releases_django, limits=True)
+        self._coroutines = CoroutineRunner(backend, None, around=releases.for_coroutines)
+        app.use_worker(self._coroutines.run, self._send_event, HubCalls(backend).proxy)
+        self._handoff = engine.handoff(app)
+        self._handoff.start_child()
+        worker_process_init.send(hostname)
+
+        if uses_django():
+            reuse_cache_connections()
+        start_context = StartContext()
+        start_context.capture(alone=True)
+        self._middleware = MiddlewareStack()
+        hooks = Hooks(app.tasks, timer, self._coroutines, limits=True)
+        self._middleware.use([start_context, Signals(clock, lambda: None), hooks, releases])
+        unused: Any = None  # only ``perform`` needs these, and the worker calls that
+        self._executor = engine.executor(
+            **dict.fromkeys(("settler", "revocations", "on_overdue", "on_stuck"), unused),
+            hostname=hostname,
+            timer=timer,
+            clock=clock,
+            coroutines=self._coroutines,
+            middleware=self._middleware,
+            ledger=Ledger(),
+            limits=True,
+            start_limits=lambda request, run: run.start_body(),
+        )
+        self._block_timer = block_timer(backend, CURRENT, self._on_block)
+        if AUTO in worker.isolation.modes.values():
+            self._block_timer.start()
+        timer.start()
+
+    def run(self, job: Job) -> None:
+        """Run a job, and report its result."""
+        request = self._make_request(job)
+        run = request.run = self._current = ChildRun(self, job, request)
+        hooks = self._middleware.new
+        began, cpu, self._blocked = request.started_at, time.process_time() + cpu_wait(), 0.0
+        self._block_timer.reset()
+        self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
+        outcome = self._executor.execute(request, run, hooks)
+        for on_release in hooks.on_release:
+            on_release(request)
+        self._block_timer.lap()
+        self._current = None
+        usage = Usage(time.monotonic() - began, self._blocked, time.process_time() + cpu_wait() - cpu)
+        outcome, state = self._handoff.report(request, outcome)
+        flush_streams()
+        result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
+        self.send(ReportKind.DONE, result, plain=type(outcome) is Succeeded)
+
+    def _make_request(self, job: Job) -> Request:
+        settings = self._app.settings
+        message = job.message or decode_task(job.envelope, settings.broker.accept, Limits.of(settings.worker))
+        task = self._app.tasks[message.task]
+        queue, exchange, routing_key, redelivered = job.route
+        delivery = Delivery("", queue, job.envelope, exchange, routing_key, redelivered, DeadChannel())
+        request_class = resolve(task.Request, task, "Request") if task.Request else Request
+        request: Request = request_class(message, task, delivery, time.monotonic(), job.acks_late)
+        request.move(SUBMIT)
+        request.move(START)
+        request.started_at = request.received_at
+        self._handoff.restore(request, job.state)
+        return request
+
+    def _is_worn_out(self, runs: int) -> bool:
+        """Return whether the child has reached ``max_tasks_per_child`` or ``max_memory_per_child``."""
+        worker = self._app.settings.worker
+        if worker.max_memory_per_child and (used := resident_bytes() // 1024) > worker.max_memory_per_child:
+            logger.info("Replacing child process %d: it uses %d KiB, more than max_memory_per_child", os.getpid(), used)
+            return True
+        return 0 < (worker.max_tasks_per_child or 0) <= runs
+
+    def send(self, kind: ReportKind, value: Any = None, *, plain: bool = True) -> None:
+        """Send a report to the worker. ``plain`` means that it has no exceptions in it."""
+        message, data = (int(kind), value), None
+        if plain:
+            with suppress(TypeError):  # a RemoteValue
+                data = pickle.dumps(message)
+        data = frame(data or dumps_with_errors(message))
+        with self._send_lock:
+            self._reports.sendall(data)
+
+    def _send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        self.send(ReportKind.EVENT, (kind, dict(fields)))
+
+    def _on_block(self, request: object, seconds: float) -> None:
+        self._blocked += seconds
+
+    def interrupt(self, number: int, exc: BaseException) -> None:
+        """Raise ``exc`` in job ``number``, from any thread."""
+        self._pending.append((number, exc))
+        os.kill(os.getpid(), INTERRUPT_SIGNAL)
+
+    def _on_signal(self, signum: int, stack: FrameType | None) -> None:
+        run = self._current
+        if stack is not None:
+            with suppress(BlockingIOError, EOFError):
+                while True:
+                    self._pending.append(self._interrupts.receive())
+        while run is not None and self._pending:
+            number, exc = self._pending.pop()  # the newest first: a hard limit overrides a soft one
+            if number == run.number:
+                if isinstance(exc, StopTask):
+                    run.subject.stopping = exc.args[0]
+                self._interrupter.throw(exc, partial(run.admit, exc))
+
+    def stop(self) -> None:
+        """Send ``worker_process_shutdown``, and flush what the process has buffered."""
+        worker_process_shutdown.send(self._hostname, pid=os.getpid(), exitcode=0)
+        self._coroutines.stop()
+        self._app.close()
+        # These two flush in exit handlers, which a child must not run: most of them belong to the worker.
+        if (sentry := sys.modules.get("sentry_sdk")) is not None:
+            sentry.flush(FLUSH_TIMEOUT)
+        if (trace := sys.modules.get("opentelemetry.trace")) is not None:
+            getattr(trace.get_tracer_provider(), "force_flush", int)(int(FLUSH_TIMEOUT * 1000))
+
+
+class ChildRun:
+    """The running job of a child. It serves as the task's ``pool.base.Run``, and as its ``RunningLimits``."""
+
+    due_at = float("inf")
+    state: Any = None
+    ended = False
+
+    def __init__(self, child: ChildWorker, job: Job, request: Request) -> None:
+        self.subject = request
+        self.number = job.number
+        self.interrupted: BaseException | None = None
+        self._child = child
+        self._has_limits = job.has_limits
+        self._interruptible = False
+        self._pid = os.getpid()
+
+    @property
+    def interruptible(self) -> bool:
+        return self._interruptible
+
+    @interruptible.setter
+    def interruptible(self, value: bool) -> None:
+        self._interruptible = value
+        if os.getpid() != self._pid:
+            exit_forked_process(self, value)
+
+    def throw(self, exc: BaseException, before: Callable[[], None] | None = None) -> bool:
+        self._child.interrupt(self.number, exc)
+        return True
+
+    def admit(self, exc: BaseException) -> bool:
+        """Return whether ``exc`` may be raised right now, and record it if so."""
+        if self._interruptible:
+            self.interrupted = exc
+        return self._interruptible
+
+    def raise_here(self, exc: BaseException) -> None:
+        self.interrupted = exc
+        raise exc
+
+    def frame(self) -> FrameType | None:
+        return None
+
+    def cancel(self) -> bool:
+        return False
+
+    def start_body(self) -> ChildRun:
+        """Have the worker start the time limits."""
+        if self._has_limits:
+            self._child.send(ReportKind.BODY_STARTED)
+        return self
+
+    def end(self) -> None:
+        """Have the worker cancel the time limits, and not kill this process."""
+        if self._has_limits or self.subject.stopping is not None:
+            self._child.send(ReportKind.BODY_ENDED)
+
+    def raise_due(self, *, locking: bool = False) -> None:
+        """Do nothing: there is no watchdog here."""

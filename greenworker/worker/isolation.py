@@ -1,0 +1,123 @@
+"""Sets up a worker's child processes: which tasks may use them, and how many there may be."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.base.clock import Timer
+from greenworker.base.resources import cpu_count
+from greenworker.green.backends import get_backend
+from greenworker.isolation.children import ChildPool, ChildServices
+from greenworker.isolation.fork_server import ForkServer
+from greenworker.isolation.profiles import ProfileFile, isolation_modes
+from greenworker.isolation.scheduler import ChildLimits, ChildScheduler
+from greenworker.middleware.release import uses_django
+from greenworker.pool.base import Pool
+from greenworker.settings.model import Settings
+from greenworker.settings.named import AUTO, GREEN, PROCESS
+from greenworker.settings.state import state_directory
+from greenworker.worker.engine import Engine
+
+CHILDREN_PER_CPU = 4
+CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
+
+
+class Isolation:
+    """The isolation of each task, in ``modes``. ``in_worker`` is False if every task runs in a child.
+
+    ``settings`` are the worker's, with one slot per child if that is all it needs, so that it prefetches less.
+    """
+
+    def __init__(self, app: App, settings: Settings, *, may_fork: bool) -> None:
+        """Without ``may_fork``, all tasks run in the worker."""
+        self.modes = isolation_modes(app) if may_fork else {}
+        self.in_worker = set(self.modes.values()) != {PROCESS}
+        self.needs_server = bool(set(self.modes.values()) - {GREEN})
+        self.server: ForkServer | None = None  # set by the controller
+        if not self.in_worker and not _has_concurrency(settings):
+            settings = replace(settings, worker=replace(settings.worker, concurrency=_max_children(settings)))
+        self.settings = settings
+        self._app = app
+        self._scheduler: ChildScheduler | None = None
+
+    def make_scheduler(
+        self,
+        *,
+        engine: Engine,
+        pool: Pool,
+        timer: Timer,
+        key: str,
+        prefetch_bytes: int,
+        send_event: Callable[[str, Mapping[str, Any]], object],
+        restart: Callable[[], None],
+    ) -> ChildScheduler | None:
+        """Create the middleware, or return None if all tasks are green. Workers with one ``key`` share profiles."""
+        if self.server is None:
+            return None
+        handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
+        file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
+        self._scheduler = ChildScheduler(
+            pool=ChildPool(ChildServices(self.server, handoff, timer, soft_limit_error, send_event)),
+            limits=self._limits(pool, prefetch_bytes),
+            profiles=file.load(self.modes),
+            file=file,
+            backend=get_backend(self.settings.worker.pool),
+            timer=timer,
+            restart=restart,
+        )
+        return self._scheduler
+
+    def _limits(self, pool: Pool, prefetch_bytes: int) -> ChildLimits:
+        settings = self.settings
+        limits = partial(ChildLimits, shared=self.in_worker, waiting_bytes=prefetch_bytes // 4)
+        children = _max_children(settings)
+        if settings.worker.children is not None:
+            return limits(lambda: children, None)
+        if settings.task.isolation == PROCESS and _has_concurrency(settings):
+            return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
+        return limits(lambda: children, _share(cpu_count(), settings))
+
+    def child_count(self) -> int:
+        """Return the number of child processes."""
+        return 0 if self._scheduler is None else self._scheduler.child_count()
+
+    def info(self) -> dict[str, Any]:
+        """See ChildScheduler.info. If all tasks are green, there are no children."""
+        if self._scheduler is None:
+            return {"children": [], "max_children": 0, "busy": 0, "waiting": 0, "tasks": {}}
+        return self._scheduler.info()
+
+    def advice(self, task: str) -> str:
+        """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
+        if self.modes.get(task) != GREEN:
+            return ""
+        return ". To run it in a child process, set isolation = process (or auto) in its options or in [task PATTERN]"
+
+    def describe(self) -> str | None:
+        """Describe the children for the startup banner, if there can be any."""
+        if self.server is None:
+            return None
+        counts = Counter(self.modes.values())
+        uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: "tasks that are seen to block (isolation = auto)"}
+        tasks = " and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
+        return f"up to {self.info()['max_children']}, for {tasks}"
+
+
+def _has_concurrency(settings: Settings) -> bool:
+    return settings.worker.autoscale is not None or not settings.origin("worker", "concurrency").is_default
+
+
+def _max_children(settings: Settings) -> int:
+    default = CHILDREN_PER_CPU * cpu_count()
+    if uses_django():  # each child may hold a connection
+        default = min(default, int(CONNECTION_SHARE * settings.worker.database_connections))
+    return _share(settings.worker.children or default, settings)
+
+
+def _share(total: int, settings: Settings) -> int:
+    return max(1, total // (settings.worker.processes or 1))

@@ -1,0 +1,111 @@
+"""With ``isolation = auto``, task names move to child processes while they block, and green tasks keep running."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.isolation import isolation_of, shop
+from tests.support.polling import wait_until
+from tests.support.scene import OpenScene, Scene
+
+full = pytest.mark.full
+
+
+@pytest.fixture(scope="module")
+def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
+    """A Celery project with nothing configured."""
+    scene = open_module_scene("redis", results="redis")
+    package = scene.folder / "slow_package"
+    package.mkdir()
+    (package / "__init__.py").write_text(f"from . import {', '.join(f'part{number}' for number in range(30))}\n")
+    for number in range(30):
+        (package / f"part{number}.py").write_text("import shop\nshop.burn(0.01)\n")
+    with shop(scene, "celery") as worker:
+        scene.workers.append(worker)
+        yield scene
+
+
+def test_a_name_moves_when_it_computes_and_back_when_it_stops(scene: Scene) -> None:
+    (worker,) = scene.workers
+    assert scene.run("compute", 0.15) == worker.pid
+    worker.wait_for_line(r"Task tests.compute moves to child processes: its average run keeps .* for \d+ ms")
+    assert scene.run("compute", 0.0) != worker.pid
+    assert "tests.compute" in isolation_of(scene)["tasks"]
+    wait_until(lambda: scene.outcome(scene.send("compute", 0.0, count=20)[-1]) == worker.pid, 40, "a green run")
+    worker.wait_for_line("Task tests.compute moves back from child processes")
+
+
+def test_of_a_backlog_that_blocks_in_c_only_one_runs_in_the_worker(scene: Scene) -> None:
+    ran_in = [scene.outcome(each) for each in scene.send("block_in_c", 0.4, count=6)]
+    assert ran_in.count(scene.workers[0].pid) == 1
+
+
+@pytest.mark.timing
+def test_a_backlog_that_fetches_first_does_not_all_start_in_the_worker(scene: Scene) -> None:
+    ran_in = [scene.outcome(each) for each in scene.send("fetch_then_compute", count=10)]
+    assert ran_in.count(scene.workers[0].pid) <= 3
+
+
+@pytest.mark.timing
+def test_a_slow_first_import_moves_nothing(scene: Scene) -> None:
+    assert [scene.run("import_slowly") for _ in range(2)] == [scene.workers[0].pid] * 2
+
+
+def test_long_green_tasks_of_a_new_name_all_start(scene: Scene, tmp_path: Path) -> None:
+    ids = scene.send("hold", str(tmp_path / "gate"), count=20)
+    scene.wait_notes(20, *ids)
+    (tmp_path / "gate").touch()
+
+
+@pytest.mark.parametrize(
+    ("kind", "pool"),
+    [("celery", "gevent"), *(pytest.param("app", pool, marks=full) for pool in ("eventlet", "threads", "solo"))],
+)
+def test_the_decision_survives_a_kill(open_scene: OpenScene, kind: str, pool: str) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, kind, "-P", pool, "--isolation", "auto") as worker:
+        assert scene.run("compute", 0.15) == worker.pid
+        state = scene.folder / "state"
+        wait_until(lambda: any('"moved": true' in each.read_text() for each in state.glob("isolation-*.json")), 20)
+        worker.kill()
+    with shop(scene, kind, "-P", pool, "--isolation", "auto") as worker:
+        assert "(remembered from an earlier run)" in worker.output
+        assert scene.run("compute", 0.0) != worker.pid
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "celery"),
+    [
+        ("app", (), None),
+        pytest.param("celery", ("-P", "gevent"), None, marks=full),
+        pytest.param("celery", (), {"worker_pool": "gevent"}, marks=full),
+    ],
+)
+def test_tasks_stay_green_by_default_and_the_warning_names_the_option(
+    open_scene: OpenScene, kind: str, arguments: tuple[str, ...], celery: dict | None
+) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, kind, *arguments, celery=celery, guardian={"block_after": "200ms"}) as worker:
+        assert [scene.run("compute", seconds) for seconds in (0.6, 0.0)] == [worker.pid] * 2
+        worker.wait_for_line("Event loop was blocked .* set isolation = process")
+        assert scene.run("pinned_process") != worker.pid
+
+
+@pytest.mark.parametrize("broker", ["redis", *(pytest.param(each, marks=full) for each in ("rabbitmq", "sqlite"))])
+def test_a_backlog_for_children_takes_no_slots_or_prefetch_from_green_tasks(
+    open_scene: OpenScene, tmp_path: Path, broker: str
+) -> None:
+    scene, gate = open_scene(broker, results="redis"), tmp_path / "gate"
+    sections = {
+        "worker": {"concurrency": 3, "children": 2, "deferred_limit": 30},
+        "task tests.h*": {"isolation": "process"},
+    }
+    with shop(scene, "app", **sections) as worker:
+        ids = scene.send("hold", str(gate), count=150)
+        assert scene.run("where") == worker.pid
+        assert len(scene.wait_notes(2, *ids)) == 2
+        wait_until(scene.parked, 20, "parked messages")
+        gate.touch()

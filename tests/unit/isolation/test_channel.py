@@ -1,0 +1,47 @@
+"""Exceptions keep their class name and text on their way from a child process to the worker."""
+
+import io
+import pickle
+import threading
+
+import pytest
+
+from greenworker.errors import Retry
+from greenworker.isolation.channel import Receiver, dumps_with_errors, frame
+
+
+class FormattingError(Exception):
+    def __init__(self, order):
+        super().__init__(f"order {order}")
+
+
+class LockedError(Exception):
+    def __init__(self, text):
+        super().__init__(text)
+        self.lock, self.status = threading.Lock(), 503
+
+
+def local_error():
+    class LocalError(Exception):
+        def __str__(self):
+            return "custom text"
+
+    return LocalError()
+
+
+@pytest.mark.parametrize(
+    "error", [FileNotFoundError(2, "gone", "a.txt"), FormattingError(7), LockedError("busy"), local_error()]
+)
+def test_name_and_text_survive(error):
+    retry = pickle.loads(dumps_with_errors(Retry(exc=error, signature={"queue": "later"})))
+    assert (type(retry.exc).__name__, str(retry.exc)) == (type(error).__name__, str(error))
+    assert getattr(retry.exc, "status", None) == getattr(error, "status", None)
+    assert retry.signature == {"queue": "later"}
+
+
+def test_messages_are_read_whole_however_they_arrive():
+    stream = io.BytesIO(b"".join(frame(pickle.dumps(each)) for each in ("one", "two")))
+    receiver = Receiver(lambda size: stream.read(5))
+    assert [receiver.receive(), receiver.receive()] == ["one", "two"]
+    with pytest.raises(EOFError):
+        receiver.receive()

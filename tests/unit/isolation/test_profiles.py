@@ -1,0 +1,76 @@
+"""When a task name moves to child processes and back, and what is remembered of it."""
+
+from pathlib import Path
+
+import pytest
+
+from greenworker import App
+from greenworker.isolation.profiles import Profile, ProfileFile, isolation_modes
+from greenworker.settings import load_settings
+
+
+def run_in_worker(profile: Profile, number: int, blocked: float, waited: float = 0.0) -> None:
+    if blocked:
+        profile.add_block(blocked, number)
+    profile.add_run(blocked + waited, waited)
+
+
+def runs_until_it_moves(blocked: float, first: int = 1) -> int:
+    profile = Profile("render", "auto")
+    return next(n for n in range(1, 1000) if run_in_worker(profile, first + n - 1, blocked) or profile.moved)
+
+
+def test_a_long_block_moves_a_name_at_once_and_short_ones_after_a_few_runs() -> None:
+    assert runs_until_it_moves(0.2) == 1
+    assert runs_until_it_moves(0.04) == 3
+
+
+def test_a_name_that_is_rarely_heavy_stays() -> None:
+    profile = Profile("send", "auto")
+    for number in range(100, 2000):
+        run_in_worker(profile, number, 0.2 if number % 100 == 0 else 0.0)
+        assert not profile.moved
+
+
+def test_even_a_very_long_block_is_forgotten() -> None:
+    profile = Profile("send", "auto")
+    run_in_worker(profile, 1, 3600.0)
+    assert profile.moved
+    for _ in range(110):
+        profile.add_run(0.1, 0.1)
+    assert not profile.moved
+
+
+@pytest.mark.parametrize(("blocked", "waited", "needs_child"), [(0.2, 0.1, True), (0.04, 1.0, False)])
+def test_a_name_waits_for_children_only_if_they_are_at_least_as_fast(
+    blocked: float, waited: float, needs_child: bool
+) -> None:
+    profile = Profile("render", "auto")
+    for number in range(1, 20):
+        run_in_worker(profile, number, blocked, waited)
+    assert (profile.moved, profile.needs_child(8)) == (True, needs_child)
+
+
+def test_a_section_overrides_the_option_which_overrides_the_default(tmp_path: Path) -> None:
+    (tmp_path / "shop.ini").write_text("[task]\nisolation = auto\n[task reports.*]\nisolation = process\n")
+    settings = load_settings(config_files=[tmp_path / "shop.ini"], environ={"STATE_DIRECTORY": str(tmp_path)})
+    app = App("shop", settings=settings, set_as_current=False)
+    for name, options in {"plain": {}, "own": {"isolation": "green"}, "reports.pdf": {"isolation": "green"}}.items():
+        app.task(name=name, **options)(lambda: None)
+    assert isolation_modes(app).items() >= {"plain": "auto", "own": "green", "reports.pdf": "process"}.items()
+    with pytest.raises(ValueError, match="task typo, isolation: expected auto, green, process; got 'fork'"):
+        app.task(name="typo", isolation="fork")(lambda: None)
+
+
+def test_workers_that_share_the_file_keep_each_others_names_and_settings_win(tmp_path: Path) -> None:
+    path = tmp_path / "state" / "isolation.json"
+    for name in "abc":
+        ProfileFile(path).save({name: Profile(name, "auto", moved=True, runs=1, blocked=0.2)})
+    profiles = ProfileFile(path).load({"a": "auto", "b": "auto", "c": "green", "new": "auto"})
+    assert {name: each.moved for name, each in profiles.items()} == {"a": True, "b": True, "new": False}
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"a": 1}', '{"a": {"moved": "yes"}}', "\xff"])
+def test_a_damaged_file_is_learned_again(tmp_path: Path, text: str) -> None:
+    (tmp_path / "isolation.json").write_bytes(text.encode("latin-1"))
+    assert not ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].known
