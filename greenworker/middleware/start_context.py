@@ -44,6 +44,7 @@ IMMUTABLE = (
 PER_THREAD_VARIABLES = ("flask.", "asgiref.")
 # Packages whose thread-locals describe the thread itself
 PER_THREAD_PACKAGES = sys.stdlib_module_names | {"greenworker", "gevent", "eventlet", "celery", "kombu", "asgiref"}
+LIBRARY_DEFAULTS = {"django.urls.base._prefixes": "/"}  # values that the library assumes anyway
 
 
 class StartContext(Middleware):
@@ -86,7 +87,8 @@ class StartContext(Middleware):
             elif _is_plain(value):
                 self._add_plain(variable.set, value)
             elif alone or not _has_connection(value):
-                self._values.append((variable.set, value, None))
+                # Sentry's scopes, for example, can copy themselves, and must not collect the tags of concurrent tasks.
+                self._values.append((variable.set, value, copy.copy if hasattr(type(value), "__copy__") else None))
             else:
                 yield f"context variable {variable.name}"
 
@@ -97,7 +99,7 @@ class StartContext(Middleware):
                     # Libraries reconnect in each thread, and so does a subclass's __init__.
                     if is_own and not _is_set_by_init(local, attribute):
                         yield f"{name}.{attribute}"
-                elif is_own or value:  # a library's empty values are not worth a slower start of every task
+                elif is_own or (value and value != LIBRARY_DEFAULTS.get(name)):  # each costs every task microseconds
                     self._add_plain(partial(setattr, local, attribute), value)
 
     def _add_plain(self, set_value: Callable[[Any], object], value: Any) -> None:

@@ -24,7 +24,7 @@ from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY, Worker
 
 FILES = {"project.py": load_program("project_state/project")}
-AT_STARTUP = ["2.67", "acme", "eu", ["start"], 7, "Asia/Tokyo", "de", "/shop/"]
+AT_STARTUP = ["2.67", "acme", "eu", ["start"], 7, "Asia/Tokyo", "de", "/shop/", {"region": "eu"}]
 TIMEOUT = 30.0
 
 

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import django
+import sentry_sdk
 from celery import Celery, signals
 from django.conf import settings
 from django.core.cache import cache
@@ -58,6 +59,7 @@ reconnecting = Reconnecting()
 @signals.worker_process_init.connect
 def set_up(**_):
     tenant.set("acme")
+    sentry_sdk.set_tag("region", "eu")
     session.set(socket.socket())
     local.region, local.seen, local.connection = "eu", ["start"], socket.socket()
     Registry.local.shard = 7
@@ -77,6 +79,7 @@ def look():
         str(decimal.Decimal("2.665").quantize(decimal.Decimal("0.01"))),
         *(tenant.get(None), local.region, local.seen, Registry.local.shard),
         *(timezone.get_current_timezone_name(), translation.get_language(), get_script_prefix()),
+        sentry_sdk.get_isolation_scope().apply_to_event({}, {}).get("tags"),
     ]
 
 
@@ -84,6 +87,7 @@ def look():
 def meddle():
     decimal.getcontext().rounding = decimal.ROUND_DOWN
     tenant.set("other")
+    sentry_sdk.set_tag("region", "us")
     local.region = "us"
     local.seen.append("meddled")
 
