@@ -21,12 +21,13 @@ from greenworker.bridge.config.settings import apply_overrides, with_project
 from greenworker.bridge.databases import share_connections
 from greenworker.bridge.execution import ENGINE
 from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
-from greenworker.bridge.results.store import CeleryResults, share_backend
+from greenworker.bridge.results.store import CeleryResults, check_own_backend, share_backend
 from greenworker.bridge.schedules import as_section, periodic_tasks
 from greenworker.bridge.sending import install_producers
 from greenworker.bridge.shortcuts import install_shortcuts
 from greenworker.bridge.signals import WorkerSignals
 from greenworker.bridge.tasks import wrap_task
+from greenworker.bridge.versions import reason_for_fallback
 from greenworker.service.agents import connect_new_relic
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
@@ -55,7 +56,10 @@ class CeleryApp(CeleryClient):
         """See App.use_settings. Tasks are registered here because their options depend on the settings."""
         apply_overrides(settings, self.celery)
         settings = super().use_settings(with_project(settings, self.celery))
-        share_backend(self.celery, settings.results.connections)
+        if self.hostname and reason_for_fallback():  # commands only read results, and report errors themselves
+            check_own_backend(self.celery)
+        else:
+            share_backend(self.celery, settings.results.connections)
         self.use_results(CeleryResults(self.celery))
         self.register_tasks()
         return settings
@@ -79,7 +83,8 @@ class CeleryApp(CeleryClient):
         FlaskTaskContexts().connect()
         worker_signals.connect(settings)
         install_producers(self)
-        install_shortcuts(self.celery)
+        if not reason_for_fallback():
+            install_shortcuts(self.celery)
         connect_new_relic()
         return settings
 

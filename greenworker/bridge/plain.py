@@ -37,6 +37,7 @@ from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.backends import NoBackend
 from greenworker.bridge.shortcuts import quick_repr
 from greenworker.bridge.stacks import patch_stacks
+from greenworker.bridge.versions import reason_for_fallback
 from greenworker.protocol.message import TaskMessage
 
 logger = logging.getLogger(__name__)
@@ -67,6 +68,8 @@ def select_tracer(task: Any, celery_tracer: Any) -> Any:
 
 def reason_for_celery_tracer(task: Any) -> str:
     """Return why a Celery task needs Celery's tracer, or "" if it is plain."""
+    if reason := reason_for_fallback():
+        return reason
     conf, loader, backend = task.app.conf, type(task.app.loader), task.backend
     request_class = symbol_by_name(task.Request)  # type: ignore[no-untyped-call]
     hooks = ", ".join(name for name in HOOKS if trace.task_has_custom(task, name))

@@ -20,7 +20,7 @@ from greenworker.bridge.requests import CeleryRequest
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Stage
 
-LocalStack: Any = threads._LocalStack
+LocalStack: Any = getattr(threads, "_LocalStack", object)  # without it, no task is plain (``versions``)
 
 
 def plain_run() -> CeleryRequest | None:

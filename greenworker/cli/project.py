@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import functools
 import os
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
@@ -19,6 +20,7 @@ from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, c
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings
 
+OLDEST_DJANGO = (4, 1)  # added connections.all(initialized_only=True)
 # The settings listed in the help of commands that talk to running nodes
 SHOWN = ("worker.app", "broker.accept", *BROKER_SETTINGS)
 SHOWN_WITH_QUEUES = ("worker.app", "worker.queues", "worker.exclude_queues", *BROKER_SETTINGS)
@@ -36,12 +38,27 @@ def load_project(name: str, extra: ExtraArguments | None = None) -> App:
     app = load_app(name, functools.partial(_wrap_celery, extra=extra))
     if extra is not None and _celery(app) is None:
         extra.refuse()
+    _check_django()
     return app
 
 
+def _check_django() -> None:
+    """Raise AppError if the project uses a Django whose connections the worker cannot release after a task."""
+    django = sys.modules.get("django")
+    if django is not None and django.VERSION < OLDEST_DJANGO:
+        from greenworker.middleware.release import uses_django  # imported lazily: only a worker needs the rest
+
+        if uses_django():
+            oldest = ".".join(map(str, OLDEST_DJANGO))
+            raise AppError(f"expected Django {oldest} or later, got {django.__version__}: upgrade Django")
+
+
 def _wrap_celery(celery: Any, name: str, extra: ExtraArguments | None) -> App:
-    from greenworker.bridge.app import CeleryApp  # imported lazily: it imports Celery
-    from greenworker.bridge.options import parse_user_options
+    from greenworker.bridge.versions import importing_bridge  # imported lazily: it imports Celery
+
+    with importing_bridge(celery):
+        from greenworker.bridge.app import CeleryApp
+        from greenworker.bridge.options import parse_user_options
 
     # First, because the project may configure itself from its options.
     options = {} if extra is None else parse_user_options(celery, extra)

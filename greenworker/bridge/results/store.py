@@ -6,7 +6,8 @@ Celery creates a backend per thread, and therefore per green thread, which takes
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -39,10 +40,27 @@ def share_backend(celery: Any, connections: int = CONNECTIONS) -> Any:
     The project's settings limit its connections (``redis_max_connections``, or ``pool_size`` in
     ``database_engine_options``); otherwise ``connections`` does. Raise SettingsError if the backend cannot be created.
     """
-    wanted = celery.backend_cls or celery.conf.result_backend
-    try:
+    with _creating_backend(celery) as wanted:
         kind, url = backends.by_url(wanted, celery.loader)
         backend = _shared_class(kind)(app=celery, url=url, connections=connections)
+    # Celery looks up the per-thread backend and reply queue in these two attributes.
+    celery._local = SimpleNamespace(oid=celery.oid)
+    celery._backend_cache = backend
+    return backend
+
+
+def check_own_backend(celery: Any) -> Any:
+    """Return Celery's own backend for this thread. Raise SettingsError if it cannot be created."""
+    with _creating_backend(celery):
+        return celery.backend
+
+
+@contextmanager
+def _creating_backend(celery: Any) -> Iterator[Any]:
+    """Yield the URL or class of the project's backend, and turn an error in the block into a SettingsError."""
+    wanted = celery.backend_cls or celery.conf.result_backend
+    try:
+        yield wanted
     except Exception as exc:  # each driver has its own exceptions for an unusable URL
         reason = " ".join(str(exc).split())
         raise SettingsError(
@@ -51,10 +69,6 @@ def share_backend(celery: Any, connections: int = CONNECTIONS) -> Any:
                 "Install the missing package or configure another backend"
             ]
         ) from exc
-    # Celery looks up the per-thread backend and reply queue in these two attributes.
-    celery._local = SimpleNamespace(oid=celery.oid)
-    celery._backend_cache = backend
-    return backend
 
 
 def _shared_class(kind: Any) -> Any:
@@ -89,7 +103,8 @@ class CeleryResults:
         """Start the writer, and probe the backend in the background so that an outage is logged immediately."""
         if self.writer is not None:
             self.writer.store.writer.start()
-        threading.Thread(target=self._celery.backend.probe, name="results-probe", daemon=True).start()
+        if isinstance(self._celery.backend, SharedBackend):
+            threading.Thread(target=self._celery.backend.probe, name="results-probe", daemon=True).start()
 
     def reply_to(self) -> str | None:
         """See ResultStore.reply_to."""
@@ -125,7 +140,8 @@ class CeleryResults:
         """Stop the writer and the listener. The backend's other connections close when the process exits."""
         if self.writer is not None:
             self.writer.store.writer.stop()
-        self._celery.backend.close()
+        if isinstance(self._celery.backend, SharedBackend):
+            self._celery.backend.close()
 
 
 def _read(task_id: str, read: Callable[[str], Any]) -> ResultMeta:
