@@ -20,6 +20,7 @@ from greenworker.bridge.config.settings import (
 )
 from greenworker.bridge.versions import reason_for_fallback
 from greenworker.settings.model import Settings
+from greenworker.settings.named import PROCESS
 from greenworker.settings.printing import shown_values
 
 PROCESS_POOLS = frozenset({"prefork", "processes"})
@@ -62,6 +63,12 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             "often. Choose a number with -c or worker_concurrency, limit single tasks with max_running, or use "
             "--isolation process"
         )
+    per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
+    if per_child and settings.task.isolation != PROCESS:
+        yield (
+            f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
+            "For all tasks, use --isolation process, or [worker] max_tasks and max_memory with [worker] processes"
+        )
     project = explicit_settings(celery)
     pool = pool_name(project.get("worker_pool") or settings.worker.pool)
     if pool not in PROCESS_POOLS | {settings.worker.pool}:
@@ -82,6 +89,8 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
 def _has_default_slots(settings: Settings) -> bool:
     """Return whether tasks run concurrently and nobody chose how many."""
     worker = settings.worker
+    if settings.task.isolation == PROCESS:
+        return False
     return settings.origin("worker", "concurrency").is_default and worker.autoscale is None and worker.pool != "solo"
 
 
