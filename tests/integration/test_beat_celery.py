@@ -16,7 +16,7 @@ PROJECT = load_program("beat_celery/project")
 FILE = {"task": "project.note", "schedule": "every 1s", "args": '["file"]'}
 
 
-@pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
+@pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
 def test_two_workers_run_each_due_time_once(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     files = {"project.py": fill(PROJECT, url=request.getfixturevalue(f"{broker}_url"))}
     workers = [

@@ -16,9 +16,10 @@ from tests.support.limits import LimitScene, open_limit_scene, peak_concurrency
 from tests.support.polling import wait_until
 from tests.support.redis_server import client
 from tests.support.scene import BROKERS
+from tests.support.tiers import quick_only
 
 
-@pytest.fixture(params=BROKERS)
+@pytest.fixture(params=quick_only(BROKERS, "rabbitmq"))
 def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LimitScene]:
     with open_limit_scene(str(request.param), tmp_path, request, workers=2) as scene:
         yield scene

@@ -13,7 +13,14 @@ from tests.support.worker import Worker
 BLOCK = 0.6  # seconds
 
 
-@pytest.fixture(scope="module", params=["gevent", "eventlet", "threads"])
+@pytest.fixture(
+    scope="module",
+    params=[
+        "gevent",
+        pytest.param("eventlet", marks=pytest.mark.full),
+        pytest.param("threads", marks=pytest.mark.full),
+    ],
+)
 def pool(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -87,6 +87,7 @@ def _forget(scene: Scene) -> int:
             return 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["rabbitmq", pytest.param("redis", marks=pytest.mark.full)])
 def test_a_node_that_does_not_answer_holds_nobody_up(broker: str, open_scene: OpenScene) -> None:
     """What it knows is learned when it answers."""

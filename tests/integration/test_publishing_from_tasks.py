@@ -71,8 +71,9 @@ def memory_alarm(server: RabbitMQ) -> Iterator[None]:
     ("kind", "acks_late", "pool", "outage"),
     [
         ("celery", False, "gevent", OUTAGE),
-        ("celery", True, "gevent", OUTAGE),
-        ("app", True, "gevent", LONG_OUTAGE),
+        ("app", True, "gevent", OUTAGE),
+        pytest.param("celery", True, "gevent", OUTAGE, marks=full),
+        pytest.param("app", True, "gevent", LONG_OUTAGE, marks=full),
         pytest.param("celery", False, "gevent", 30.0, marks=full),  # longer than Celery retries its result backend
         pytest.param("celery", False, "threads", OUTAGE, marks=full),
         pytest.param("celery", True, "eventlet", OUTAGE, marks=full),
@@ -96,7 +97,8 @@ def test_a_restart_of_redis_is_waited_out(
 
 
 @pytest.mark.parametrize(
-    ("kind", "acks_late"), [("celery", False), ("celery", True), pytest.param("app", True, marks=full)]
+    ("kind", "acks_late"),
+    [pytest.param("celery", False, marks=pytest.mark.full), ("celery", True), pytest.param("app", True, marks=full)],
 )
 def test_an_unreachable_rabbitmq_is_waited_out(
     open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool
@@ -162,7 +164,7 @@ def test_an_outage_is_waited_out_where_kombu_serves_the_broker(open_scene: OpenS
     ("broker", "kind"),
     [
         ("redis", "celery"),
-        ("rabbitmq", "app"),
+        pytest.param("rabbitmq", "app", marks=pytest.mark.full),
         pytest.param("redis", "app", marks=full),
         pytest.param("rabbitmq", "celery", marks=full),
     ],

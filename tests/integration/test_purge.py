@@ -113,6 +113,7 @@ def test_what_celerys_clients_have_delayed_is_known_by_its_routing_key(rabbitmq_
     purger.close()
 
 
+@pytest.mark.full
 def test_delayed_messages_are_purged_across_blocks(rabbitmq_url: str) -> None:
     """RabbitMQ's delay queues are browsed in blocks of 2,000 messages."""
     driver = make_driver([rabbitmq_url], ConnectionOptions())

@@ -21,6 +21,7 @@ from tests.support.greenproc import POOLS, run_patched
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
+from tests.support.tiers import quick_only
 
 
 def test_a_message_arrives_as_it_was_sent_and_its_ack_counts(redis_url: str) -> None:
@@ -60,7 +61,7 @@ def test_unacked_has_the_message_untouched(redis_url: str) -> None:
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("pool", quick_only(POOLS, "gevent"))
 def test_a_settlement_never_waits_for_the_next_delivery(pool: str, redis_url: str) -> None:
     """Prefetch 1: the next message comes only after the ack. With any poll interval in between it would show."""
     printed = run_patched(
@@ -72,7 +73,7 @@ def test_a_settlement_never_waits_for_the_next_delivery(pool: str, redis_url: st
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("pool", quick_only(POOLS, "gevent"))
 def test_an_idle_source_wakes_for_a_message_of_any_priority_and_asks_for_none(pool: str, redis_url: str) -> None:
     printed = run_patched(
         pool,

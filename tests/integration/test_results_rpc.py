@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import client
+from tests.support.tiers import quick_only
 from tests.support.worker import Worker, write_ini
 
 NOW = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
@@ -170,7 +172,11 @@ def test_a_thousand_waits_share_one_connection(rabbitmq: RabbitMQ, rabbitmq_url:
     )
 
 
-@pytest.mark.parametrize("kind", ["unpatched", "gevent", "eventlet"])
+@pytest.mark.parametrize(
+    ("url", "kind"),
+    quick_only(product(BROKERS, ["unpatched", "gevent", "eventlet"]), ("rabbitmq", "unpatched"), ("redis", "gevent")),
+    indirect=["url"],
+)
 def test_any_kind_of_process_gets_its_results(kind: str, url: str, tmp_path: Path) -> None:
     """A whole round: a worker process, and a client of each kind with many calls at once."""
     source = load_program("results_rpc/any_process")

@@ -170,6 +170,7 @@ def kill_between_pops(queue: Queue, worker: CeleryWorker) -> None:
     wait_until(killed, 20.0, "a moment in which the Celery worker holds no message that is not in unacked")
 
 
+@pytest.mark.full  # the quick tier has the promise inherited_tasks
 def test_messages_of_a_killed_greenworker_go_back_to_a_greenworker(queue: Queue) -> None:
     with queue.greenworker("one", {"lease_timeout": "2s"}) as one:
         for number in range(12):
@@ -185,6 +186,7 @@ def test_messages_of_a_killed_greenworker_go_back_to_a_greenworker(queue: Queue)
     assert not [key for key in queue.keys.left() if not key.startswith("_kombu.")]
 
 
+@pytest.mark.full  # the quick tier has test_kombu_restores_what_we_took_and_reads_it
 def test_messages_of_a_killed_greenworker_go_back_to_celery_after_celerys_timeout(queue: Queue) -> None:
     with queue.greenworker() as one:
         for number in range(6):

@@ -22,6 +22,7 @@ from tests.support.celery_client import celery_client
 from tests.support.rabbitmq import RabbitMQ, free_port
 from tests.support.redis_server import MASTER_NAME, RedisServer, Sentinel
 from tests.support.scene import OpenScene, node, sqlite_url
+from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 AMQP = ("amqp", "pyamqp", "amqps")
@@ -111,7 +112,9 @@ def test_no_scheme_is_left_out() -> None:
     assert schemes <= {*AMQP, *REDIS, "sqlite"}
 
 
-@pytest.mark.parametrize("target", [*AMQP, *REDIS, "sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    "target", quick_only([*AMQP, *REDIS, "sqlite"], "amqps", "redis+socket", "sentinel+tls"), indirect=True
+)
 def test_an_app(target: Target, open_scene: OpenScene) -> None:
     scene = open_scene(url=target.url, results=target.results, broker=target.tls)
     with scene.worker() as worker:
@@ -132,7 +135,7 @@ def check_project(worker: Worker, target: Target) -> None:
     assert "ERROR" not in worker.output
 
 
-@pytest.mark.parametrize("target", [*AMQP, *REDIS], indirect=True)
+@pytest.mark.parametrize("target", quick_only([*AMQP, *REDIS], "pyamqp", "amqps", "rediss", "sentinel"), indirect=True)
 def test_a_celery_project_with_its_own_settings(target: Target, tmp_path: Path) -> None:
     environ = {"BROKER": target.celery["broker_url"], "SETTINGS": json.dumps(target.celery)}
     worker = Worker(tmp_path, app=PROJECT, environ=environ)
@@ -149,7 +152,7 @@ def test_sentinels_with_an_option_that_needs_kombus_transport(target: Target, tm
     assert THROUGH_KOMBU in worker.output
 
 
-@pytest.mark.parametrize("target", ["amqps", *REDIS[1:]], indirect=True)
+@pytest.mark.parametrize("target", quick_only(["amqps", *REDIS[1:]], "sentinel+tls"), indirect=True)
 def test_a_celery_project_with_urls_from_the_ini_file(target: Target, tmp_path: Path) -> None:
     ini = {"broker": {"url": target.url, **target.tls}, "results": {"url": target.results}}
     worker = Worker(tmp_path, app=PROJECT, ini=ini, environ={"BROKER": "memory://"})

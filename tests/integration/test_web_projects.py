@@ -118,7 +118,7 @@ def test_only_idle_connections_are_taken_back(server: Postgres) -> None:
     assert {name: wrong for name, wrong in json.loads(scenes.stdout).items() if wrong} == {}
 
 
-@pytest.mark.parametrize("app", ["make_celery", "celery_worker"])
+@pytest.mark.parametrize("app", ["make_celery", pytest.param("celery_worker", marks=pytest.mark.full)])
 def test_flask_tasks_have_sessions_of_their_own(
     app: str, request: pytest.FixtureRequest, server: Postgres, redis_url: str, tmp_path: Path
 ) -> None:

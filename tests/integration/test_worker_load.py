@@ -40,7 +40,9 @@ def told(capsys: pytest.CaptureFixture[str]) -> Told:
     return tell
 
 
-@pytest.fixture(params=["rabbitmq", "sqlite", pytest.param("redis", marks=pytest.mark.full)])
+@pytest.fixture(
+    params=["rabbitmq", pytest.param("sqlite", marks=pytest.mark.full), pytest.param("redis", marks=pytest.mark.full)]
+)
 def broker(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

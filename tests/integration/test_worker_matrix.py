@@ -7,15 +7,25 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import fields
+from itertools import product
 
 import pytest
 
 from greenworker.pool.base import CAPABILITIES
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
+from tests.support.tiers import quick_only
 
 POOLS = ("gevent", "eventlet", "threads", "solo")
 SERVERS = ("rabbitmq", "redis")
+# Most other tests run gevent, on both servers.
+QUICK_CELLS = (
+    ("eventlet", "rabbitmq"),
+    ("eventlet", "redis"),
+    ("threads", "rabbitmq"),
+    ("solo", "redis"),
+    ("gevent", "redis"),
+)
 
 
 # With one slot and a prefetch of 1 the next message comes with the ack of the one before. The shortest wait that
@@ -42,8 +52,7 @@ def check_cell(scene: Scene, cell: list[str]) -> None:
     cell[2] = loop + (", kombu's hub" if loop == "asynloop" else ", no hub")
 
 
-@pytest.mark.parametrize("broker", SERVERS)
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize(("pool", "broker"), quick_only(product(POOLS, SERVERS), *QUICK_CELLS))
 def test_cell(pool: str, broker: str, open_scene: OpenScene, request: pytest.FixtureRequest) -> None:
     cell = [pool, broker, f"not run: {broker} is not here"]
     request.node.user_properties.append(("matrix", cell))

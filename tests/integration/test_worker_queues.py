@@ -139,7 +139,7 @@ def check_taken(scene: Scene, arguments: list[str], taken: set[str]) -> None:
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("pool", ["gevent", "threads"])
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
 def test_an_idle_worker_is_woken_and_otherwise_sleeps(
     pool: str, scene: Scene, marks: Marks, broker: str, told: Told

@@ -17,6 +17,7 @@ from tests.support.journal import Journal
 from tests.support.polling import wait_until
 from tests.support.postgres import Postgres
 from tests.support.programs import load_program
+from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 CONNECTIONS = 10
@@ -83,6 +84,7 @@ def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres,
     assert "connection slots" not in orders.log  # what it says when it refuses one
 
 
+@pytest.mark.full
 def test_without_the_setting_the_first_ten_keep_them(orders: Postgres, tmp_path: Path) -> None:
     """What the test above would see if nothing were given back."""
     count = CONNECTIONS + 5
@@ -93,7 +95,7 @@ def test_without_the_setting_the_first_ten_keep_them(orders: Postgres, tmp_path:
         assert sum(result.failed() for result in sent) == 5
 
 
-@pytest.mark.parametrize("kind", RELEASES | ASYNC_RELEASES)
+@pytest.mark.parametrize("kind", quick_only(RELEASES | ASYNC_RELEASES, "django", "async_sqlalchemy", "sqlalchemy"))
 def test_however_a_task_ends(kind: str, orders: Postgres, tmp_path: Path) -> None:
     """More in a row than there are connections, in a transaction each: every one gets one, and leaves none in use.
 

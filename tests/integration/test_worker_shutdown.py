@@ -176,7 +176,9 @@ def test_task_that_never_yields(pool: str, open_scene: OpenScene) -> None:
     assert there.waiting() == 1
 
 
-@pytest.mark.parametrize(("pool", "broker"), [("gevent", "rabbitmq"), ("threads", "sqlite")])
+@pytest.mark.parametrize(
+    ("pool", "broker"), [("gevent", "rabbitmq"), pytest.param("threads", "sqlite", marks=pytest.mark.full)]
+)
 def test_quiet_and_on_again(pool: str, broker: str, open_scene: OpenScene, tmp_path: Path) -> None:
     """TSTP: what runs goes on, what waits goes back, nothing new comes. CONT: work again."""
     there = open_scene(broker, worker=worker_settings(pool))
@@ -230,7 +232,7 @@ def test_thread_left_by_a_task_does_not_keep_the_process(open_scene: OpenScene) 
     assert took < 8.0
 
 
-@pytest.mark.parametrize("pool", ["gevent", "threads"])
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 def test_early_acked_task_that_is_interrupted_is_said_to_be_lost(pool: str, open_scene: OpenScene) -> None:
     there = open_scene("sqlite", results=True, worker=worker_settings(pool, shutdown_timeout="0.3s"))
     with there.worker() as worker:
@@ -248,7 +250,7 @@ def test_early_acked_task_that_is_interrupted_is_said_to_be_lost(pool: str, open
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("pool", ["gevent", "threads"])
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=pytest.mark.full)])
 def test_while_connecting_to_a_dead_broker(pool: str, open_scene: OpenScene) -> None:
     url = f"amqp://guest:guest@127.0.0.1:{free_port()}//"
     worker = open_scene(url=url, worker=worker_settings(pool)).worker()
@@ -295,7 +297,10 @@ def test_on_a_frozen_connection(pool: str, open_scene: OpenScene) -> None:
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, pytest.param(signal.SIGQUIT, marks=full)])
+@pytest.mark.parametrize(
+    "signum",
+    [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.full), pytest.param(signal.SIGQUIT, marks=full)],
+)
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("threads", marks=full)])
 def test_signal_while_it_starts(pool: str, signum: signal.Signals, open_scene: OpenScene) -> None:
     there = open_scene(worker=worker_settings(pool))

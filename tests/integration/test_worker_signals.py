@@ -20,7 +20,15 @@ BROKEN = load_program("worker_signals/broken")
 ONCE_A_RUN = ("task_received", "task_prerun", "task_postrun")
 
 
-@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads", "solo"])
+@pytest.mark.parametrize(
+    "pool",
+    [
+        "gevent",
+        pytest.param("eventlet", marks=pytest.mark.full),
+        pytest.param("threads", marks=pytest.mark.full),
+        pytest.param("solo", marks=pytest.mark.full),
+    ],
+)
 def test_receivers_that_raise_stop_nothing(pool: str, tmp_path: Path) -> None:
     overrides = {("broker", "url"): f"sqlite:///{tmp_path}/state/broker.db"}
     with App("client", settings=load_settings(overrides=overrides, environ={})) as client:

@@ -8,9 +8,10 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError, TaskRevokedError, TimeLimitExceeded
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, CALL_QUEUE, OpenScene, Scene
+from tests.support.tiers import quick_only
 
 
-@pytest.fixture(params=BROKERS)
+@pytest.fixture(params=quick_only(BROKERS, "rabbitmq", "redis"))
 def scene(request: pytest.FixtureRequest, open_scene: OpenScene) -> Scene:
     worker = {"queues": f"celery, {CALL_QUEUE}"}
     return open_scene(request.param, results=True, worker=worker, broker={"reconnect_delay": "0.1s"})
