@@ -136,7 +136,10 @@ class WorkerFacade(Facade):
 
     def stop(self, in_sighandler: bool = False, exitcode: int | None = None) -> None:
         """Start a warm shutdown without waiting for it."""
-        signal.raise_signal(signal.SIGTERM)
+        if self._controller is not None and self._controller.term_is_cold:
+            self._controller.end()
+        else:
+            signal.raise_signal(signal.SIGTERM)
 
     def terminate(self, in_sighandler: bool = False) -> None:
         """Start a cold shutdown without waiting for it."""

@@ -42,6 +42,11 @@ def block_signals() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, DEFERRED_SIGNALS)
 
 
+def term_means_quit() -> bool:
+    """Return whether TERM should shut down like QUIT, which Celery's users request with an environment variable."""
+    return os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
+
+
 def on_terminal() -> bool:
     """Return True if the process has a controlling terminal, in which case HUP means that the terminal closed."""
     try:

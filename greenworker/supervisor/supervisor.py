@@ -26,7 +26,13 @@ from uuid import uuid4
 
 from greenworker.base.units import format_duration, format_size
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, SettingsError
-from greenworker.service.early_signals import HARMLESS_SIGNALS, SHUTDOWN_SIGNALS, EarlySignals, on_terminal
+from greenworker.service.early_signals import (
+    HARMLESS_SIGNALS,
+    SHUTDOWN_SIGNALS,
+    EarlySignals,
+    on_terminal,
+    term_means_quit,
+)
 from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPORT_INTERVAL, WORKER_EXITED, Report
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
@@ -201,6 +207,8 @@ class Supervisor:
         elif signum in (*SHUTDOWN_SIGNALS, signal.SIGHUP):
             if not self._single_worker:  # a single worker logs this itself
                 logger.info("Received %s: stopping the workers", signum.name)
+            if signum is signal.SIGTERM and term_means_quit():
+                signum = signal.SIGQUIT
             self._stop(signal.SIGTERM if signum is signal.SIGHUP else signum)
 
     def _signal_all(self, signum: signal.Signals) -> None:

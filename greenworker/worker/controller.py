@@ -36,7 +36,7 @@ from greenworker.isolation.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
-from greenworker.service.early_signals import SHUTDOWN_SIGNALS
+from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.signals import (
@@ -149,8 +149,10 @@ class WorkController:
         self.spawn_preflight = spawn_preflight
         self._restarter = Restarter(spawn_preflight, self.restart)
         self._hangup = HangupAction.detect()
-        self._guardian_signals = ShutdownSignals(self._hangup)
-        self._listener_signals = ShutdownSignals(self._hangup)
+        # A supervisor translates TERM itself, because it also uses it to retire a worker.
+        self.term_is_cold = family is None and term_means_quit()
+        self._guardian_signals = ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold)
+        self._listener_signals = ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold)
         self.blueprint: Blueprint[WorkController] = Blueprint(
             "Worker", steps, load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
         )
@@ -174,6 +176,7 @@ class WorkController:
             self.ledger,
             timeout=settings.worker.shutdown_timeout,
             acked_timeout=self._acked_timeout(),
+            cold_delay=self.engine.cold_delay,
             exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
         )
@@ -210,9 +213,10 @@ class WorkController:
         self._restarter.request()
 
     def end(self) -> None:
-        """Shut down as on SIGTERM, along with the supervisor and its other workers, if any. Does not wait."""
+        """Start a warm shutdown, along with the supervisor and its other workers, if any. Does not wait."""
         self._remote_shutdown = True
-        self._handle_signal(signal.SIGTERM)
+        self.restart_wanted = False
+        self._shut_down(ShutdownMode.WARM)
 
     @property
     def active_requests(self) -> Sequence[Request]:

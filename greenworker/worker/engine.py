@@ -33,3 +33,4 @@ class Engine:
     results: Callable[[Any], ResultStore] = own_results
     releases_django: bool = True  # release Django's connections after every task by default (middleware/release.py)
     acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks
+    cold_delay: float = 0.0  # seconds that a cold shutdown waits for running tasks

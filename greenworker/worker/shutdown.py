@@ -47,10 +47,12 @@ class Shutdown:
         acked_timeout: float,
         exit_within: Callable[[float], None],
         close_steps: Callable[[], None],
+        cold_delay: float = 0.0,
     ) -> None:
         """``acked_timeout`` replaces ``timeout`` for early-acked tasks, which are lost if they do not finish.
 
-        ``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint.
+        ``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint. A cold shutdown
+        gives running tasks ``cold_delay`` seconds.
         """
         self.requeued = 0
         self._consumer = consumer
@@ -62,7 +64,7 @@ class Shutdown:
         self._close_steps = close_steps
         self._lock = threading.Lock()
         self._begun = False
-        self._cold = threading.Event()
+        self._cold_delay = cold_delay
         # When each mode was first requested (monotonic). Also written by the guardian's thread.
         self._requested_at: dict[ShutdownMode, float] = {}
 
@@ -76,7 +78,7 @@ class Shutdown:
         self._requested_at.setdefault(mode, time.monotonic())
         self._running.drain()  # the consumer needs several loop iterations to close, and each could start a task
         timeout = self._acked_timeout if self._count_acked() else self._timeout
-        return HANG_TIMEOUT + (timeout if mode is ShutdownMode.WARM else 0.0)
+        return HANG_TIMEOUT + (timeout if mode is ShutdownMode.WARM else self._cold_delay)
 
     def expire(self, request: Request | None) -> bool:
         """Return True if time is up for ``request``, which is blocking the loop, or for all tasks if it is None.
@@ -97,7 +99,12 @@ class Shutdown:
     def _deadline(self, *, acked: bool) -> float:
         """Return when to interrupt early-acked tasks (``acked``), or the other tasks."""
         warm = self._requested_at.get(ShutdownMode.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
-        return min(warm, self._requested_at.get(ShutdownMode.COLD, math.inf))
+        return min(warm, self._requested_at.get(ShutdownMode.COLD, math.inf) + self._cold_delay)
+
+    @property
+    def _is_cold(self) -> bool:
+        """Whether a cold shutdown was requested and its delay has passed."""
+        return time.monotonic() >= self._requested_at.get(ShutdownMode.COLD, math.inf) + self._cold_delay
 
     def _count_acked(self) -> int:
         """Return the number of early-acked tasks that would be lost: running, or with their result not yet stored.
@@ -115,8 +122,8 @@ class Shutdown:
         """
         self._exit_within(self.start_deadline(mode))
         if mode is ShutdownMode.COLD:
-            self._cold.set()
-            self._begin("Cold shutdown: requeuing running tasks")
+            wait = f" that do not finish within {self._cold_delay:g} s" if self._cold_delay else ""
+            self._begin(f"Cold shutdown: requeuing running tasks{wait}")
         else:
             unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)  # FINISHED: storing the result
             running = len(unsettled) + len(self._ledger.batches)
@@ -145,7 +152,7 @@ class Shutdown:
         try:
             self._close_steps()
             drained = self._drain(self._deadline(acked=False))
-            if not drained and self._acked_timeout > self._timeout and self._count_acked() and not self._cold.is_set():
+            if not drained and self._acked_timeout > self._timeout and self._count_acked() and not self._is_cold:
                 self._requeue(acked=False)
                 drained = self._drain(self._deadline(acked=True))
             if not drained:
@@ -160,7 +167,7 @@ class Shutdown:
         Also wait for the consumer loop to close: see ``_wait_for_loop``.
         """
         closed = self._consumer.closed
-        while not self._cold.is_set() and (remaining := deadline - time.monotonic()) > 0:
+        while not self._is_cold and (remaining := deadline - time.monotonic()) > 0:
             interval = min(remaining, POLL_INTERVAL)
             if closed.wait(interval) and self._ledger.wait_empty(interval):
                 return True

@@ -76,3 +76,35 @@ def test_without_redirection_it_is_printed_at_once(open_scene: OpenScene) -> Non
     with project_worker(scene, worker_redirect_stdouts=False) as worker:
         scene.send("shop.prints", "hello")
         worker.wait_for_line("^hello$", 20.0)
+
+
+REMAP = {"REMAP_SIGTERM": "SIGQUIT"}
+
+
+@pytest.mark.parametrize("arguments", [(), pytest.param(("--processes", "2"), marks=pytest.mark.full)])
+def test_remap_sigterm_makes_term_a_cold_shutdown(open_scene: OpenScene, arguments: tuple[str, ...]) -> None:
+    scene = open_scene("redis")
+    settings = {"task_acks_late": True, "worker_soft_shutdown_timeout": 0.1}
+    with project_worker(scene, *arguments, environ=REMAP, **settings) as worker:
+        scene.wait_notes(1, *scene.send("shop.waits"))
+        assert worker.stop() == 75
+        assert "Cold shutdown: requeuing running tasks that do not finish within 0.1 s" in worker.output
+    assert scene.waiting() == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("how", ["soft timeout", "remote control"])
+def test_a_task_still_finishes_with_remap_sigterm(open_scene: OpenScene, how: str) -> None:
+    scene = open_scene("redis")
+    gate, soft = scene.folder / "gate", how == "soft timeout"
+    with project_worker(scene, environ=REMAP, worker_soft_shutdown_timeout=600 if soft else 0) as worker:
+        (task_id,) = scene.send("shop.held", str(gate))
+        scene.wait_notes(1, task_id)
+        if soft:
+            worker.send(signal.SIGTERM)
+        else:
+            scene.celery.control.shutdown()
+        worker.wait_for_line("Cold shutdown" if soft else "Warm shutdown", 20.0)
+        gate.touch()
+        assert worker.wait() == 0
+    assert scene.events(task_id) == ["start", "end"]

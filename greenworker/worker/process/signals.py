@@ -71,11 +71,13 @@ class ShutdownSignals:
     """Maps signals to shutdown modes.
 
     TERM and the first INT request a warm shutdown; QUIT and any later INT request a cold one. HUP requests a warm one
-    if the terminal has closed. An instance counts INTs, so each listener needs its own.
+    if the terminal has closed. With ``term_is_cold``, TERM acts like QUIT. An instance counts INTs, so each listener
+    needs its own.
     """
 
-    def __init__(self, hangup: HangupAction = HangupAction.RESTARTS) -> None:
+    def __init__(self, hangup: HangupAction = HangupAction.RESTARTS, *, term_is_cold: bool = False) -> None:
         self._hangup = hangup
+        self._cold_signals = (signal.SIGQUIT, signal.SIGTERM) if term_is_cold else (signal.SIGQUIT,)
         self._interrupted = False
 
     def mode_for(self, signum: signal.Signals) -> ShutdownMode | None:
@@ -84,7 +86,7 @@ class ShutdownSignals:
             return ShutdownMode.WARM
         if signum not in SHUTDOWN_SIGNALS:
             return None
-        if signum is signal.SIGQUIT or (signum is signal.SIGINT and self._interrupted):
+        if signum in self._cold_signals or (signum is signal.SIGINT and self._interrupted):
             return ShutdownMode.COLD
         self._interrupted = self._interrupted or signum is signal.SIGINT
         return ShutdownMode.WARM

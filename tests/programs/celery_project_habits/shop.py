@@ -42,3 +42,11 @@ def computes(until):
 def prints(text):
     print(text)
     print(f"{text} to stderr", file=sys.stderr)
+
+
+@app.task(bind=True)
+def held(self, until):
+    note(id=self.request.id, event="start")
+    while not os.path.exists(until):
+        time.sleep(0.02)
+    note(id=self.request.id, event="end")
