@@ -8,6 +8,7 @@ import gc
 import logging
 import math
 import os
+import re
 import signal
 import socket
 import threading
@@ -364,8 +365,10 @@ def freeze_and_trim_memory() -> None:
 def node_name(template: str, host: str) -> str:
     """Expand a node name template: ``%h`` is the hostname, ``%n`` its first label and ``%d`` the domain.
 
-    If the result has no ``@``, append ``@`` and the hostname.
+    As in Celery, ``%%`` is a percent sign, and ``%i`` and ``%I`` are the index of the main process. If the result has
+    no ``@``, append ``@`` and the hostname.
     """
-    first, _, rest = host.partition(".")
-    name = template.replace("%h", host).replace("%n", first).replace("%d", rest).replace("%%", "%")
+    first, _, domain = host.partition(".")
+    parts = {"h": host, "n": first, "d": domain, "i": "0", "I": "", "%": "%"}
+    name = re.sub("%([hndiI%])", lambda match: parts[match[1]], template)
     return name if "@" in name else f"{name}@{host}"

@@ -76,8 +76,8 @@ class NodeName:
 
     @property
     def settings(self) -> Settings:
-        """The settings with this name filled in."""
-        return replace(self._settings, worker=replace(self._settings.worker, name=self.name))
+        """The settings with this name filled in, escaped because the setting is a template."""
+        return replace(self._settings, worker=replace(self._settings.worker, name=self.name.replace("%", "%%")))
 
     @property
     def lock(self) -> int | None:
