@@ -14,7 +14,7 @@ from tests.support.tasks import SLOTS
     scope="module",
     params=[
         ("gevent", "sqlite"),
-        ("eventlet", "sqlite"),
+        pytest.param(("eventlet", "sqlite"), marks=pytest.mark.full),
         ("gevent", "rabbitmq"),
         pytest.param(("eventlet", "rabbitmq"), marks=pytest.mark.full),
     ],

@@ -18,6 +18,7 @@ from tests.support.scene import waiting_on
 COUNT = 2_000
 
 
+@pytest.mark.full
 def test_the_progress_of_all_is_sent_a_few_times_and_not_with_every_hundred(rabbitmq_url: str, tmp_path: Path) -> None:
     clock = FakeClock()
     environ = {"GREENWORKER_BROKER_URL": rabbitmq_url, "STATE_DIRECTORY": str(tmp_path)}

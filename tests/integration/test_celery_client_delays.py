@@ -10,7 +10,9 @@ import pytest
 from tests.support.scene import OpenScene
 
 
-@pytest.mark.parametrize(("exchange_type", "routing_key"), [("topic", "orders.new"), ("direct", "mail")])
+@pytest.mark.parametrize(
+    ("exchange_type", "routing_key"), [("topic", "orders.new"), pytest.param("direct", "mail", marks=pytest.mark.full)]
+)
 def test_an_eta_on_a_quorum_queue_is_kept(exchange_type: str, routing_key: str, open_scene: OpenScene) -> None:
     """By the broker where the exchange lets it; over a direct exchange the worker waits. It runs once, in time."""
     exchange = kombu.Exchange("shop", type=exchange_type)

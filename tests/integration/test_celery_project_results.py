@@ -33,6 +33,7 @@ def send(broker: str, task: str, count: int) -> list[str]:
         return [sender.send_task(task, (n,), queue=QUEUE, producer=producer).id for n in range(count)]
 
 
+@pytest.mark.full
 def test_hundreds_of_tasks_wait_for_others_over_a_few_connections_to_redis(
     tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest
 ) -> None:

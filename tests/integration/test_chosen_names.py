@@ -73,6 +73,7 @@ def test_two_at_once_have_two_names_and_keep_them(scene: Scene, make: Make) -> N
     assert (paused(scene, PLAIN), paused(scene, SECOND)) == (False, True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
 def test_workers_that_replace_themselves_at_the_same_moment_do_not_swap_names(scene: Scene, make: Make) -> None:
     first, second = make("first").start(), make("second").start()

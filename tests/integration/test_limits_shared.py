@@ -74,6 +74,7 @@ def the_rate_is_that_of_both_together(scene: LimitScene) -> None:
     assert max(at) - min(at) > 0.9 * seconds, "each worker had a rate of its own"
 
 
+@pytest.mark.full
 def test_places_that_redis_has_lost_are_not_there_twice_for_long(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

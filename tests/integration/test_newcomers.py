@@ -47,6 +47,7 @@ def test_celerys_worker_is_asked(broker: str, gossip: str, open_scene: OpenScene
         _start_among_revoked_tasks(scene)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
 def test_who_was_away_asks_again(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, **SECTIONS)

@@ -187,6 +187,7 @@ def test_cpu_bound_neighbours_do_not_use_up_the_timeout(
         assert len(set(scene.ids("child"))) == len(scene.ids("child")) == 180
 
 
+@pytest.mark.full  # the quick tier has the promise memory_alarm, and an alarm below
 @pytest.mark.parametrize("kind", ["celery", pytest.param("app", marks=full)])
 def test_a_memory_alarm_is_waited_out(open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path, kind: str) -> None:
     scene, gate = open_scene("rabbitmq"), tmp_path / "gate"

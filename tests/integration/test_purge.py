@@ -32,7 +32,9 @@ SENT = 40
 TOLD = re.compile(r"(?P<place>.+): (?P<count>\d+) messages? deleted")
 
 
-@pytest.mark.parametrize(("broker", "workers"), [("rabbitmq", 2), ("redis", 1), ("sqlite", 1)])
+@pytest.mark.parametrize(
+    ("broker", "workers"), [("rabbitmq", 2), ("redis", 1), pytest.param("sqlite", 1, marks=pytest.mark.full)]
+)
 def test_all_that_waits_is_deleted_and_told(
     broker: str, workers: int, tmp_path: Path, request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import PublisherOptions
@@ -54,6 +56,7 @@ def test_lists_that_nobody_reads_are_told_of(open_scene: OpenScene) -> None:
 PROJECT = load_program("redis_layouts/project")
 
 
+@pytest.mark.full
 def test_a_celery_project_with_such_options(redis_url: str, tmp_path: Path) -> None:
     files = {"shop.py": fill(PROJECT, url=redis_url, options=OPTIONS)}
     with Worker(tmp_path, app="shop", files=files, arguments=["-c", "4"]) as worker:

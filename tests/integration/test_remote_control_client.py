@@ -7,6 +7,8 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from greenworker import App
 from greenworker.app.services import revoke_store
 from greenworker.settings import load_settings
@@ -22,6 +24,7 @@ def queues(folder: Path) -> set[str]:
         return {name for (name,) in connection.execute("SELECT name FROM queues")}
 
 
+@pytest.mark.full  # the quick tier has test_node_embedded.py
 def test_a_node_answers_on_the_embedded_broker(tmp_path: Path) -> None:
     with Worker(
         tmp_path, app="inside:app", files={"inside.py": TASKS}, name="w", environ={"TMPDIR": str(tmp_path)}

@@ -227,6 +227,7 @@ def test_sentinels_name_the_server_and_a_failover_loses_no_result(own: RedisServ
         results.stop()
 
 
+@pytest.mark.full
 def test_a_master_that_became_a_replica_is_left_for_the_one_that_its_address_leads_to(
     own: RedisServer, tmp_path: Path, make: Make
 ) -> None:

@@ -103,6 +103,7 @@ def test_celerys_client_sends_and_greenworker_runs_by_kombus_priorities(queue: Q
     assert queue.keys.unacked == queue.keys.waiting("celery") == 0
 
 
+@pytest.mark.full  # the quick tier has test_both_ways.py
 @pytest.mark.parametrize(
     "pool", ["threads", pytest.param("gevent", marks=pytest.mark.full), pytest.param("solo", marks=pytest.mark.full)]
 )

@@ -6,6 +6,8 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from greenworker.app.app import App
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK
 from greenworker.settings import load_settings
@@ -80,6 +82,7 @@ def test_worker_that_hangs_on_its_way_to_the_next_process_asks_to_be_replaced(tm
         assert worker.wait(20.0) == EXIT_PUT_BACK
 
 
+@pytest.mark.full
 def test_new_module_with_a_fault_is_tried_again_when_it_changes(tmp_path: Path) -> None:
     """The running worker has never imported it."""
     tasks = "from greenworker import App\napp = App('shop')\n"

@@ -144,7 +144,9 @@ def test_signals(signals: tuple[signal.Signals, ...], cold: bool, open_scene: Op
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=full), "threads"])
+@pytest.mark.parametrize(
+    "pool", ["gevent", pytest.param("eventlet", marks=full), pytest.param("threads", marks=pytest.mark.full)]
+)
 def test_task_that_swallows_its_interruption(pool: str, open_scene: OpenScene) -> None:
     """threads: row ``put_back=False`` of the capability table: not interrupted, but its message goes back."""
     there = open_scene("sqlite", worker=worker_settings(pool, shutdown_timeout="0.5s"))
