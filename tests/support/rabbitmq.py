@@ -16,7 +16,7 @@ from pathlib import Path
 
 # Debian's wrapper in /usr/sbin insists on /var/lib/rabbitmq. scripts/test-brokers sets this to another release.
 BINARIES = Path(os.environ.get("TEST_RABBITMQ", "/usr/lib/rabbitmq/bin"))
-START_TIMEOUT = 60.0
+START_TIMEOUT = 100.0
 STOP_TIMEOUT = 30.0
 CONTROL_TIMEOUT = 60.0
 # These ports are below Linux's ephemeral range, so they are still free when a server starts later or restarts. Each
