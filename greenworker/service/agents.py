@@ -9,6 +9,7 @@ This runs before patching, so it imports nothing that touches sockets or threads
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from collections.abc import Sequence
@@ -17,6 +18,7 @@ from collections.abc import Sequence
 AGENT_FOLDERS = ("/opentelemetry/instrumentation/auto_instrumentation", "/newrelic/bootstrap")
 POSTPONED_VARIABLE = "_GREENWORKER_AGENTS"  # the folders that were taken off PYTHONPATH for the exec
 OTEL_PATCH_VARIABLE = "OTEL_PYTHON_AUTO_INSTRUMENTATION_EXPERIMENTAL_GEVENT_PATCH"
+NEW_RELIC_TIMEOUT = 3.0  # seconds to wait for its connection; a child process has a task waiting when it starts
 
 
 def postpone_agents() -> Sequence[str]:
@@ -55,11 +57,16 @@ def keep_patched_modules() -> None:
 
 
 def connect_new_relic() -> None:
-    """Let New Relic's agent connect now if it instruments Celery, as it does in each child of the prefork pool.
+    """If New Relic instruments Celery, connect each process before its first task, and flush it after its last.
 
-    Otherwise it would connect when the first task starts, and not record that task.
+    The agent does so by itself only in the prefork pool. It records no task until it has connected, and a connection
+    does not survive a fork.
     """
-    if "newrelic.hooks.application_celery" in sys.modules:
-        import importlib
+    if "newrelic.hooks.application_celery" not in sys.modules:
+        return
+    from greenworker import signals
 
-        importlib.import_module("newrelic.agent").register_application()
+    agent = importlib.import_module("newrelic.agent")
+    timeout = agent.global_settings().startup_timeout or NEW_RELIC_TIMEOUT
+    signals.worker_process_init.connect(lambda **_: agent.register_application(timeout=timeout), weak=False)
+    signals.worker_process_shutdown.connect(lambda **_: agent.shutdown_agent(), weak=False)

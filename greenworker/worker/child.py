@@ -232,9 +232,11 @@ class ChildWorker:
         worker_process_shutdown.send(self._hostname, pid=os.getpid(), exitcode=0)
         self._coroutines.stop()
         self._app.close()
-        # These two flush in exit handlers, which a child must not run: most of them belong to the worker.
+        # These flush in exit handlers, which a child must not run: most of them belong to the worker.
         if (sentry := sys.modules.get("sentry_sdk")) is not None:
             sentry.flush(FLUSH_TIMEOUT)
+        if (datadog := sys.modules.get("ddtrace.trace")) is not None:
+            datadog.tracer.shutdown(FLUSH_TIMEOUT)  # unlike flush, it waits for a send that is under way
         if (trace := sys.modules.get("opentelemetry.trace")) is not None:
             getattr(trace.get_tracer_provider(), "force_flush", int)(int(FLUSH_TIMEOUT * 1000))
 

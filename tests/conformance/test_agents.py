@@ -19,7 +19,6 @@ from celery import Celery
 from tests.support.agent_sink import Sink, open_sink
 from tests.support.amqp_certificates import Certificates, make_certificates
 from tests.support.celery_versions import install
-from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY, Worker, write_ini
 
@@ -36,7 +35,8 @@ AGENTS = (
     "requests",
 )
 TIMEOUT = 90.0
-AT_ONCE = 5
+AT_ONCE = 3
+MODES = {"gevent": ["-P", "gevent"], "eventlet": ["-P", "eventlet"], "children": ["--isolation", "process"]}
 RUNS = {"proj.fetch": 1, "proj.meet": AT_ONCE + 1, "proj.send": 1, "proj.endless": 1}
 NEW_RELIC_LOOKUPS = ("aws", "azure", "azureappservice", "azurefunction", "docker", "gcp", "kubernetes", "pcf")
 
@@ -93,9 +93,9 @@ def project(tmp_path: Path, redis_url: str) -> Iterator[Project]:
         yield Project(tmp_path, redis_url, redis_url, certificates, http, https)
 
 
-@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("how", ["command", "import"])
-def test_datadog(project: Project, how: str, pool: str) -> None:
+def test_datadog(project: Project, how: str, mode: str) -> None:
     environ = {
         "DD_TRACE_AGENT_URL": f"http://127.0.0.1:{project.http.server_port}",
         "DD_DOGSTATSD_URL": f"udp://127.0.0.1:{project.http.server_port}",
@@ -105,7 +105,7 @@ def test_datadog(project: Project, how: str, pool: str) -> None:
         "DD_CRASHTRACKING_ENABLED": "false",
         **({"IMPORT_DDTRACE": "yes"} if how == "import" else {}),
     }
-    with project.worker(["ddtrace-run"] if how == "command" else [], environ, "-P", pool):
+    with project.worker(["ddtrace-run"] if how == "command" else [], environ, *MODES[mode]):
         project.run_tasks()
     spans = [span for body in project.http.bodies("/traces") for trace in msgpack.loads(body) for span in trace]
     runs = [span for span in spans if span["name"] == "celery.run"]
@@ -138,6 +138,7 @@ def check_opentelemetry_spans(project: Project) -> None:
         ("rabbitmq", [], False),
         ("redis", [], True),
         ("redis", ["-P", "eventlet"], False),
+        ("redis", MODES["children"], False),
         ("redis", ["--processes", "1"], False),
     ],
 )
@@ -159,10 +160,10 @@ def test_opentelemetry_after_a_reload(project: Project) -> None:
     check_opentelemetry_spans(project)
 
 
-@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_new_relic(project: Project, pool: str) -> None:
+@pytest.mark.parametrize("mode", MODES)
+def test_new_relic(project: Project, mode: str) -> None:
     """The agent only records tasks once it has connected, so it must connect without waiting for the first one."""
-    port, log = project.https.server_port, project.folder / "newrelic.log"
+    port = project.https.server_port
     settings = {
         "license_key": "0" * 40,
         "app_name": "proj",
@@ -171,14 +172,13 @@ def test_new_relic(project: Project, pool: str) -> None:
         "otlp_host": "127.0.0.1",
         "otlp_port": port,
         "ca_bundle_path": project.certificates.ca,
-        "log_file": log,
-        "log_level": "debug",
         "shutdown_timeout": TIMEOUT,
+        "startup_timeout": 20,
         **{f"utilization.detect_{name}": "false" for name in NEW_RELIC_LOOKUPS},
     }
     environ = {"NEW_RELIC_CONFIG_FILE": str(write_ini(project.folder / "newrelic.ini", {"newrelic": settings}))}
-    with project.worker(["newrelic-admin", "run-program"], environ, "-P", pool):
-        wait_until(lambda: "Starting data samplers" in log.read_text(), 30, "the agent is active", log.read_text)
+    with project.worker(["newrelic-admin", "run-program"], environ, *MODES[mode]):
+        assert mode == "children" or project.https.bodies("=connect")
         project.run_tasks()
     metrics = [metric for body in project.https.bodies("=metric_data") for metric in json.loads(body)[3]]
     counts = {

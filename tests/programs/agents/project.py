@@ -2,6 +2,8 @@ import ipaddress
 import os
 import sys
 import time
+import uuid
+from pathlib import Path
 
 
 def allow_only_loopback(event, arguments):
@@ -27,7 +29,6 @@ from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
 app = Celery("proj", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
-arrived = []
 
 
 @app.task
@@ -38,8 +39,8 @@ def fetch(url):
 @app.task
 def meet(count):
     """Return once ``count`` of these tasks run at once, which they cannot if ``sleep`` blocks the process."""
-    arrived.append(None)
-    while len(arrived) < count:
+    Path(f"{uuid.uuid4()}.arrived").touch()
+    while len(list(Path().glob("*.arrived"))) < count:
         time.sleep(0.01)
     return count
 
