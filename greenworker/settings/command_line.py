@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import importlib.util
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -147,6 +148,13 @@ def parse_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
     elif unknown:
         parser.error(unknown_text(unknown, known))
     return namespace
+
+
+def refuse_extra_without_project(namespace: argparse.Namespace) -> None:
+    """Raise UsageError if there are extra arguments, and no Celery project that could accept them."""
+    extra = getattr(namespace, EXTRA)
+    if extra.words and not (importlib.util.find_spec("celery") and settings_from(namespace).worker.app):
+        extra.refuse()
 
 
 def unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
-import sys
 
 import pytest
 
-from tests.support.celery_versions import INSTALL_TIMEOUT, packages
+from tests.support.celery_versions import install, packages
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -21,11 +19,9 @@ TIMEOUT = 30.0
 
 
 @pytest.fixture(scope="module")
-def path(tmp_path_factory: pytest.TempPathFactory) -> str:
+def path() -> str:
     """A Python path with celery-batches, and a Celery that it supports."""
-    folder = str(tmp_path_factory.mktemp("batches"))
-    install = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
-    subprocess.run([*install, "--target", folder, "celery-batches==0.11"], check=True, timeout=INSTALL_TIMEOUT)
+    folder = str(install("celery-batches", ["--no-deps", "celery-batches==0.11"]))
     return os.pathsep.join([folder, str(packages("5.6")), str(REPOSITORY)])
 
 

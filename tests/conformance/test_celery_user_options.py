@@ -38,6 +38,12 @@ def test_celery_passes_the_same(tmp_path: Path, redis_url: str) -> None:
         assert seen(worker.output) == SEEN
 
 
+def test_beat_accepts_preload_options(tmp_path: Path, redis_url: str) -> None:
+    (tmp_path / "proj.py").write_text(PROJECT)
+    done = run(tmp_path, "beat", "-A", "proj", "-b", redis_url, "--list", "-Z", "fancy")
+    assert (done.returncode, seen(done.stdout)) == (0, SEEN[:1]), done.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -24,7 +24,12 @@ from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.schedules import time_zone
 from greenworker.service.early_signals import DEFERRED_SIGNALS
-from greenworker.settings.command_line import BROKER_SETTINGS, add_arguments, settings_from
+from greenworker.settings.command_line import (
+    BROKER_SETTINGS,
+    add_arguments,
+    refuse_extra_without_project,
+    settings_from,
+)
 from greenworker.worker.process.restart import RESTART_REFUSED, Preflight
 from greenworker.worker.process.signals import HangupAction
 
@@ -66,10 +71,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_arguments(parser, shown=SHOWN)
     add_celery_beat_flags(parser)
+    parser.set_defaults(extra=None)
 
 
 def run(namespace: argparse.Namespace) -> int:
     """Send periodic tasks until a signal arrives, or list them."""
+    refuse_extra_without_project(namespace)
     invocation = Invocation.current()
     settings = settings_from(namespace)
     name = app_name(settings)
@@ -77,7 +84,7 @@ def run(namespace: argparse.Namespace) -> int:
     for flag, reason in ignored_flags(namespace).items():
         warn(COMMAND, f"{flag} has no effect here: {reason}")
     prepare(namespace)
-    app = load_project(name)
+    app = load_project(name, namespace.extra)
     app.use_settings(with_app_config_file(settings, app, namespace))
     with app:
         if invocation.is_preflight:

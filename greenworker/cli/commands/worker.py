@@ -6,10 +6,9 @@ Neither is imported until it is known which one this process will be.
 from __future__ import annotations
 
 import argparse
-import importlib.util
 
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.settings.command_line import add_arguments, settings_from
+from greenworker.settings.command_line import add_arguments, refuse_extra_without_project
 
 SUMMARY = "Run a worker that consumes tasks and runs them on green threads."
 _DESCRIPTION = """\
@@ -54,8 +53,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Run until a signal stops the process. A process that was not monkey-patched is a supervisor."""
-    if namespace.extra.words and not (importlib.util.find_spec("celery") and settings_from(namespace).worker.app):
-        namespace.extra.refuse()  # there is no Celery project that could accept them
+    refuse_extra_without_project(namespace)
     if namespace.patch_findings is None:
         from greenworker.cli import run_supervisor
 
