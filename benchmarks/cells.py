@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks import memory, rates, scraping, waiting
+from benchmarks import memory, mixed, rates, scraping, waiting
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.trial import Figures, Trial
 
@@ -16,6 +16,8 @@ LATENCY_FLOOR = "floor (RabbitMQ, latency)"
 LARGER_PREFETCH = "greenworker (larger prefetch)"
 WITHOUT_EVENTS = "greenworker (without -E)"
 PROJECT = "greenworker (Celery project)"
+DEFAULT, ALL_GREEN, PREFORK_32 = "greenworker (default)", "greenworker (green)", "celery (prefork, 32)"
+CHILDREN_4, PREFORK_4 = "greenworker (4 children)", "celery (prefork, 4)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 TRACED = "greenworker (traced)"
@@ -54,6 +56,7 @@ class Cell:
 
     ``once``: one round is enough, for it takes long, and what it measures hardly varies.
     ``events``: workers run with the flags that turn task events on.
+    ``shown``: the figures that docs/performance.md has a row for, where one is not enough.
     ``note``: what a reader has to know to judge its figures.
     """
 
@@ -63,6 +66,7 @@ class Cell:
     goals: Sequence[Goal] = ()
     once: bool = False
     events: bool = False
+    shown: Sequence[str] = ()
     note: str = ""
 
 
@@ -97,6 +101,10 @@ def project_over(other: str) -> Callable[[Medians], float]:
 def less_than(other: str) -> Callable[[Medians], float]:
     """How many times as much CPU time a Celery project's task takes in ``other``."""
     return lambda medians: medians[other][CPU] / medians[PROJECT][CPU]
+
+
+def ratio(one: str, other: str, figure: str) -> Callable[[Medians], float]:
+    return lambda medians: medians[one][figure] / medians[other][figure]
 
 
 def read(contender: str, figure: str) -> Callable[[Medians], float]:
@@ -195,6 +203,36 @@ CELLS = {
         (PROJECT, "celery (shared backend)"),
         (Goal("times less CPU time a task than Celery", less_than("celery (shared backend)"), least=2),),
         note="In greenworker the task goes on when RabbitMQ has confirmed the message, in Celery when it is written.",
+    ),
+    "project-auto": Cell(
+        "Empty tasks of an unchanged Celery project: `isolation = auto` compared with `green`",
+        rates.auto_beside_green,
+        (PROJECT,),
+        (Goal(rates.AUTO_COST, read(PROJECT, rates.AUTO_COST), most=5),),
+        note="Both workers run at once on the same processors, so each needs more CPU time than it would alone.",
+    ),
+    "child-noop": Cell(
+        "Empty tasks in 4 child processes: `--isolation process` and Celery's prefork, RabbitMQ",
+        rates.empty_tasks,
+        (CHILDREN_4, PREFORK_4),
+        (Goal("times the CPU time of prefork", ratio(CHILDREN_4, PREFORK_4, CPU), most=1),),
+        note="CPU time is that of the worker and all its children. They share all processors with the broker.",
+    ),
+    "mixed": Cell(
+        "200 tasks a second that wait 100 ms and 2 that compute 200 ms, then a backlog of 2,020: an unchanged Celery "
+        "project on Redis, with greenworker's defaults and with Celery's prefork `-c 32`",
+        mixed.light_and_heavy,
+        (DEFAULT, ALL_GREEN, PREFORK_32),
+        (
+            Goal("times the median delay of prefork", ratio(DEFAULT, PREFORK_32, mixed.DELAY_P50), most=1),
+            Goal("times the p99 delay of prefork", ratio(DEFAULT, PREFORK_32, mixed.DELAY_P99), most=1),
+            Goal("times as fast as prefork at draining", ratio(PREFORK_32, DEFAULT, mixed.DRAIN), least=2),
+            Goal("times less memory than prefork", ratio(PREFORK_32, DEFAULT, mixed.PSS), least=6),
+        ),
+        shown=(mixed.DELAY_P50, mixed.DELAY_P99, mixed.DRAIN, mixed.PSS),
+        note="The delay is that of the tasks that wait, after a warm-up in which greenworker learns which task "
+        "computes. Memory is that of all processes, during the backlog. Results are stored. Workers share all "
+        "processors with Redis and the client.",
     ),
     "events": Cell(
         "Empty tasks on RabbitMQ, with task events (-E)",

@@ -12,6 +12,8 @@ from benchmarks.environments import OWN
 GREEN = "python -m gevent.monkey --module"
 GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} -l WARNING"
 CELERY = "celery -A benchmarks.apps.celery worker -P gevent -c {slots} -l WARNING"
+MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
+ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
 TASKIQ = "taskiq worker benchmarks.apps.taskiq:broker --workers 1 --max-async-tasks {slots} --no-parse"
 
@@ -26,6 +28,7 @@ class Contender:
     ``events`` are the flags that turn task events on.
     ``package`` is the one whose version is told, where it is not named as the environment.
     ``processes``: how many its command says; then it may use all processors, also those of the brokers.
+    ``all_processors``: it may use them although its command says no such number.
     """
 
     environment: str
@@ -36,6 +39,7 @@ class Contender:
     events: str = ""
     package: str = ""
     processes: int = 0
+    all_processors: bool = False
 
     def with_events(self) -> Contender:
         """The same with task events, if it has flags for them."""
@@ -52,7 +56,7 @@ _GREENWORKER = Contender(
 )
 _CELERY = Contender(
     environment="celery",
-    command=f"{CELERY} --without-gossip --without-mingle --without-heartbeat",
+    command=f"{CELERY} {ALONE}",
     app="celery",
     takes_celerys=True,
     # With gevent, it else waits 0.1 s after each message for heartbeats on the connection that carries events.
@@ -62,6 +66,16 @@ CONTENDERS = {
     "greenworker": _GREENWORKER,
     "greenworker (Celery project)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"
+    ),
+    "greenworker (default)": Contender(environment="greenworker", command=MIXED, all_processors=True),
+    "greenworker (green)": Contender(
+        environment="greenworker", command=f"{MIXED} --isolation green", all_processors=True
+    ),
+    "greenworker (4 children)": Contender(
+        environment="greenworker",
+        command="greenworker worker -A benchmarks.apps.celery --isolation process -c 4 -l WARNING",
+        takes_celerys=True,
+        processes=4,
     ),
     "greenworker (larger prefetch)": replace(_GREENWORKER, command=f"{GREENWORKER} --worker-prefetch-multiplier 8"),
     "greenworker (traced)": replace(
@@ -76,6 +90,17 @@ CONTENDERS = {
     "celery": _CELERY,
     "celery (shared backend)": replace(_CELERY, command=_CELERY.command.replace("apps.celery", "apps.celery_shared")),
     "celery (default flags)": Contender(environment="celery", command=CELERY, app="celery", takes_celerys=True),
+    "celery (prefork, 4)": Contender(
+        environment="celery",
+        command=f"celery -A benchmarks.apps.celery worker -P prefork -c 4 -l WARNING {ALONE}",
+        takes_celerys=True,
+        processes=4,
+    ),
+    "celery (prefork, 32)": Contender(
+        environment="celery",
+        command=f"celery -A benchmarks.apps.celery_mixed worker -P prefork -c 32 -l WARNING {ALONE}",
+        processes=32,
+    ),
     "dramatiq": Contender(
         environment="dramatiq",
         command=f"{DRAMATIQ} benchmarks.apps.dramatiq:without_middleware",

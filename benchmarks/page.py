@@ -38,7 +38,7 @@ TEXT = """\
 
 ![{drawn}](performance.svg)
 
-One worker process with 1,000 slots each; medians of several rounds. Less is better:
+One worker process with 1,000 slots each, unless the row says otherwise; medians of several rounds. Less is better:
 
 {table}
 
@@ -50,8 +50,8 @@ know. `--against celery,dramatiq` leaves some out. `scripts/bench --report` meas
 - Each worker has the fastest flags that its documentation names, and of several rows of one contender the best is
   shown. greenworker acknowledges a task after it has run; some of the others do so before, which is less work.
 - A floor is a program that only receives messages: it shows what the broker can do.
-- Contenders take turns. Brokers run on one half of the processors, workers on the other. A worker starts when the
-  broker is at rest.
+- Contenders take turns. Brokers run on one half of the processors, workers on the other; in `child-noop` and `mixed`,
+  workers use all. A worker starts when the broker is at rest.
 - On another machine all figures change, and their ratios much less. CPU time is that of the worker's processes, without
   the broker.
 
@@ -81,9 +81,9 @@ def _page(cells: Mapping[str, Measured]) -> str:
 
 
 def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
-    """A row for each cell: one figure, of greenworker and of the peers that were measured, too.
+    """A row for each figure that a cell shows, of greenworker and of the peers that were measured, too.
 
-    Where there is CPU time, it is that: tasks a second are bounded by the broker, too.
+    Most show one. Where there is CPU time, it is that: tasks a second are bounded by the broker, too.
     """
     yield "| | | greenworker | Celery | Dramatiq | `scripts/bench` |"
     yield "|---|---|---:|---:|---:|---|"
@@ -94,10 +94,13 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         ours, *others = medians
         units = list(medians[ours])
         by_size = units[0][0].isdigit()
-        unit = CPU if CPU in units else units[-1 if by_size else 0]  # of several sizes, the largest
-        of_peers = [[medians[other][unit] for other in others if other.startswith(peer)] for peer in PEERS]
-        figures = [number(medians[ours][unit]), *(number(min(each)) if each else "" for each in of_peers)]
-        yield f"| {CELLS[name].title} | {'at ' if by_size else ''}{unit} | {' | '.join(figures)} | `{name}` |"
+        usual = CPU if CPU in units else units[-1 if by_size else 0]  # of several sizes, the largest
+        title = CELLS[name].title
+        for unit in CELLS[name].shown or [usual]:
+            of_peers = [[medians[other][unit] for other in others if other.startswith(peer)] for peer in PEERS]
+            figures = [number(medians[ours][unit]), *(number(min(each)) if each else "" for each in of_peers)]
+            yield f"| {title} | {'at ' if by_size else ''}{unit} | {' | '.join(figures)} | `{name}` |"
+            title = ""
 
 
 def _places(measured: Mapping[str, Measured]) -> str:

@@ -21,11 +21,13 @@ BACKLOG_SECONDS = 10.0  # longer, since small differences count there, and the m
 EMPTYING_INTERVAL = 0.2
 SLEEPERS, SLEEP_SECONDS = 5_000, 0.5
 SLOTS_TIMEOUT = 180.0
+COMPARED, COMPARED_WARMUP = 50_000, 2_000  # tasks of each of two workers that run at once
 COMPUTED, COMPUTED_SECONDS = 15_000, 0.001
 
 TASKS = "tasks/s"
 CPU = "CPU µs a task"
 OVER_IDEAL = "times the ideal"
+AUTO_COST, CPU_AUTO, CPU_GREEN = "% more CPU time", "µs with auto", "µs with green"
 
 
 def empty_tasks(
@@ -42,6 +44,28 @@ def tasks_with_events(trial: Trial) -> Figures:
     expected = count * EVENTS_OF_A_TASK if trial.contender.events else 0
     with trial.stand() as stand, open_monitor(stand.broker) as monitor:
         return worked_off(stand, "noop", count=count, delivered=lambda: monitor.received() >= expected)
+
+
+def auto_beside_green(trial: Trial) -> Figures:
+    """CPU time of an empty task with ``isolation = auto`` and with ``green``.
+
+    Two runs differ by more than the few percent that are looked for. So both workers run at once on the same
+    processors, and are measured until the first has finished: what disturbs one disturbs the other.
+    """
+    with trial.stand() as auto, trial.stand() as green:
+        tallies = auto.tally, green.tally
+        for stand in (auto, green):
+            stand.send("noop", count=COMPARED)
+        auto.settle()
+        with auto.worker("--isolation", "auto") as first, green.worker("--isolation", "green") as second:
+            both = (first, auto.tally), (second, green.tally)
+            first.expect("its first tasks to end", lambda: auto.tally.ended > COMPARED_WARMUP)
+            second.expect("its first tasks to end", lambda: green.tally.ended > COMPARED_WARMUP)
+            before = [Sample.take(*each) for each in both]
+            first.wait(lambda: any(tally.ended >= COMPARED for tally in tallies), PATIENCE)
+            after = [Sample.take(*each) for each in both]
+    with_auto, with_green = (earlier.until(later)[CPU] for earlier, later in zip(before, after, strict=True))
+    return {AUTO_COST: 100 * (with_auto / with_green - 1), CPU_AUTO: with_auto, CPU_GREEN: with_green}
 
 
 def worked_off(

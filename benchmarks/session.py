@@ -83,6 +83,10 @@ class Session:
         """Resident memory of the largest of its processes: the one that runs the tasks."""
         return max(int(_read(pid, "statm").split()[1]) for pid in self.pids()) * _PAGE_BYTES
 
+    def pss_bytes(self) -> int:
+        """Memory of all its processes, in which a page that several share counts once (proportional set size)."""
+        return sum(int(_read(pid, "smaps_rollup").partition("\nPss:")[2].split()[0]) for pid in self.pids()) * 1024
+
     def wait(self, condition: Callable[[], bool], timeout: float) -> bool:
         """Wait until ``condition()`` is true; returns whether it became so. Raises RuntimeError if the command ends."""
         deadline = time.monotonic() + timeout

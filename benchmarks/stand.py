@@ -48,6 +48,7 @@ class Stand:
             "PYTHONPATH": str(self._workplace),
             "BENCH_BROKER": broker,
             "BENCH_SLOTS": str(slots),
+            "STATE_DIRECTORY": str(folder / "state"),  # or greenworker would remember what earlier rounds taught it
             VARIABLE: str(folder / "tally"),
             **({"BENCH_RESULTS": results} if results else {}),
         }
@@ -81,5 +82,5 @@ class Stand:
     def run(self, program: str, *arguments: str) -> Session:
         """Start a program of the contender's environment, in the same way."""
         command = [str(self._programs / program), *arguments]
-        processors = ON_ALL if self.contender.processes else AS_CONTENDER
+        processors = ON_ALL if self.contender.processes or self.contender.all_processors else AS_CONTENDER
         return Session(command, self._environ, self._folder / "output", self._workplace, processors)

@@ -10,11 +10,12 @@ from __future__ import annotations
 import fcntl
 import mmap
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 VARIABLE = "BENCH_TALLY"
-VALUES = 200_000
-PROCESSES = 16
+VALUES = 200_000  # of each process
+PROCESSES = 64
 _BEGUN, _ENDED, _NOTED, _COUNTERS = range(4)
 _HEADER_BYTES = 8 * _COUNTERS * PROCESSES
 
@@ -22,34 +23,44 @@ _HEADER_BYTES = 8 * _COUNTERS * PROCESSES
 class Tally:
     """Written by the tasks of one worker, and read by the benchmark.
 
-    Each process has counters of its own, since additions of two to the same one would get lost.
+    Each process has counters and values of its own, since additions of two to the same one would get lost.
     """
 
-    def __init__(self, path: Path, process: int = 0) -> None:
-        """``path`` is made by ``create``. ``process``: whose counters these are."""
+    def __init__(self, path: Path) -> None:
+        """``path`` is made by ``create``."""
+        self._path = path
         with path.open("r+b") as file:
             memory = memoryview(mmap.mmap(file.fileno(), 0))
         self._all = memory[:_HEADER_BYTES].cast("Q")
-        self._counts = self._all[_COUNTERS * process :]
-        self._values = memory[_HEADER_BYTES:].cast("d")
+        self._all_values = memory[_HEADER_BYTES:].cast("d")
+        self._counts, self._values = self._all, self._all_values
 
     @classmethod
     def create(cls, path: Path) -> Tally:
         """A new one, all at zero."""
-        path.write_bytes(bytes(_HEADER_BYTES + 8 * VALUES))
+        with path.open("wb") as file:
+            file.truncate(_HEADER_BYTES + 8 * VALUES * PROCESSES)  # sparse: only what is written takes room
         return cls(path)
 
     @classmethod
     def from_environment(cls) -> Tally:
-        """The one that the benchmark has made for this worker, with the first counters that no other process has."""
-        path = Path(os.environ[VARIABLE])
+        """The one that the benchmark has made for this worker, and for the processes that it forks."""
+        tally = cls(Path(os.environ[VARIABLE]))
+        tally._take_counters()
+        os.register_at_fork(after_in_child=tally._take_counters)
+        return tally
+
+    def _take_counters(self) -> None:
+        """Take the first counters that no other process has."""
         for process in range(PROCESSES):
-            lock = os.open(f"{path}.{process}", os.O_WRONLY | os.O_CREAT)  # stays open as long as the process lives
+            lock = os.open(f"{self._path}.{process}", os.O_WRONLY | os.O_CREAT)  # stays open while the process lives
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return cls(path, process)
             except BlockingIOError:
                 os.close(lock)
+            else:
+                self._counts, self._values = self._all[_COUNTERS * process :], self._all_values[VALUES * process :]
+                return
         raise RuntimeError(f"expected at most {PROCESSES} processes with a tally")
 
     def begin(self) -> None:
@@ -61,7 +72,7 @@ class Tally:
         self._counts[_ENDED] += count
 
     def note(self, value: float) -> None:
-        """Keep a figure, of the first 200,000. For a worker with one process."""
+        """Keep a figure, of this process's first 200,000."""
         at = self._counts[_NOTED]
         if at < VALUES:
             self._values[at] = value
@@ -82,4 +93,17 @@ class Tally:
 
     @property
     def noted(self) -> list[float]:
-        return self._values[: max(self._all[_NOTED::_COUNTERS])].tolist()
+        return self.noted_since([0] * PROCESSES)
+
+    @property
+    def noted_in_each(self) -> list[int]:
+        """How many figures each process has noted."""
+        return self._all[_NOTED::_COUNTERS].tolist()
+
+    def noted_since(self, earlier: Sequence[int]) -> list[float]:
+        """The figures that were noted since ``noted_in_each`` was ``earlier``."""
+        return [
+            self._all_values[VALUES * process + at]
+            for process, count in enumerate(self.noted_in_each)
+            for at in range(earlier[process], count)
+        ]

@@ -44,7 +44,7 @@ def latency(trial: Trial, *, broker: str = "rabbitmq") -> Figures:
             worker.expect("the worker to be ready", lambda: stand.tally.ended == 1)
             stand.send_with_client("stamp", STAMP_INTERVAL, count=STAMPS)
             worker.expect("all to start", lambda: stand.tally.ended == 1 + STAMPS)
-    return _percentiles(stand.tally.noted)
+    return percentiles(stand.tally.noted)
 
 
 def latency_at_half_load(trial: Trial) -> Figures:
@@ -66,7 +66,7 @@ def latency_at_half_load(trial: Trial) -> Figures:
                 sent = due
                 time.sleep(FEED_INTERVAL)
             worker.expect("all to start", lambda: stand.tally.ended == 1 + sent)
-    return {**_percentiles(stand.tally.noted), TASKS: sent / FEED_SECONDS}
+    return {**percentiles(stand.tally.noted), TASKS: sent / FEED_SECONDS}
 
 
 def idle(trial: Trial) -> Figures:
@@ -90,6 +90,7 @@ def _stamp(moment: float) -> bytes:
     return f"{moment:.10e}".encode()
 
 
-def _percentiles(seconds: Sequence[float]) -> Figures:
+def percentiles(seconds: Sequence[float]) -> Figures:
+    """The median and the 99th percentile, in milliseconds."""
     cuts = quantiles(seconds, n=100)
     return {P50: cuts[49] * 1_000, P99: cuts[98] * 1_000}

@@ -9,9 +9,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import environments, page, record
+from benchmarks import environments, mixed, page, record
 from benchmarks.__main__ import choose, read_arguments
-from benchmarks.cells import CELLS, OURS
+from benchmarks.cells import ALL_GREEN, CELLS, DEFAULT, OURS, PREFORK_32
 from benchmarks.contenders import find
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured, Rounds
@@ -26,6 +26,23 @@ from benchmarks.tally import Tally
 tally = Tally.from_environment()
 tally.begin(), tally.end(), tally.end(2), tally.note(0.5)
 """
+COUNT_IN_FORKS = """
+import os
+from benchmarks.tally import Tally
+tally = Tally.from_environment()
+tally.end(), tally.note(1.0)
+for value in (2.0, 3.0):
+    if os.fork():
+        os.wait()
+        break
+    tally.end(), tally.note(value)
+"""
+SHARE = """
+import os, signal
+shared = b"x" * 50_000_000
+os.fork(), os.fork()
+signal.pause()
+"""
 SPIN = "sh -c 'while :; do :; done' & wait"  # a child of a child
 
 
@@ -34,6 +51,20 @@ def test_what_a_process_counts_is_read_in_another(tmp_path: Path) -> None:
     environ = {"PYTHONPATH": str(REPOSITORY), VARIABLE: str(tmp_path / "tally")}
     subprocess.run([sys.executable, "-c", COUNT], env=environ, check=True, timeout=30)
     assert (tally.begun, tally.ended, tally.noted) == (1, 3, [0.5])
+
+
+def test_forked_processes_have_counters_and_values_of_their_own(tmp_path: Path) -> None:
+    tally = Tally.create(tmp_path / "tally")
+    environ = {"PYTHONPATH": str(REPOSITORY), VARIABLE: str(tmp_path / "tally")}
+    subprocess.run([sys.executable, "-c", COUNT_IN_FORKS], env=environ, check=True, timeout=30)
+    assert (tally.ended_in_each[:4], tally.noted) == ([1, 1, 1, 0], [1.0, 2.0, 3.0])
+    assert tally.noted_since([1, 0, *tally.noted_in_each[2:]]) == [2.0]
+
+
+def test_memory_that_processes_share_counts_once(tmp_path: Path) -> None:
+    with Session([sys.executable, "-c", SHARE], {"PATH": "/usr/bin:/bin"}, tmp_path / "output") as session:
+        session.expect("the children to run", lambda: len(session.pids()) == 4)
+        assert 50e6 < session.pss_bytes() < 150e6
 
 
 def test_a_session_measures_and_ends_all_its_processes(tmp_path: Path) -> None:
@@ -51,12 +82,19 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
         {
             "amqp-noop": measured({OURS: [10_000, 12_000, 11_000], **celery}, failing="dramatiq"),
             "memory": curve({OURS: {"1,000": 9.0, "10,000": 8.9}, "celery": {"1,000": 24.0, "10,000": 23.8}}),
+            "mixed": curve(
+                {
+                    who: dict.fromkeys(CELLS["mixed"].shown, 1.0) | {mixed.PSS: megabytes}
+                    for who, megabytes in {DEFAULT: 111, ALL_GREEN: 66, PREFORK_32: 888}.items()
+                }
+            ),
         },
         path,
     )
     texts = {name: text() for name, text in page.files(record.read(path)).items()}
     assert "| CPU µs a task | 90.9 | 500 |  | `amqp-noop` |" in texts[page.PAGE]
     assert "| at 10,000 | 8.9 | 23.8 |  | `memory` |" in texts[page.PAGE]
+    assert "\n|  | MB (PSS) | 111 | 888 |  | `mixed` |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
     assert {OURS, "11,000"} <= {text.text for text in drawn}
 
