@@ -81,7 +81,7 @@ class WorkerSignals:
         signals.worker_process_shutdown.connect(_process_shutdown, weak=False)
         signals.task_unknown.connect(self._unknown, weak=False)
         signals.task_rejected.connect(self._rejected, weak=False)
-        signals.worker_shutting_down.connect(_shutting_down, weak=False)
+        signals.worker_shutting_down.connect(self._shutting_down, weak=False)
         signals.worker_shutdown.connect(self._shutdown, weak=False)
         on_receiver_connected(
             celery_signals.task_received, lambda: signals.task_received.connect(self._received, weak=False)
@@ -89,6 +89,7 @@ class WorkerSignals:
 
     def _start(self, sender: WorkController, **kwargs: Any) -> None:
         self._worker.start(sender)
+        self._handover = sender.handover
         consumer_steps = project_steps(self._celery.steps["consumer"], self._worker.consumer_for_steps)
         sender.consumer_steps += [signals_step(self), *consumer_steps]
         if self._has_beat:
@@ -103,12 +104,16 @@ class WorkerSignals:
         celery_signals.worker_process_init.send(sender=self._hostname)
 
     def ready(self) -> None:
-        """Send worker_ready. Called on the first connection, just before consuming starts."""
+        """Send worker_ready. Called on the first connection, just before consuming starts.
+
+        After a reload or recycle, it waits for the previous process to exit. Otherwise that one would still hold the
+        port that a receiver opens, and its worker_shutdown would remove the file that a receiver creates.
+        """
         consumer = self._worker.consumer
         self._register_tasks()  # boot steps may have imported more tasks
         for queue in self._added_queues:
             consumer.add_task_queue(queue)
-        celery_signals.worker_ready.send(sender=consumer)
+        self._handover.when_done(lambda: celery_signals.worker_ready.send(sender=consumer))
 
     def start_heartbeats(self) -> UserCall | None:
         """Start sending heartbeat_sent periodically. Return the timer entry, or None if heartbeats are disabled."""
@@ -142,15 +147,16 @@ class WorkerSignals:
 
     def _shutdown(self, **kwargs: Any) -> None:
         self._celery.loader.shutdown_worker()
-        celery_signals.worker_shutdown.send(sender=self._worker)
+        if not self._handover.pending:  # otherwise it would undo the worker_ready of the previous process
+            celery_signals.worker_shutdown.send(sender=self._worker)
+
+    def _shutting_down(self, sender: str, sig: str, how: str, exitcode: int, **kwargs: Any) -> None:
+        if not self._handover.pending:
+            celery_signals.worker_shutting_down.send(sender=sender, sig=sig, how=how, exitcode=exitcode)
 
 
 def _process_shutdown(sender: str, pid: int, exitcode: int, **kwargs: Any) -> None:
     celery_signals.worker_process_shutdown.send(sender=sender, pid=pid, exitcode=exitcode)
-
-
-def _shutting_down(sender: str, sig: str, how: str, exitcode: int, **kwargs: Any) -> None:
-    celery_signals.worker_shutting_down.send(sender=sender, sig=sig, how=how, exitcode=exitcode)
 
 
 def _heartbeat_interval(settings: Settings) -> float:

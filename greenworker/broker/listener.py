@@ -77,6 +77,7 @@ class Listener:
         self._outage_logged = False  # whether the current outage has been logged
         self._unsupported = False  # the broker does not support broadcasts
         self._has_listened = False
+        self._reopen = False  # set by ``reopen``, cleared by the listener's thread
 
     @property
     def listening(self) -> bool:
@@ -128,6 +129,14 @@ class Listener:
             self._attempted.clear()
             self._thread.notify()
             self._attempted.wait(timeout)
+
+    def reopen(self) -> None:
+        """Reconnect at once, because the queue of a subscription has changed. Does not wait."""
+        self._reopen = True
+        self._thread.notify()
+        connection = self._connection
+        if connection is not None:
+            connection.interrupt()
 
     def keep_alive(self) -> None:
         """See Source.keep_alive."""
@@ -185,6 +194,7 @@ class Listener:
 
     def _open(self) -> None:
         """Connect and consume all queues. Raise BrokerError on failure."""
+        self._reopen = False
         others, kombu = self._count(self._connect())
         connection = connection_driver_class(kombu).listening(kombu)
         try:
@@ -252,7 +262,7 @@ class Listener:
         known_sockets: list[Any] = []
         timeout, pause = POLL_TIMEOUT, min(connection.polling_interval, POLL_TIMEOUT)
         try:
-            while not self._thread.stopping:
+            while not self._thread.stopping and not self._reopen:
                 try:
                     connection.kombu.drain_events(timeout=MIN_TIMEOUT if pause else timeout)
                 except TimeoutError:  # no messages

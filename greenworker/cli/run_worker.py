@@ -33,6 +33,7 @@ from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import PatchFinding, blocking_drivers, check
+from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
 from greenworker.service.systemd import SystemdNotifier
@@ -63,11 +64,14 @@ def run(namespace: argparse.Namespace) -> int:
         _run_preflight(namespace, settings)
         return EXIT_OK
     identity = WorkerIdentity.from_environ(os.environ)
-    node_name = NodeName.choose(settings, os.environ, numbered=identity is not None and not identity.alone)
+    numbered = identity is not None and not identity.alone
+    handover = Handover(os.environ if numbered else {})
+    handover.when_done(lambda: invocation.environ.pop(HANDOVER_VARIABLE, None))  # for a restart in this process
+    node_name = NodeName.choose(settings, os.environ, numbered=numbered, inherited=handover.name)
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
     try:
         with pid_file(pid_path and node_path(pid_path, node_name.name)):
-            return _run(namespace, node_name, invocation, identity)
+            return _run(namespace, node_name, invocation, identity, handover)
     except NameTakenError as exc:
         other = node_name.after_conflict(exc, os.environ)
     # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
@@ -76,7 +80,11 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _run(
-    namespace: argparse.Namespace, node_name: NodeName, invocation: Invocation, identity: WorkerIdentity | None
+    namespace: argparse.Namespace,
+    node_name: NodeName,
+    invocation: Invocation,
+    identity: WorkerIdentity | None,
+    handover: Handover,
 ) -> int:
     settings = node_name.settings
     backend = get_backend(settings.worker.pool)
@@ -111,6 +119,7 @@ def _run(
         on_ready=_print_ready,
         spawn_preflight=invocation.spawn_preflight,
         family=family,
+        handover=handover,
         start_fork_server=partial(start_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
     finish = _start_reporting(controller, identity, invocation.environ)
@@ -127,7 +136,7 @@ def _run(
         logger.exception("The worker crashed")
         return EXIT_SOFTWARE
     finish()
-    if controller.restart_wanted:
+    if controller.restart_wanted and not handover.replaced:
         invocation.reexec(node_name.exec_environ())
     return exit_code
 
@@ -147,7 +156,9 @@ def _start_reporting(
 
         inspector = WorkerInspector(controller, controller.measures)
     channel = identity.start_reporting(controller.report, controller.end, inspector)
-    channel.on_worker_exit = lambda: controller.call_soon(controller.recover)
+    channel.on_worker_exit = controller.on_worker_exit
+    channel.on_replaced = controller.on_replaced
+    controller.handover.check()  # in case the notification came before this
     controller.on_block = channel.on_sample
     controller.report_now = channel.report_now
     return channel.report_now

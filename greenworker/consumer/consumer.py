@@ -257,6 +257,8 @@ class Consumer:
 
     def cancel_queue(self, name: str) -> None:
         """Schedule canceling a queue. Its prefetched messages still run. Does nothing if the queue is not consumed."""
+        if name in self.queues.names:
+            self.parts.queue_changes.record(name, None)
         self.queues.cancel(name)
         self.wake()
 
@@ -324,6 +326,7 @@ class Consumer:
 
         Raises BrokerError if the very first connection fails in a way that a retry cannot fix.
         """
+        self.parts.queue_changes.restore(self.queues, self.app.queue_spec)
         broker = self.parts.settings.broker
         delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
         while not self.stopping.is_set():
@@ -409,7 +412,9 @@ class Consumer:
         try:
             if self.source is None or self.closing.is_set():
                 raise BrokerError(f"cannot add queue {queue.name}: the worker is shutting down")
-            self.queues.add(self.source, queue)
+            if queue.name not in self.queues.names:
+                self.queues.add(self.source, queue)
+                self.parts.queue_changes.record(queue.name, queue)
             if needs_delays(self.parts.settings.broker.url[0], [queue]):
                 bind_delays(self.source)
         except Exception as exc:  # passed on through the future; the loop must also see a lost connection

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
-from greenworker.app.remote.broadcast import Broadcast, ask
+from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.listener import Subscription
 from greenworker.consumer.consumer import Consumer
@@ -43,7 +43,18 @@ class ControlStep(ConsumerStep[Consumer]):
         custom = {command.name: command for command in consumer.parts.app.node_commands}
         self._mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **custom})
         self._name = NodeNameGuard(consumer.parts.hostname, consumer.parts.settings.broker.accept)
-        consumer.listener.subscribe(Subscription(self._mailbox.queue, self._mailbox.on_message, self._name.on_taken))
+        handover, hostname = consumer.parts.handover, consumer.parts.hostname
+
+        def queue(connection: Any) -> Any:
+            return node_queue(handover.mailbox_name(hostname))
+
+        def on_taken(connection: Any) -> None:
+            if not handover.shares(hostname):
+                self._name.on_taken(connection)
+
+        consumer.listener.subscribe(Subscription(queue, self._mailbox.on_message, on_taken))
+        if handover.shares(hostname):
+            handover.when_done(consumer.listener.reopen)
 
     def start(self, consumer: Consumer) -> None:
         consumer.listener.start()  # raises NameTakenError
@@ -116,7 +127,6 @@ class ConsumerNode:
 
     def __init__(self, consumer: Consumer) -> None:
         parts = consumer.parts
-        self.hostname = parts.hostname
         self.app = parts.app
         self.settings = parts.settings
         self.logical_clock = parts.logical_clock
@@ -133,6 +143,14 @@ class ConsumerNode:
         self.cluster = consumer.cluster
         self.started_at = time.monotonic()
         self.memory_samples: deque[int] = deque(maxlen=MAX_MEMORY_SAMPLES)
+
+    @property
+    def hostname(self) -> str:
+        return self.consumer.parts.handover.reply_name(self.consumer.parts.hostname)
+
+    @property
+    def replaced(self) -> bool:
+        return self.consumer.parts.handover.replaced
 
     def beat(self) -> None:
         for step in self.consumer.blueprint.steps:

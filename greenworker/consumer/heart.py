@@ -45,6 +45,8 @@ class Heart(ConsumerStep["Consumer"]):
         parts = consumer.parts
         if heartbeat_sent.receivers:
             heartbeat_sent.send(self)
+        if parts.handover.replaced:  # its successor speaks for the node
+            return
         fields = {
             "freq": parts.settings.cluster.heartbeat_interval or ON_DEMAND_INTERVAL,
             "active": parts.pool.busy,

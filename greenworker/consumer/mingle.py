@@ -112,6 +112,7 @@ class Mingle(ConsumerStep[Consumer]):
         logger.debug("Syncing revoked tasks from %s", "other nodes" if others is None else f"{others} other node(s)")
         answered: set[str] = set()
         known: set[str] = set()  # nodes named in the replies; Celery nodes do not report any
+        has_predecessor = consumer.parts.handover.shares(own)
         own_name_replies = 0  # this node also replies if it has a mailbox
         enough_at = end = time.monotonic() + REPLY_TIMEOUT
         with asking(connection, request, REPLY_TIMEOUT, consumer.parts.settings.broker.accept) as receive:
@@ -124,7 +125,9 @@ class Mingle(ConsumerStep[Consumer]):
                 for reply in receive((end if now >= enough_at else enough_at) - now):
                     for name, answer in reply.items():
                         own_name_replies += name == own
-                        if own_name_replies == 2:
+                        if own_name_replies == 2 and has_predecessor:  # whose state file this process has read
+                            answered.add(own)
+                        elif own_name_replies == 2:
                             logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
                             _merge_reply(consumer, name, answer)
@@ -136,7 +139,7 @@ class Mingle(ConsumerStep[Consumer]):
 
 
 def _merge_reply(consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
-    if consumer.parts.settings.cluster.gossip:
+    if consumer.parts.settings.cluster.gossip and not answer.get("replaced"):
         consumer.cluster.mark_alive(name)
     clock, ids = answer.get("clock"), _strings(answer.get("revoked"))
     if isinstance(clock, int) and clock <= MAX_CLOCK:

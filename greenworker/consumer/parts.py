@@ -13,6 +13,7 @@ from greenworker.base.records import record
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.publisher import Publisher
+from greenworker.consumer.queues import QueueChanges
 from greenworker.consumer.strategy import TaskServices
 from greenworker.control.node import Worker
 from greenworker.execution.limit_overrides import TaskLimits
@@ -22,6 +23,7 @@ from greenworker.green.base import LoopWaiter
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.results.store import ResultStore
+from greenworker.service.handover import Handover
 from greenworker.settings import Settings
 from greenworker.watchdog.loop_monitor import LoopWatch
 
@@ -34,6 +36,7 @@ class WorkerParts:
     app: App
     settings: Settings
     hostname: str
+    handover: Handover
     worker: Worker
     timer: Timer
 
@@ -54,6 +57,7 @@ class WorkerParts:
     revocations: Revocations
     paused_queues: StateTable
     changed_at: StateTable  # see ControlState in consumer/consumer
+    queue_changes: QueueChanges
     task_limits: TaskLimits
 
     # Other nodes and clients

@@ -31,6 +31,7 @@ import math
 import sys
 import threading
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from greenworker.broker.connection import ConnectionLostError
@@ -146,6 +147,12 @@ class ConsumedQueues:
         self._consumed += (queue.name,)
         self._change(add=queue.name)
 
+    def restore(self, queue: QueueSpec) -> None:
+        """Like ``add``, before the first connection. A paused queue stays paused."""
+        if queue.name not in self._names:
+            self._known[queue.name] = queue
+            self._change(add=queue.name)
+
     def cancel(self, name: str) -> None:
         """Stop consuming a queue. Does nothing if it is not consumed."""
         self._paused.remove(name)
@@ -185,6 +192,38 @@ class ConsumedQueues:
 
     def _wanted(self) -> tuple[str, ...]:
         return () if self.quiet or self._results_full() else self._unpaused
+
+
+class QueueChanges:
+    """The queues added and canceled at run time, kept for the node's next process. Thread-safe.
+
+    As in Celery, they end with the command that started the worker, which ``owner`` identifies.
+    """
+
+    def __init__(self, table: StateTable, owner: str) -> None:
+        self._table = table
+        self._owner = owner
+
+    def record(self, name: str, added: QueueSpec | None) -> None:
+        """Record that a queue was added, or canceled if ``added`` is None."""
+        self._table.put({name: [self._owner, added and _binding(added)]})
+
+    def restore(self, queues: ConsumedQueues, queue_spec: Callable[[str], QueueSpec]) -> None:
+        """Apply the changes that the node's earlier processes have recorded."""
+        for name, (owner, binding) in tuple(self._table.entries.items()):
+            if owner == self._owner and binding is None:
+                queues.cancel(name)
+            elif owner == self._owner:
+                try:
+                    spec = queue_spec(name)
+                except GreenworkerError as exc:  # the new code or settings no longer allow it
+                    logger.error("Queue %s, which was added at run time, is no longer consumed: %s", name, exc)
+                    continue
+                queues.restore(spec if _binding(spec) == binding else replace(spec, entity=None, **binding))
+
+
+def _binding(queue: QueueSpec) -> dict[str, str]:
+    return {"exchange": queue.exchange, "exchange_type": queue.exchange_type, "routing_key": queue.routing_key}
 
 
 class Prefetch:

@@ -199,7 +199,8 @@ class Gossip(ConsumerStep[Consumer]):
 
     def start(self, consumer: Consumer) -> None:
         consumer.listener.start()  # no-op if ControlStep has already started it
-        consumer.cluster.start()
+        if not consumer.parts.handover.replaced:
+            consumer.cluster.start()
 
     def stop(self, consumer: Consumer) -> None:
         if consumer.closing.is_set():

@@ -420,6 +420,8 @@ def hello(
     if isinstance(revoked, (list, dict)):  # older Celery versions send a mapping keyed by id
         node.revocations.merge([task_id for task_id in revoked if isinstance(task_id, str)])
     extra: dict[str, Any] = {"nodes": node.cluster.members.names} if node.cluster.running else {}
+    if node.replaced:
+        extra["replaced"] = True
     if persisted := node.consumer.control_state.known:
         extra["orders"] = list(map(str, persisted))
     return {"revoked": node.revocations.listing(), "clock": node.logical_clock.forward(), **extra}

@@ -23,7 +23,6 @@ from typing import Any
 
 from kombu import matcher
 
-from greenworker.app.remote.broadcast import node_queue
 from greenworker.app.remote.commands import NO_COMMAND, NodeCommand
 from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -62,10 +61,6 @@ class Mailbox:
         self._logged_at = float("-inf")  # monotonic; when a dropped message was last logged
         self._failed: set[str] = set()  # commands whose traceback was logged
 
-    def queue(self, connection: Any) -> Any:
-        """Return the queue for this node's messages."""
-        return node_queue(self._node.hostname)
-
     def on_message(self, message: Any) -> None:
         """Handle a kombu message: if it is addressed to this node, run its command and reply."""
         envelope = Envelope(message.body, message.content_type, message.content_encoding, message.headers, {})
@@ -92,7 +87,12 @@ class Mailbox:
         if is_for(node.hostname, command):
             return node.hostname
         alias, handler = node.app.node_alias, self._commands.get(command.method)
-        if alias and alias in (command.destination or ()) and alias not in node.cluster.members.names:
+        if (
+            alias
+            and not node.replaced
+            and alias in (command.destination or ())
+            and alias not in node.cluster.members.names
+        ):
             return alias if handler is not None and handler.group == "inspect" and not handler.internal else None
         return None
 

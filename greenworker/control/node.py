@@ -83,7 +83,6 @@ class ConsumerView(Protocol):
 class Node(Protocol):
     """This worker, as seen by remote-control commands."""
 
-    hostname: str
     app: App
     settings: Settings
     logical_clock: LamportClock  # shared by all nodes
@@ -99,6 +98,13 @@ class Node(Protocol):
     cluster: Cluster
     started_at: float  # monotonic
     memory_samples: deque[int]  # bytes; written by memsample
+
+    @property
+    def hostname(self) -> str: ...
+
+    @property
+    def replaced(self) -> bool:
+        """Whether another process has taken over the node, and this one only finishes its tasks."""
 
     @property
     def consumer(self) -> ConsumerView: ...

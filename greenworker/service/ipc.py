@@ -7,8 +7,8 @@ Both sides write JSON lines to a socket pair. The worker writes:
 * ``{"answer": [NUMBER, VALUE]}`` in reply to a query;
 * ``{"blocked": {...}}`` while a task blocks the event loop.
 
-The supervisor writes queries, ``[NUMBER, NAME, ARGUMENTS]``; WORKER_EXITED is only a notification. If the supervisor's
-end of the socket closes, it has died, and the worker shuts down too.
+The supervisor writes queries, ``[NUMBER, NAME, ARGUMENTS]``; WORKER_EXITED and REPLACED are only notifications. If the
+supervisor's end of the socket closes, it has died, and the worker shuts down too.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ REPORT_INTERVAL = 1.0  # seconds
 MIN_RELOAD_TIME = 2 * REPORT_INTERVAL  # a reload is reported for this long, even if it is rejected at once
 START_INTERVAL = 0.1  # the report interval until the worker is ready, so that readiness is noticed quickly
 WORKER_EXITED = "worker_exited"  # another worker process exited and may have left tasks behind
+REPLACED = "replaced"  # a successor has this worker's name (see service/handover); only sent to workers that report one
 MAX_QUERIES = 20  # queries answered concurrently
 
 
@@ -48,7 +49,7 @@ class Report:
 
     ``started``: tasks started so far. ``late``: event loop lag in seconds. ``reloading``: it is shutting down to
     restart, or is about to be replaced. ``remote_shutdown``: remote control asked it to shut down. ``fresh_memory``:
-    its resident bytes when it started consuming.
+    its resident bytes when it started consuming. ``name``: its node name.
     """
 
     ready: bool = False
@@ -59,6 +60,7 @@ class Report:
     late: float = 0.0
     remote_shutdown: bool = False
     fresh_memory: int = 0
+    name: str = ""
 
     @property
     def interval(self) -> float:
@@ -136,6 +138,7 @@ class SupervisorChannel:
     def __init__(self, descriptor: int, get_report: Callable[[], Report], inspector: Inspector | None) -> None:
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self.on_worker_exit: Callable[[], None] = lambda: None
+        self.on_replaced: Callable[[], None] = lambda: None
         self._get_report = get_report
         self._inspector = inspector
         self._write_lock = threading.Lock()
@@ -187,8 +190,8 @@ class SupervisorChannel:
         on_lost()
 
     def _dispatch(self, number: int, name: str, arguments: Mapping[str, Any]) -> None:
-        if name == WORKER_EXITED:
-            self.on_worker_exit()
+        if name in (WORKER_EXITED, REPLACED):
+            (self.on_replaced if name == REPLACED else self.on_worker_exit)()
             self._write({"answer": [number, None]})
         elif self._query_permits.acquire(blocking=False):
             threading.Thread(target=self._answer, args=(number, name, arguments), name=name, daemon=True).start()

@@ -54,6 +54,7 @@ class Child:
     ) -> None:
         """Start the process. Raise OSError if that fails."""
         self.index = index
+        self.number = 0  # distinguishes it from the other live processes with this index
         self.report = Report()
         self.metrics: Mapping[str, Any] = {}
         self.blocked: Mapping[str, Any] | None = None

@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import math
 import os
@@ -33,7 +34,8 @@ from greenworker.service.early_signals import (
     on_terminal,
     term_means_quit,
 )
-from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPORT_INTERVAL, WORKER_EXITED, Report
+from greenworker.service.handover import handover_environ
+from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPLACED, REPORT_INTERVAL, WORKER_EXITED, Report
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.supervisor.child import Child, Spawn
@@ -335,8 +337,12 @@ class Supervisor:
         return False
 
     def _start(self, index: int, record: WorkerRecord) -> Child | None:
+        older = [child for child in self._children if child.index == index]
+        number = next(number for number in itertools.count() if all(child.number != number for child in older))
         try:
             environ = self.later_environ if self._children or self._ready else {}
+            if older:
+                environ = environ | handover_environ(number, (child.pid for child in older), older[-1].report.name)
             count = 0 if self._single_worker else self._count
             child = Child(index, count, self.spawn, {FAMILY_VARIABLE: self._family, **environ}, self.on_metrics)
         except OSError as exc:
@@ -344,6 +350,7 @@ class Supervisor:
             record.start_at = time.monotonic() + MAX_RESTART_DELAY
             logger.error("Cannot start a worker process: %s. Retrying in %s", exc, format_duration(MAX_RESTART_DELAY))
             return None
+        child.number = number
         self._children.append(child)
         return child
 
@@ -362,6 +369,9 @@ class Supervisor:
         if successor.report.ready:
             if record.child is not None:
                 logger.info("The %s has replaced %s, which will exit when its tasks finish", successor, record.child)
+                if successor.report.name and successor.report.name == record.child.report.name:
+                    with contextlib.suppress(OSError):  # it has just exited, or is hung
+                        record.child.ask(REPLACED)
                 record.child.retire()
             record.child, record.successor, record.failures = successor, None, 0
         elif now - successor.started_at > START_TIMEOUT:

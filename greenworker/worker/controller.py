@@ -38,6 +38,7 @@ from greenworker.middleware.metrics import TaskMetrics
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
+from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.signals import (
@@ -79,10 +80,10 @@ class WorkController:
     Any code may read the following attributes. They are set by:
 
     * the constructor: app, settings, engine, hostname, family, backend, capabilities, clock, prefetch_bytes, ledger,
-      isolation, measures (None if no metrics are served);
+      isolation, handover, measures (None if no metrics are served);
     * the step of the same name, in its ``create``: timer, hub, queues, pool, consumer;
     * the pool step: pool_size, loop_watch;
-    * the state_db step: revocations, paused_queues, changed_at, changed_limits, logical_clock;
+    * the state_db step: revocations, paused_queues, changed_at, changed_limits, changed_queues, logical_clock;
     * the consumer step: dispatcher, running, blame, recover.
     """
 
@@ -95,6 +96,7 @@ class WorkController:
     paused_queues: StateTable
     changed_at: StateTable  # see ControlState in consumer/consumer
     changed_limits: StateTable
+    changed_queues: StateTable
     logical_clock: LamportClock
     consumer: Consumer
     running: RunningTasks
@@ -111,6 +113,7 @@ class WorkController:
         on_ready: Callable[[str], None] | None = None,
         spawn_preflight: SpawnPreflight | None = None,
         family: str | None = None,
+        handover: Handover | None = None,
         start_fork_server: Callable[[WorkController], ForkServer] | None = None,
     ) -> None:
         """Build the worker from ``steps`` (see worker/steps).
@@ -127,6 +130,7 @@ class WorkController:
         self.engine: Engine = app.engine or Engine()
         self.hostname = node_name(settings.worker.name, socket.gethostname())
         self.family = family or self.hostname
+        self.handover = handover or Handover({})
         self.backend: Backend = get_backend(settings.worker.pool)
         self.capabilities = CAPABILITIES[settings.worker.pool]
         self.clock: Clock = SystemClock()
@@ -238,6 +242,7 @@ class WorkController:
             late=late,
             remote_shutdown=self._remote_shutdown,
             fresh_memory=self._fresh_memory,
+            name=self.hostname,
         )
 
     def info(self) -> Mapping[str, Any]:
@@ -312,6 +317,16 @@ class WorkController:
         worker_ready.send(consumer)
         if self._announce is not None:
             self._announce(self.hostname)
+
+    def on_worker_exit(self) -> None:
+        """Handle the exit of another worker process of this supervisor."""
+        self.handover.check()
+        self.call_soon(self.recover)
+
+    def on_replaced(self) -> None:
+        """Leave this node's name and its place in the cluster to the successor."""
+        self.handover.replaced = True
+        self.consumer.cluster.stop()
 
     def _acked_timeout(self) -> float:
         """Return how long a warm shutdown waits for early-acked tasks, which are lost if they do not finish."""

@@ -201,6 +201,7 @@ class StateDB(Step["WorkController"]):
         parent.paused_queues = self._file.table("paused_queues")
         parent.changed_at = self._file.table("told")
         parent.changed_limits = self._file.table("changed_limits")
+        parent.changed_queues = self._file.table("changed_queues")
         parent.logical_clock = LamportClock()
         self._saved_clock = self._file.table("logical_clock")
         self._ticker: Ticker | None = None

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from greenworker.app.app import App
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
+from greenworker.broker.task_stores import this_process
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ConsumerNode
 from greenworker.consumer.parts import WorkerParts
+from greenworker.consumer.queues import QueueChanges
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.errors import SettingsError, StopTask
 from greenworker.execution.request import Request
@@ -216,6 +218,7 @@ def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
         app=worker.app,
         settings=worker.settings,
         hostname=worker.hostname,
+        handover=worker.handover,
         worker=worker,
         timer=worker.timer,
         hub=worker.hub,
@@ -230,6 +233,10 @@ def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
         revocations=worker.revocations,
         paused_queues=worker.paused_queues,
         changed_at=worker.changed_at,
+        # The supervisor, or else this process, outlives reloads and recycling but not a restart of the service.
+        queue_changes=QueueChanges(
+            worker.changed_queues, this_process() if worker.family == worker.hostname else worker.family
+        ),
         task_limits=execution.task_limits,
         logical_clock=worker.logical_clock,
         broadcasts=execution.broadcasts,

@@ -63,7 +63,7 @@ class WorkerInspector:
         by_task = Counter(request.message.task for request in running)
         paused, isolation = worker.consumer.queues.paused, worker.isolation.info()
         return {
-            "node": worker.hostname,
+            "node": worker.consumer.node.hostname,
             "idle_because": self._idle_reason(),
             "slots": worker.pool.size,
             "prefetched": len(worker.ledger) - len(running),

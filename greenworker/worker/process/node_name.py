@@ -4,7 +4,7 @@ The first is ``greenworker@HOST``, the next ``greenworker-2@HOST``. An instance 
 ``INSTANCE@HOST``. Rules:
 
 * Workers that share a state directory claim names by locking files in it. The kernel releases a lock when its process
-  exits, however that happens.
+  exits, however that happens. A worker shares its lock with its successor (service/handover.py).
 * The broker has the final say, since it also knows the nodes of other users, directories, containers and hosts. If one
   of them has the name (consumer/control.py), this worker restarts with the next one.
 * Names that have state in the directory are preferred, and a worker that has to change its name moves its state along.
@@ -56,10 +56,13 @@ class NodeName:
         self._conflicts = conflicts
 
     @classmethod
-    def choose(cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False) -> NodeName:
+    def choose(
+        cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False, inherited: str = ""
+    ) -> NodeName:
         """Return the configured name, or else one that no other worker on this host appears to have.
 
         With ``numbered``, several workers share the configured name, and all but the first append a number.
+        ``inherited`` is the name of the process that this one replaces, which it keeps if the settings still allow it.
         """
         given = not settings.origin("worker", "name").is_default
         if given and not numbered:
@@ -71,7 +74,8 @@ class NodeName:
             return cls(name, settings=settings, lock=int(lock) if int(lock) >= 0 else None, conflicts=int(conflicts))
         directory = state_directory(settings, environ)
         names = list(_names(settings, directory, environ))
-        free = next(_lock_free_names(directory, names), (names[0], None))
+        names = [inherited] if inherited in names else names
+        free = next(_lock_free_names(directory, names, inherited), (names[0], None))
         return cls(free[0], settings=settings, lock=free[1], conflicts=0)
 
     @property
@@ -140,7 +144,7 @@ def _with_state(directory: Path) -> Collection[str]:
         return ()
 
 
-def _lock_free_names(directory: Path, names: Collection[str]) -> Iterator[tuple[str, int]]:
+def _lock_free_names(directory: Path, names: Collection[str], inherited: str = "") -> Iterator[tuple[str, int]]:
     """Lock and yield each free name with its descriptor. Stop early if the directory does not support locks."""
     for name in names:
         path = directory / f"{quote(name, safe='@')}.lock"
@@ -153,7 +157,9 @@ def _lock_free_names(directory: Path, names: Collection[str]) -> Iterator[tuple[
         except OSError:  # it belongs to another user
             continue
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if name != inherited:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(descriptor)
         except OSError:  # a file system without locks
