@@ -34,7 +34,9 @@ def add_hourly_entry(url: str) -> None:
         client.send_task("add_entry", ["stored", 1])
 
 
-@pytest.mark.parametrize(("name", "flags"), [("django", ["--scheduler", "django"]), ("redbeat", [])])
+@pytest.mark.parametrize(
+    ("name", "flags"), [("django", ["--scheduler", "django"]), pytest.param("redbeat", [], marks=pytest.mark.full)]
+)
 def test_a_worker_sends_the_entries_of_the_projects_scheduler(
     name: str, flags: list[str], tmp_path: Path, redis_url: str
 ) -> None:

@@ -75,6 +75,7 @@ def test_replies_are_in_the_serializer_of_the_command(worker: Worker, redis_modu
             assert not any(str(text).startswith("greenworker.") for _, text, _ in genops(pickle.dumps(reply))), name
 
 
+@pytest.mark.full
 def test_greenworkers_own_commands_are_in_an_accepted_serializer(worker: Worker) -> None:
     ping = run_module(worker, "greenworker", "inspect", "ping", "-A", "project", "-d", OWN_NAME, "--timeout", "20")
     assert (ping.returncode, OWN_NAME in ping.stdout) == (0, True), ping

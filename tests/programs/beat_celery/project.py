@@ -1,6 +1,7 @@
 from celery import Celery
 
 app = Celery("project", broker="$url")
+app.conf.worker_redirect_stdouts = False
 app.conf.beat_schedule = {
     "entry": {"task": "project.note", "schedule": 1, "args": ("entry",)},
     "file": {"task": "project.note", "schedule": 1, "args": ("not this one",)},

@@ -12,6 +12,7 @@ settings.configure(
 )
 django.setup()
 app = Celery("project", broker=os.environ["BROKER"])
+app.conf.worker_redirect_stdouts = False
 app.conf.beat_schedule = {"code": {"task": "note", "schedule": 1, "args": ["code"]}}
 
 

@@ -5,6 +5,7 @@ from celery import Celery
 
 REDIS = os.environ.get("REDIS", os.environ["BROKER"])
 app = Celery("project", broker=os.environ["BROKER"], backend=REDIS)
+app.conf.worker_redirect_stdouts = False
 app.conf.redbeat_redis_url = REDIS
 app.conf.beat_scheduler = "redbeat.RedBeatScheduler"
 app.conf.beat_schedule = {"code": {"task": "note", "schedule": 1, "args": ["code"]}}

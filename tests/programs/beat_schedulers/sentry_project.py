@@ -31,6 +31,7 @@ def start_sentry(**kwargs):
 
 
 app = Celery("project", broker=os.environ["BROKER"])
+app.conf.worker_redirect_stdouts = False
 app.conf.beat_schedule = {"report": {"task": "report", "schedule": Hurried(timedelta(minutes=1))}}
 
 

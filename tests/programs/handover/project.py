@@ -6,6 +6,7 @@ from pathlib import Path
 from celery import Celery, signals
 
 app = Celery("project", broker=os.environ["BROKER"])
+app.conf.worker_redirect_stdouts = False
 READY = Path("ready")
 listener = socket.socket(socket.AF_UNIX)
 
