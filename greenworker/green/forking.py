@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from greenlet import getcurrent
+from greenlet import getcurrent, settrace
 
 from greenworker.green.base import Backend
 
@@ -116,15 +116,30 @@ def _stop_watchers(loop: Any) -> None:
 
 
 class MainInterrupter:
-    """Raises exceptions in the greenlet that creates it, or in the main thread, on behalf of a signal handler."""
+    """Raises exceptions in the greenlet that creates it, or in the main thread, on behalf of a signal handler.
+
+    That greenlet may have switched to one of its own, as Playwright's sync API does. The exception is then raised
+    there, as in an unpatched process. Otherwise that one would go on waiting in the hub, and could not be used again.
+    """
 
     def __init__(self, backend: Backend) -> None:
-        self._main = getcurrent()
+        self._main = self._active = getcurrent()  # the second is the one of its greenlets that ran last
+        self._hub = backend.hub() if backend.green else None
         self._caller = backend.make_caller() if backend.green else None
+        self._other_trace = settrace(self._on_switch) if backend.green else None
+
+    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
+        ancestor = target = greenlets[1]
+        while ancestor is not None and ancestor is not self._hub and ancestor is not self._main:
+            ancestor = ancestor.parent
+        if ancestor is self._main:  # green threads descend from the hub
+            self._active = target
+        if self._other_trace is not None:
+            self._other_trace(event, greenlets)
 
     def throw(self, exc: BaseException, admit: Callable[[], bool]) -> None:
         """Raise ``exc`` now, or from the hub if the greenlet is waiting, provided that ``admit()`` is true then."""
-        if self._caller is not None and getcurrent() is not self._main:
-            self._caller.call(lambda: admit() and self._main.throw(exc))
+        if self._caller is not None and getcurrent() is not self._active:
+            self._caller.call(lambda: admit() and self._active.throw(exc))
         elif admit():
             raise exc
