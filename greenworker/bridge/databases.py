@@ -71,7 +71,8 @@ def share_connections(permits: int, timeout: float = WAIT_TIMEOUT) -> None:
     overflow = 0 if any(pool_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
     shared = DatabasePermits(count, timeout, overflow)
     connections.create_connection = _connection_factory(connections, shared)
-    worker_init.connect(shared.count_children, weak=False)
+    if not all(pool_sizes):  # a child takes nothing from the worker's pools
+        worker_init.connect(shared.count_children, weak=False)
     signals.task_postrun.connect(_drop_unfinished, weak=False)
 
 
@@ -172,7 +173,7 @@ class DatabasePermits:
                 may_borrow = self._overflow > 0 and _in_logging_handler()
                 if may_borrow and (is_stalled or self._logging_has_stalled) and self._borrow(permit):
                     return
-                if is_stalled and first.is_set() and len(self._acquired) < self._count + self._overflow:
+                if is_stalled and first.is_set() and len(self._acquired) < self._limit() + self._overflow:
                     break
                 remaining = started_at + self._timeout - time.monotonic()
                 if remaining <= 0:
@@ -185,7 +186,11 @@ class DatabasePermits:
             self._changed_at = time.monotonic()
         if (waited := time.monotonic() - started_at) > LONG_WAIT:
             text = "A task waited %.0f s for a database connection: all %d are in use and %d more task(s) are waiting"
-            self._warn(text, waited, self._count, len(self._waiters))
+            self._warn(text, waited, self._limit(), len(self._waiters))
+
+    def _limit(self) -> int:
+        """Return the number of permits that child processes leave to green threads."""
+        return max(1, self._count - self._children())
 
     def _is_stalled(self, started_at: float) -> bool:
         """Return True, and warn, if no permit has changed hands for STALL_TIMEOUT since the wait began."""
@@ -195,7 +200,7 @@ class DatabasePermits:
             "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up to %d "
             "more in case of a deadlock, which a logging handler that writes to the database can cause. Shorten "
             "transactions, or raise [worker] database_connections or the size of Django's pool",
-            *(self._count, STALL_TIMEOUT, len(self._waiters), self._overflow and self._overflow + 1),
+            *(self._limit(), STALL_TIMEOUT, len(self._waiters), self._overflow and self._overflow + 1),
         )
         return True
 
@@ -244,7 +249,7 @@ class DatabasePermits:
 
     def _has_free_permit(self) -> bool:
         self._released.clear()
-        count = max(1, self._count - self._children())
+        count = self._limit()
         return len(self._acquired) < count or any(
             self._reclaim(permit) and len(self._acquired) < count for permit in list(self._acquired)
         )
