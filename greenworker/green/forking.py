@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import os
 import posix
+import stat
 import time
 from collections.abc import Callable
 from functools import partial
@@ -70,7 +71,19 @@ def _fork_with_sockets(fork: Callable[[], int]) -> int:
                 usable = descriptor >= 0
                 each._read_event = hub.loop.io(descriptor, READ) if usable else None
                 each._write_event = hub.loop.io(descriptor, WRITE) if usable else None
+        os.dup2, os.fdopen = partial(_use_as_file, os.dup2), partial(_use_as_file, os.fdopen)
     return pid
+
+
+def _use_as_file(function: Callable[..., Any], fd: int, *args: Any, **kwargs: Any) -> Any:
+    """Call ``function``, first making ``fd`` blocking if it is a socket. Airflow sends a task's output through sockets.
+
+    Green sockets are non-blocking underneath, so a file would lose what does not fit into the buffer. This cannot be
+    done for all inherited sockets, because the parent shares their mode.
+    """
+    if stat.S_ISSOCK(os.fstat(fd).st_mode):
+        os.set_blocking(fd, True)
+    return function(fd, *args, **kwargs)
 
 
 _ABANDONED: list[object] = []  # watchers of a destroyed loop, whose finalizers would fail
