@@ -14,7 +14,7 @@ playwright = browser = None
 
 @signals.worker_process_init.connect
 def open_browser(**kwargs):
-    global playwright, browser  # noqa: PLW0603
+    global playwright, browser
     playwright = sync_playwright().start()
     browser = playwright.chromium.launch(executable_path=os.environ["BROWSER_PROGRAM"])
     note(event="opened", pid=os.getpid())
