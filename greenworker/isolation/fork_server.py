@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import _socket
 import ctypes
-import gc
 import os
 import posix
 import signal
@@ -52,7 +51,6 @@ class ForkServer:
         self._pid = 0
         # Not green sockets: the server never enters the event loop, so nothing that the app has spawned runs there.
         ours, theirs = _socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        gc.collect()
         flush_streams()
         try:
             self._pid = fork_keeping_hub(backend)

@@ -53,13 +53,14 @@ from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.named import AUTO
 from greenworker.signals import worker_process_init, worker_process_shutdown
-from greenworker.worker.controller import WorkController
+from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import DeadChannel
 from greenworker.worker.process.signals import exit_forked_process
 from greenworker.worker.timer import HeapTimer
 
 logger = logging.getLogger(__name__)
 
+SHORT_RUN = 0.01  # seconds
 FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
 
 
@@ -72,6 +73,7 @@ def start_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServe
             connection.close()
             if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
                 connection.close_pool()
+    freeze_and_trim_memory()  # or each process would keep a copy of what only the imports needed
     return ForkServer(worker.backend, partial(serve_child, worker), close)
 
 
@@ -117,6 +119,7 @@ class ChildWorker:
         self._interrupter = MainInterrupter(backend)
         self._current: ChildRun | None = None
         self._blocked = 0.0  # seconds, in the current job
+        self._cpu_wait = 0.0  # at the end of the last job that was not short
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
         backend.install_context_inheritance()
@@ -157,7 +160,7 @@ class ChildWorker:
         request = self._make_request(job)
         run = request.run = self._current = ChildRun(self, job, request)
         hooks = self._middleware.new
-        began, cpu, self._blocked = request.started_at, time.process_time() + cpu_wait(), 0.0
+        began, cpu, self._blocked = request.started_at, time.process_time(), 0.0
         self._block_timer.reset()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
         outcome = self._executor.execute(request, run, hooks)
@@ -165,7 +168,11 @@ class ChildWorker:
             on_release(request)
         self._block_timer.lap()
         self._current = None
-        usage = Usage(time.monotonic() - began, self._blocked, time.process_time() + cpu_wait() - cpu)
+        seconds, cpu = time.monotonic() - began, time.process_time() - cpu
+        if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
+            before, self._cpu_wait = self._cpu_wait, cpu_wait()
+            cpu += self._cpu_wait - before
+        usage = Usage(seconds, self._blocked, cpu)
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
         result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
