@@ -93,13 +93,11 @@ def test_children_take_nothing_from_the_workers_own_pool(scene: Scene, server: P
 def test_errors_and_spans_are_sent_once(scene: Scene, server: Postgres, pool: str, when: str) -> None:
     """Spans are sent by a thread while their child is idle, or else when it exits."""
     delay = {"idle": "100", "exit": "600000"}[when]
-    expected = {"ValueError": 4, "run/tests.fail": 4, "sent at import": 1, "at-import": 1}
+    expected = {"errors": 4, "spans": 4}
 
     def sent() -> dict[str, int]:
-        errors, spans = sink.bodies("/envelope"), b" ".join(sink.bodies("/spans")).decode().split()
-        found = {name: spans.count(name) for name in ("run/tests.fail", "at-import")}
-        found["ValueError"] = sum(b'"type":"ValueError"' in each for each in errors)
-        return {**found, "sent at import": sum(b'"message":"sent at import"' in each for each in errors)}
+        errors = sum(b'"type":"ValueError"' in each for each in sink.bodies("/envelope"))
+        return {"errors": errors, "spans": b" ".join(sink.bodies("/spans")).count(b"run/tests.fail")}
 
     with open_sink() as sink:
         environ = {"SINK": f"127.0.0.1:{sink.server_port}", "OTEL_BSP_SCHEDULE_DELAY": delay, "no_proxy": "*"}

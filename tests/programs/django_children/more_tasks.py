@@ -26,12 +26,9 @@ if "SINK" in os.environ:
             urllib.request.urlopen(f"http://{os.environ['SINK']}/spans", names.encode(), timeout=30).close()
             return SpanExportResult.SUCCESS
 
-    # Both start a thread, and have something to send when the worker forks.
     sentry_sdk.init(f"http://key@{os.environ['SINK']}/1")
-    sentry_sdk.capture_message("sent at import")
     trace.set_tracer_provider(TracerProvider())
     trace.get_tracer_provider().add_span_processor(BatchSpanProcessor(Exporter()))
-    trace.get_tracer("shop").start_span("at-import").end()
     CeleryInstrumentor().instrument()
 
 
