@@ -30,7 +30,8 @@ def shutdown(**kwargs):
 @app.task(name="hold")
 def hold():
     say("holding")
-    while not Path("release").exists():
+    deadline = time.monotonic() + 90  # so that a failed test leaves no process behind
+    while not Path("release").exists() and time.monotonic() < deadline:
         time.sleep(0.05)
 
 
