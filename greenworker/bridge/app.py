@@ -59,10 +59,8 @@ class CeleryApp(CeleryClient):
         if self.hostname and reason_for_fallback():  # commands only read results, and report errors themselves
             check_own_backend(self.celery)
         else:
-            self.engine = replace(
-                self.engine, cold_delay=float(self.celery.conf.get("worker_soft_shutdown_timeout") or 0)
-            )
-        share_backend(self.celery, settings.results.connections)
+            share_backend(self.celery, settings.results.connections)
+        self.engine = replace(self.engine, cold_delay=float(self.celery.conf.get("worker_soft_shutdown_timeout") or 0))
         self.use_results(CeleryResults(self.celery))
         self.register_tasks()
         return settings

@@ -8,6 +8,7 @@ replacement and a result that can be batched also go back to the worker, which s
 from __future__ import annotations
 
 import multiprocessing.util
+import threading
 from dataclasses import replace
 from os import getpid
 from time import monotonic
@@ -21,6 +22,7 @@ from greenworker.bridge.plain import count_accepted
 from greenworker.bridge.requests import CeleryRequest, CeleryTask
 from greenworker.bridge.results.batched import document_writer
 from greenworker.bridge.results.store import CeleryResults, share_backend
+from greenworker.bridge.versions import reason_for_fallback
 from greenworker.errors import WorkerLostError
 from greenworker.execution.links import Link
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
@@ -131,7 +133,10 @@ class CeleryHandoff(Handoff):
         # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.
         getattr(multiprocessing.util, "_run_after_forkers", getpid)()
         vars(celery).pop("oid", None)  # names the reply queue of rpc://, which processes cannot share
-        share_backend(celery, app.settings.results.connections)
+        if reason_for_fallback():
+            celery._local = threading.local()  # holds Celery's own backend and reply queue of each thread
+        else:
+            share_backend(celery, app.settings.results.connections)
         app.use_results(CeleryResults(celery))
         app.results_writer = document_writer(app, celery)  # never started: it only builds records
         for task in app.tasks.values():

@@ -36,10 +36,13 @@ CLIENT = "from proj import parts\nprint(*parts.delay().get(timeout=30))\n" + loa
         ),
     ],
 )
-def test_tasks_use_celerys_own_tracer_and_backend(change: str, reason: str, tmp_path: Path, redis_url: str) -> None:
+@pytest.mark.parametrize("isolation", ["auto", pytest.param("process", marks=pytest.mark.full)])
+def test_tasks_use_celerys_own_tracer_and_backend(
+    change: str, reason: str, isolation: str, tmp_path: Path, redis_url: str
+) -> None:
     environ = {"PYTHONPATH": f"{tmp_path}:{REPOSITORY}", "BROKER": redis_url, "BACKEND": redis_url}
-    files = {"proj.py": change + PROJECT + REPORT}
-    with Worker(tmp_path, app="proj", files=files, environ=environ, start_timeout=40) as worker:
+    files, ini = {"proj.py": change + PROJECT + REPORT}, {"task": {"isolation": isolation}}
+    with Worker(tmp_path, app="proj", files=files, ini=ini, environ=environ, start_timeout=40) as worker:
         client = [sys.executable, "-c", CLIENT]
         done = subprocess.run(client, env=os.environ | environ, capture_output=True, text=True, timeout=50, check=False)
         assert worker.stop() == 0

@@ -22,7 +22,9 @@ SHOWN = {
         ("status", "inspect", "control", "events", "unpark"), BROKER | {STATE, "--worker-app", "--broker-accept"}
     ),
     **dict.fromkeys(("dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}),
-    "beat": BROKER | {STATE, "--worker-app", "--beat-timezone", "--beat-lease-timeout", "--log-level", "--log-format"},
+    "beat": BROKER
+    | {STATE, "--worker-app", "--beat-timezone", "--beat-lease-timeout", "--log-level", "--log-format"}
+    | {"--beat-scheduler", "--beat-schedule-file", "--beat-max-interval"},
     "reload": set(),
     "check-config": set(),
     "print-config": set(),

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from greenworker.consumer.heart import ON_DEMAND_INTERVAL, Heart
+from greenworker.service.handover import Handover
 from greenworker.settings.model import ClusterSettings, Settings
 from greenworker.signals import heartbeat_sent
 from tests.support.clocks import FakeClock, FakeTimer
@@ -29,6 +30,7 @@ class Node:
             settings=Settings(cluster=ClusterSettings(**cluster)),
             timer=FakeTimer(self.clock),
             events=self.events,
+            handover=Handover({}),
             pool=SimpleNamespace(busy=2),
             services=SimpleNamespace(dispatcher=SimpleNamespace(started=Counter({"shop.add": 3, "shop.ship": 4}))),
         )
