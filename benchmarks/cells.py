@@ -232,7 +232,8 @@ CELLS = {
         shown=(mixed.DELAY_P50, mixed.DELAY_P99, mixed.DRAIN, mixed.PSS),
         note="The delay is that of the tasks that wait, after a warm-up in which greenworker learns which task "
         "computes. Memory is that of all processes, during the backlog. Results are stored. Workers share all "
-        "processors with Redis and the client.",
+        "processors with Redis and the client. On a slow machine this rate saturates prefork, whose delay then is "
+        "mostly time in the queue.",
     ),
     "events": Cell(
         "Empty tasks on RabbitMQ, with task events (-E)",

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from time import monotonic, thread_time
 from typing import Any
 
-from greenlet import getcurrent, settrace
+from greenlet import getcurrent, gettrace, settrace
 
 from greenworker.green.base import Backend
 
@@ -65,7 +65,7 @@ class BlockTimer:
 
 
 class HubBlockTimer(BlockTimer):
-    """The timer for the greenlets of the thread that starts it. It costs about 0.3 us per switch."""
+    """The timer for the greenlets of the thread that starts it. It costs about 1 us per switch."""
 
     needs_reset = False
 
@@ -88,7 +88,8 @@ class HubBlockTimer(BlockTimer):
     def stop(self) -> None:
         if self._thread is not None:
             self._thread, self._check_at = None, float("inf")
-            settrace(self._other)
+            if gettrace() == self._on_switch:  # otherwise a later trace function calls this one, which is now inert
+                settrace(self._other)
             gc.callbacks.remove(self._on_collection)
             sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
 

@@ -97,6 +97,10 @@ class StateSwitcher:
         self._previous_trace: Callable[[str, Any], object] | None = None  # the previously installed trace function
         self._trace = self._on_switch  # bound once, so that it can be compared by identity
 
+    def update_hub(self) -> None:
+        """Look up the hub again. A forked process may have a new one, and must never switch to its parent's."""
+        self.hub = self._find_hub()
+
     def watch(self) -> None:
         """Start tracing switches. Call before running a loop's callbacks."""
         if not self._watching:

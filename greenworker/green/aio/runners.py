@@ -160,6 +160,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
+        self.switcher.update_hub()
         self.greenlet = getcurrent()
         self.yield_if_due = self._selector.yield_if_due  # type: ignore[attr-defined]
         self.runners: set[StepRunner] = set()
