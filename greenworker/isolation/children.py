@@ -60,7 +60,7 @@ class ChildProcess:
 
     def __init__(self, services: ChildServices) -> None:
         """Start a child, and wait until it is ready. Raise OSError."""
-        self.crashed = self.retired = False
+        self.crashed = self.retired = self.has_job = False
         self.usage: Usage | None = None
         self.names: set[str] = set()  # of the tasks that it has run
         self._services = services
@@ -104,6 +104,7 @@ class ChildProcess:
             problem = f"its message or outcome cannot be passed between processes: {type(exc).__name__}: {exc}"
             outcome = Failed(EncodeError(f"{problem}. Use plain values, or isolation = green"), "")
         finally:
+            self.has_job = False
             self._cancel_timers()
         outcome = handoff.conclude(request, outcome, state)
         for after_run in after:
@@ -122,6 +123,7 @@ class ChildProcess:
             self._services.handoff.export(request, self.pid),
         )
         self._jobs.sendall(frame(pickle.dumps(job)))
+        self.has_job = True
         while True:
             kind, value = self._receiver.receive()
             if kind == ReportKind.DONE:

@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 # A task that fetches before it computes looks light at first. So only TRIAL_RUNS tasks of a new name start until one
 # has finished or blocked, or TRIAL_TIMEOUT has passed. Otherwise a whole backlog would have started in the worker.
 TRIAL_RUNS = 3
+SAMPLE_WEIGHT = 0.3  # in a running task's load; one short wait must not give its CPU away
 # All in seconds
 TRIAL_TIMEOUT = 1.0
 CHECK_INTERVAL = 0.1  # between checks of the queue, while tasks are waiting
@@ -306,8 +307,9 @@ class ChildScheduler(Middleware):
         with self._lock:
             # A task that has stopped computing leaves its CPU to the next one, which may be what it is waiting for.
             for request, load in self._loads.items():
-                if isinstance(child := request.child, ChildProcess) and self._limits.cpus is not None:
-                    self._loads[request] = (load + child.is_computing()) / 2
+                child = request.child
+                if isinstance(child, ChildProcess) and child.has_job and self._limits.cpus is not None:
+                    self._loads[request] = load + SAMPLE_WEIGHT * (child.is_computing() - load)
             self._grant()
             if self._limits.shared:
                 self._shorten_queue()
