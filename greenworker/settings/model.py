@@ -93,7 +93,7 @@ class TaskSettings:
         GREEN,
         Choice(ISOLATIONS),
         "Where tasks run: in the worker's own process (green), in child processes that run one task at a time "
-        "(process), or in child processes only while their name is seen to be CPU-bound or blocking (auto).",
+        "(process), or in child processes only while their recent runs are CPU-bound or blocking (auto).",
         flags=("--isolation",),
         default_note="green; auto for a Celery project, unless a pool other than prefork is named",
     )

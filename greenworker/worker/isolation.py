@@ -103,7 +103,7 @@ class Isolation:
         if self.server is None:
             return None
         counts = Counter(self.modes.values())
-        uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: "tasks that are seen to block (isolation = auto)"}
+        uses = {PROCESS: f"{counts[PROCESS]} task(s)", AUTO: "tasks that block (isolation = auto)"}
         tasks = " and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
         return f"up to {self.info()['max_children']}, for {tasks}"
 
