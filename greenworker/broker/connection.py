@@ -6,7 +6,7 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
@@ -46,6 +46,8 @@ class ConnectionOptions:
     * ``make_kombu``: creates an unopened kombu Connection and takes the same arguments. A Celery project supplies its
       own, which adds the project's transport options, login method and so on. The native Redis driver does not use it.
     * ``global_keyprefix``, ``sep``, ``priority_steps``: kombu's Redis transport options. Empty means kombu's default.
+    * ``tls_check_hostname``: if False, a verified certificate may be for any host.
+    * ``redis_tls``: a Celery project's other ``ssl_*`` arguments for redis-py, such as ``ssl_ca_data``.
     """
 
     connect_timeout: float = 5.0
@@ -55,6 +57,8 @@ class ConnectionOptions:
     tls_cert: str | None = None
     tls_key: str | None = None
     tls_verify: bool = True
+    tls_check_hostname: bool = True
+    redis_tls: Mapping[str, Any] | None = None
     on_blocked: Callable[[str], None] | None = None
     on_unblocked: Callable[[], None] | None = None
     section: str = "broker"
@@ -71,6 +75,8 @@ def with_url_parameters(options: ConnectionOptions, url: str) -> ConnectionOptio
         field = PARAMETERS.get(name)
         if field == "verify":
             changes["tls_verify"] = changes.get("tls_verify", True) and value.lower() not in _NOT_VERIFIED
+        elif field == "tls_check_hostname":
+            changes[field] = value.lower() not in _NOT_VERIFIED
         elif field in {"heartbeat", "connect_timeout", "milliseconds"}:
             try:
                 seconds = float(value)

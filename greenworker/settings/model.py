@@ -480,6 +480,8 @@ class Settings:
     origins: Mapping[tuple[str, str], Origin] = field(default_factory=_empty_mapping, repr=False, compare=False)
     # Not a setting: creates kombu connections with a Celery project's options (ConnectionOptions.make_kombu).
     make_kombu: Callable[..., Any] | None = field(default=None, repr=False, compare=False)
+    # Not a setting: the project's TLS options for Redis that [broker] has no key for (ConnectionOptions.redis_tls).
+    redis_tls: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
 
     def origin(self, section: str, key: str) -> Origin:
         """Return the origin of ``[section] key``. The section of a queue is ``queue NAME``."""

@@ -105,7 +105,7 @@ BROKERS = (
 _RPC = BrokerKind("", (RPC,))
 
 
-# URL query parameters, as hosted services and other libraries spell them, and the [broker] key that each one sets.
+# URL query parameters, as hosted services and other libraries spell them, and the connection option that each sets.
 # ``verify`` is any form of tls_verify, and ``milliseconds`` is connect_timeout in milliseconds.
 PARAMETERS = {
     "heartbeat": "heartbeat",
@@ -114,9 +114,12 @@ PARAMETERS = {
     **dict.fromkeys(("cacertfile", "ssl_ca_certs", "ssl_ca_path"), "tls_ca"),
     **dict.fromkeys(("certfile", "ssl_certfile"), "tls_cert"),
     **dict.fromkeys(("keyfile", "ssl_keyfile"), "tls_key"),
-    **dict.fromkeys(("verify", "ssl_cert_reqs", "ssl_check_hostname"), "verify"),
+    **dict.fromkeys(("verify", "ssl_cert_reqs"), "verify"),
+    "ssl_check_hostname": "tls_check_hostname",
 }
-_ADDRESS_PARAMETERS = frozenset({"virtual_host", "db", "master_name", "tls", "sentinel_username", "sentinel_password"})
+_ADDRESS_PARAMETERS = frozenset(
+    {"virtual_host", "db", "master_name", "tls", "sentinel_username", "sentinel_password", "credential_provider"}
+)
 
 
 def parameters_of(url: str) -> dict[str, str]:

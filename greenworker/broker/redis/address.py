@@ -5,7 +5,8 @@
     sentinel://[[user]:password@]host[:port];host[:port][/database]?master_name=NAME[&tls=yes]
 
 In a sentinel URL, the user and password are for Redis itself. The sentinels' credentials are the query parameters
-``sentinel_username`` and ``sentinel_password``.
+``sentinel_username`` and ``sentinel_password``. As in kombu, ``credential_provider=module.Class`` replaces the user and
+password.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ REDIS_PORT, SENTINEL_PORT = 6379, 26379
 
 @record
 class Login:
-    """The credentials of a Redis ACL user, or just a password."""
+    """The credentials of a Redis ACL user, or just a password. ``provider`` names a redis-py CredentialProvider."""
 
     username: str | None = None
     password: str | None = None
+    provider: str | None = None
 
 
 @record
@@ -46,7 +48,8 @@ def parse_address(url: str) -> RedisAddress:
     user_part, _, location = rest.rpartition("@")  # as in mask_url: a password may contain any character
     location, _, query_text = location.partition("?")
     query = dict(parse_qsl(query_text))
-    login = _login(*user_part.partition(":")[::2])
+    provider = query.get("credential_provider")
+    login = Login(provider=provider) if provider else _login(*user_part.partition(":")[::2])
     if scheme.lower() == "redis+socket":
         if not location.startswith("/"):
             raise ValueError("expected the absolute path of a socket: redis+socket:///path/to/socket")

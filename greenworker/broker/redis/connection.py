@@ -6,11 +6,14 @@ because they reconnect and retry on their own: a script that takes messages woul
 
 from __future__ import annotations
 
+import functools
 import re
 import ssl
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
+from kombu.utils.imports import symbol_by_name
 from redis.backoff import NoBackoff
 from redis.connection import Connection, DefaultParser, SSLConnection, UnixDomainSocketConnection
 from redis.exceptions import (
@@ -117,6 +120,7 @@ class RedisConnection:
         self._replies = ReplyReader(connection._sock)
         self._heartbeat_writer = HeartbeatWriter()
         self._heartbeat_writer.attach(connection._sock)
+        self._unread = 0  # replies to ``send_without_reply`` since the last call; guarded by the writer's lock
 
     def call(
         self, commands: Sequence[Command], timeout: float, meanwhile: Callable[[], object] = lambda: None
@@ -183,14 +187,19 @@ class RedisConnection:
         return self._replies.read() if self._replies.wait_readable(timeout) else None
 
     def send_without_reply(self, command: ScriptCall) -> None:
-        """Run a script with its reply suppressed. Never blocks, and is safe to call from a native thread at any time.
+        """Run a script and ignore its reply. Never blocks, and is safe to call from a native thread at any time.
 
-        It may be sent between the commands and the replies of a ``call``, which is why there must be no reply.
+        The next ``call`` skips the reply. CLIENT REPLY SKIP is not used, because some servers do not have it.
         """
         prefixed = self._prefixed(command)
         assert isinstance(prefixed, ScriptCall)
-        packed = self._connection.pack_commands([("CLIENT", "REPLY", "SKIP"), prefixed.by_sha])
-        self._heartbeat_writer.send(b"".join(packed))
+        writer = self._heartbeat_writer
+        if writer.lock.acquire(blocking=False):
+            try:
+                self._unread += not writer.tail  # with a tail, the writer only continues the previous script
+                writer.send(b"".join(self._connection.pack_command(*prefixed.by_sha)))
+            finally:
+                writer.lock.release()
 
     def drop(self) -> None:
         """Close the connection. Idempotent."""
@@ -214,9 +223,12 @@ class RedisConnection:
         connection = self._connection
         self.socket.settimeout(timeout)  # raises if the socket is closed; redis-py would silently reconnect
         with self._heartbeat_writer:
+            unread, self._unread = self._unread, 0
             connection.send_packed_command(connection.pack_commands(commands), check_health=False)
         try:
             meanwhile()
+            for _ in range(unread):
+                self._replies.read()
             return [self._replies.read() for _ in commands]
         except BaseException:
             self.drop()  # otherwise the next caller would read our replies
@@ -234,15 +246,18 @@ def open_redis_connection(url: str, options: ConnectionOptions) -> RedisConnecti
     except ValueError as exc:
         raise BrokerError(f"{options.section} {mask_url(url)}: invalid URL: {exc}") from None
     try:
-        connection = _connection(address, with_url_parameters(options, url))
+        options = with_url_parameters(options, url)
+        connection = _connection(address, options)
         connection.connect()
+        conn = RedisConnection(connection, Layout.of(options))
+        conn.call([("CLIENT", "SETNAME", CLIENT_NAME)], options.connect_timeout)  # managed services may refuse it
     except MasterNotFoundError as exc:
         raise BrokerError(
             f"{options.section} {mask_url(url)}: no sentinel knows a live master {address.master_name!r}: {exc}"
         ) from exc
     except (OSError, RedisError) as exc:
         raise connect_error(url, options, exc) from exc
-    return RedisConnection(connection, Layout.of(options))
+    return conn
 
 
 def connect_error(url: str, options: ConnectionOptions, exc: Exception) -> BrokerError:
@@ -255,7 +270,6 @@ def _connection(address: RedisAddress, options: ConnectionOptions) -> Any:
     """Create a redis-py connection, without connecting it."""
     arguments: dict[str, Any] = {
         "db": address.database,
-        "client_name": CLIENT_NAME,
         "protocol": 2,  # with RESP3, CLIENT TRACKING messages would be interleaved with replies
         **_connect_arguments(options, address.login),
     }
@@ -270,18 +284,34 @@ def _connect_arguments(options: ConnectionOptions, login: Login) -> dict[str, An
     return {
         "username": login.username,
         "password": login.password,
+        "credential_provider": login.provider and _credential_provider(login.provider),
         "socket_connect_timeout": options.connect_timeout,
         "socket_timeout": options.connect_timeout,  # for the login; after that, each call sets its own
         "retry": Retry(NoBackoff(), 0),
     }
 
 
+@functools.cache  # a provider caches its tokens
+def _credential_provider(name: str) -> Any:
+    try:
+        return symbol_by_name(name)()  # type: ignore[no-untyped-call]
+    except (ImportError, AttributeError, ValueError, TypeError) as exc:
+        raise LoginRefusedError(
+            f"credential_provider in a Redis URL: expected module.Class of a CredentialProvider that takes no "
+            f"arguments, got {name!r}: {exc}"
+        ) from exc
+
+
 def tls_options(options: ConnectionOptions) -> dict[str, Any]:
     """Return the TLS options for redis-py, which kombu's transport and Celery's result backend pass on to it."""
+    others = options.redis_tls or {}
+    check_hostname = options.tls_check_hostname and others.get("ssl_check_hostname", True)
+    is_folder = options.tls_ca is not None and Path(options.tls_ca).is_dir()
     return {
+        **others,
         "ssl_cert_reqs": ssl.CERT_REQUIRED if options.tls_verify else ssl.CERT_NONE,
-        "ssl_check_hostname": options.tls_verify,
-        "ssl_ca_certs": options.tls_ca,  # None: the system's CA certificates
+        "ssl_check_hostname": options.tls_verify and check_hostname,
+        "ssl_ca_path" if is_folder else "ssl_ca_certs": options.tls_ca,  # None: the system's CA certificates
         "ssl_certfile": options.tls_cert,
         "ssl_keyfile": options.tls_key,
     }

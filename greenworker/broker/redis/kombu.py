@@ -167,7 +167,7 @@ def open_kombu(url: str, options: ConnectionOptions) -> Any:
 def address_for_kombu(urls: Sequence[str], options: ConnectionOptions) -> KombuAddress:
     """See Driver.for_kombu."""
     addresses = [parse_address(url) for url in urls]
-    first = addresses[0]
+    first, options = addresses[0], with_url_parameters(options, urls[0])
     tls = tls_options(options) if first.tls else False
     return KombuAddress([kombu_redis_url(address) for address in addresses], tls, sentinel_options(first, options))
 
@@ -192,12 +192,14 @@ def sentinel_options(address: RedisAddress, options: ConnectionOptions) -> dict[
 def kombu_redis_url(address: RedisAddress) -> str:
     """Return the address as a kombu URL. With sentinels, that is a list with one URL for each."""
     login = _user_part(address.login)
+    provider = f"credential_provider={address.login.provider}" if address.login.provider else ""
     if address.path is not None:
-        return f"redis+socket://{login}{quote(address.path)}?virtual_host={address.database}"
-    if address.master_name is None:
-        [(host, port)] = address.hosts
-        return f"redis://{login}{_in_url(host)}:{port}/{address.database}"
-    return ";".join(f"sentinel://{login}{_in_url(host)}:{port}/{address.database}" for host, port in address.hosts)
+        return (
+            f"redis+socket://{login}{quote(address.path)}?virtual_host={address.database}{provider and '&'}{provider}"
+        )
+    scheme = "redis" if address.master_name is None else "sentinel"
+    end = f"{address.database}{provider and '?'}{provider}"
+    return ";".join(f"{scheme}://{login}{_in_url(host)}:{port}/{end}" for host, port in address.hosts)
 
 
 def _user_part(login: Login) -> str:
