@@ -10,6 +10,7 @@ import contextlib
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -24,6 +25,12 @@ POOLS = (*GREEN_POOLS, "threads", "solo")
 PATCHED_MODULES = (
     "_thread", "os", "queue", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time",
 )  # fmt: skip
+
+# A library's module, and the one in ``green/libraries`` that patches it.
+PATCHED_LIBRARIES = {
+    "psycopg2": "postgres",
+    "MySQLdb.connections": "mysql",
+}
 
 
 class PatchFinding(NamedTuple):
@@ -49,8 +56,6 @@ class BlockingDriver(NamedTuple):
 
 
 BLOCKING_DRIVERS = (
-    BlockingDriver("psycopg2", "install psycogreen, which greenworker enables automatically"),
-    BlockingDriver("MySQLdb", "use PyMySQL, which is pure Python"),
     BlockingDriver("_mysql_connector", "connect with use_pure=True"),
     BlockingDriver("confluent_kafka", "use kafka-python, or alternate poll(0) with time.sleep"),
     BlockingDriver(
@@ -89,6 +94,7 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
     from greenworker.green.processes import patch_processes  # must not be imported before patching
 
     patch_processes(pool, call_when_imported)
+    _patch_libraries(pool)
     call_when_imported("uvloop", _replace_uvloop)
     call_when_imported("trio", _refuse_trio)
     return tuple(findings)
@@ -149,7 +155,6 @@ def _patch_gevent() -> list[PatchFinding]:
         with cached_entry_points():
             monkey.patch_all()
     _subclass_c_classes()
-    call_when_imported("psycopg2", _enable_psycogreen)  # importing it here would cost every worker 5 MB
     return [
         PatchFinding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught
@@ -172,7 +177,7 @@ def _subclass_c_classes() -> None:
 
 
 def _patch_eventlet() -> list[PatchFinding]:
-    """Patch with eventlet, which also patches psycopg2."""
+    """Patch with eventlet, but without its wait callback for psycopg2: see ``libraries/postgres``."""
     import warnings
 
     with warnings.catch_warnings():
@@ -191,11 +196,11 @@ def _patch_eventlet() -> list[PatchFinding]:
         # This function's defaults hold a lock that eventlet cannot replace and would report on every start.
         dummy_finalizer: Any = threading._DeleteDummyThreadOnDel.__del__  # type: ignore[attr-defined]
         dummy_finalizer.__defaults__ = None
-        eventlet.monkey_patch()
+        eventlet.monkey_patch(psycopg=False)
         dummy_finalizer.__defaults__ = threading._active_limbo_lock, threading._active  # type: ignore[attr-defined]
         _patch_join()
     else:
-        eventlet.monkey_patch()
+        eventlet.monkey_patch(psycopg=False)
     return []
 
 
@@ -215,13 +220,20 @@ def _patch_join() -> None:
     thread._ThreadHandle.join = join_without_raising
 
 
-def _enable_psycogreen() -> None:
-    """Make psycopg2 cooperative under gevent, through the wait callback of psycogreen, if that is installed."""
-    try:
-        from psycogreen.gevent import patch_psycopg
-    except ImportError:
-        return
-    patch_psycopg()
+def _patch_libraries(pool: str) -> None:
+    """Patch each library when the project imports it. Importing psycopg2 here would cost every worker 5 MB."""
+    import threading
+
+    hub_thread = threading.get_native_id()
+
+    def install(ours: str) -> None:
+        from greenworker.green.backends import get_backend
+        from greenworker.green.libraries.threads import DriverThreads
+
+        import_module(f"greenworker.green.libraries.{ours}").install(DriverThreads(get_backend(pool), hub_thread))
+
+    for theirs, ours in PATCHED_LIBRARIES.items():
+        call_when_imported(theirs, functools.partial(install, ours))
 
 
 def _patch_asyncio(pool: str) -> None:
@@ -302,10 +314,6 @@ class _Loader:
 
 def _is_cooperative(module: str) -> bool:
     """Return True if the driver has a cooperative mode and it is enabled."""
-    if module == "psycopg2":
-        from psycopg2.extensions import get_wait_callback
-
-        return get_wait_callback() is not None
     if module == "oracledb":
         return bool(sys.modules[module].is_thin_mode())
     return False

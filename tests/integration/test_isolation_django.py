@@ -54,7 +54,7 @@ def test_children_use_the_orm(scene: Scene, server: Postgres, pool: str, databas
     server.execute("TRUNCATE shop_order")
     with django_worker(scene, server, pool, database) as worker:
         assert [scene.run("shop.tasks.forget_transaction", -1) for _ in range(2)] == [1, 1]
-        if pool == "gevent" or "driver" not in database:  # as in prefork, psycopg2 waits in C
+        if "driver" not in database:  # as in prefork, psycopg2 waits in C
             assert scene.run("shop.tasks.count_slowly", soft_time_limit=2) == 0
         ids = scene.send_each("shop.tasks.place_order", [(number, 0.05) for number in range(12)])
         assert [scene.outcome(each) for each in ids] == list(range(12))

@@ -5,8 +5,8 @@ sys.path.insert(0, sys.argv[1])
 from greenworker.green.patching import blocking_drivers
 
 assert blocking_drivers(POOL) == ()
-import MySQLdb
-import grpc
+import psycopg2
+import pycurl
 import zmq.green
 
 for finding in blocking_drivers(POOL):

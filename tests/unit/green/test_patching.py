@@ -55,23 +55,14 @@ def test_gevents_own_warning_about_ssl_becomes_a_finding() -> None:
 
 @green_pools
 def test_loaded_drivers_that_block_in_c_are_named_with_what_mends_them(pool: str, tmp_path: Path) -> None:
-    for name in ("MySQLdb", "grpc", "zmq", "confluent_kafka"):
+    for name in ("pycurl", "zmq", "confluent_kafka"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("")
     (tmp_path / "zmq" / "green.py").write_text("")
     out = run_patched(pool, load_program("green_patching/blocking_drivers"), str(tmp_path))
     lines = out.splitlines()
-    assert [line.partition(":")[0] for line in lines] == ["MySQLdb", "grpc"]
-    assert "use PyMySQL" in lines[0]
-    assert f"grpc.experimental.{pool}.init_{pool}()" in lines[1]
-
-
-@green_pools
-def test_psycopg2_is_made_green(pool: str) -> None:
-    pytest.importorskip("psycopg2")
-    if pool == "gevent":
-        pytest.importorskip("psycogreen")
-    run_patched(pool, load_program("green_patching/with_psycopg2"))
+    assert [line.partition(":")[0] for line in lines] == ["pycurl"]
+    assert "use requests" in lines[0]
 
 
 @pytest.mark.parametrize("pool", ["threads", "solo"])

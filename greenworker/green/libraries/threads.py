@@ -1,0 +1,178 @@
+"""Runs a driver's blocking calls in native threads, while the calling greenlet waits in the hub.
+
+Rules:
+
+* Every call gets a thread at once. With a fixed number, the waiters for a database lock could take them all and keep
+  its holder from committing. A connection makes one call at a time, so there are no more threads than connections.
+* An interrupted call has left its connection by the time that the exception reaches the task.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextvars
+import logging
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, partial, wraps
+from typing import Any
+
+from greenlet import getcurrent
+
+from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.base import Backend, HubCaller
+
+logger = logging.getLogger(__name__)
+
+IDLE_TIMEOUT = 60.0  # seconds after which an unused thread exits
+CANCEL_TIMEOUT = 2.0  # seconds for each step of ending an interrupted call
+
+
+class DriverThreads:
+    """The threads of one driver. ``hub_thread`` is the native id of the thread that runs the tasks."""
+
+    def __init__(self, backend: Backend, hub_thread: int) -> None:
+        self._backend = backend
+        self._hub_thread = hub_thread
+        self._start_thread = backend.original("_thread", "start_new_thread")
+        self._native_queue = backend.original("_queue", "SimpleQueue")
+        self._empty = backend.original("_queue", "Empty")
+        self.native_lock = backend.original("_thread", "allocate_lock")
+        self._idle: list[Any] = []  # the inbox of each idle thread; whoever removes one decides what the thread does
+
+    @cached_property
+    def hub_calls(self) -> HubCalls:
+        return HubCalls(self._backend)
+
+    @cached_property
+    def _caller(self) -> HubCaller:
+        return self._backend.make_caller()
+
+    def can_wait(self) -> bool:
+        """Return whether the caller can wait in the hub. Not in other threads, forked processes or the hub itself."""
+        return threading.get_native_id() == self._hub_thread and getcurrent() is not self._backend.hub()
+
+    def start(self, function: Callable[[], Any]) -> ThreadCall:
+        """Start ``function`` in a thread, with the caller's contextvars."""
+        call = ThreadCall(partial(contextvars.copy_context().run, function), self.native_lock())
+        try:
+            inbox = self._idle.pop()
+        except IndexError:
+            inbox = self._native_queue()
+            self._start_thread(self._serve, (inbox, self._caller))
+        inbox.put(call)
+        return call
+
+    def connect(self, function: Callable[[], object]) -> None:
+        """Call ``function``, which opens a connection. If the caller is interrupted, the thread finishes alone."""
+        if self.can_wait():
+            call = self.start(function)
+            call.wait()
+            call.result()
+        else:
+            function()
+
+    def _serve(self, inbox: Any, caller: HubCaller) -> None:
+        while True:
+            try:
+                wake = inbox.get(timeout=IDLE_TIMEOUT).run()
+            except self._empty:
+                with suppress(ValueError):  # a call is on its way
+                    self._idle.remove(inbox)
+                    return
+            else:
+                self._idle.append(inbox)
+                caller.call(wake)
+
+
+class ThreadCall:
+    """A call in a thread. The native lock ``running`` is held until it has ended."""
+
+    def __init__(self, function: Callable[[], Any], running: Any) -> None:
+        self._function = function
+        self._result: Any = None
+        self._errors: list[BaseException] = []
+        self._done = threading.Lock()  # green
+        self._done.acquire()
+        self.running = running
+        running.acquire()
+
+    def run(self) -> Callable[[], None]:
+        """Make the call. Return the function with which the hub wakes the caller."""
+        try:
+            self._result = self._function()
+        except BaseException as exc:  # raised again in the caller
+            self._errors.append(exc)
+        self.running.release()
+        return self._done.release
+
+    def wait(self, timeout: float = float("inf")) -> bool:
+        """Return whether the call has ended within ``timeout``. By default, the driver's own timeouts apply."""
+        while self.running.locked():
+            if not self._done.acquire(timeout=min(timeout, IDLE_TIMEOUT)) and timeout <= IDLE_TIMEOUT:
+                return False
+        return True
+
+    def result(self) -> Any:
+        """Return what the call has returned, or raise what it has raised."""
+        if self._errors:
+            raise self._errors.pop()
+        return self._result
+
+
+class Session:
+    """Makes the calls of one connection, one at a time. Any greenlet may use it."""
+
+    def __init__(self, threads: DriverThreads, cancel: Callable[[Any], object]) -> None:
+        """``cancel(connection)`` asks the server to end the current query. It is called in a thread."""
+        self.threads = threads
+        self._cancel = cancel
+        self._lock = threading.RLock()
+
+    def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
+        """Return ``function()``. Unless it ``blocks``, it needs no thread, and only waits for the call before it."""
+        if not self.threads.can_wait():
+            return function()
+        with self._lock:
+            if not blocks:
+                return function()
+            call = self.threads.start(function)
+            try:
+                call.wait()
+            except BaseException:  # a time limit, a revoke or a shutdown
+                if call.running.locked():
+                    self._stop(connection, call)
+                raise
+        return call.result()
+
+    def _stop(self, connection: Any, call: ThreadCall) -> None:
+        """Cancel the query. If that fails, break the connection, which makes the driver return."""
+        stopped = False
+        try:
+            # Wait for the request too: if it arrived late, it would cancel the connection's next query.
+            request = self.threads.start(partial(self._cancel, connection))
+            stopped = request.wait(CANCEL_TIMEOUT) and call.wait(CANCEL_TIMEOUT)
+        finally:
+            if not stopped:
+                with suppress(Exception):  # the driver has just closed it
+                    duplicate = _socket.socket(fileno=os.dup(connection.fileno()))
+                    duplicate.shutdown(_socket.SHUT_RDWR)
+                    duplicate.close()
+                call.running.acquire(timeout=CANCEL_TIMEOUT)
+                logger.warning("Closed a database connection whose query could not be cancelled, and may still run")
+
+
+def in_session(method: Any, connection_of: Callable[[Any], Any] = lambda self: self, *, blocks: bool = True) -> Any:
+    """Wrap ``method`` so that the Session of its object's connection calls it."""
+
+    @wraps(method)
+    def calling(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        connection = connection_of(self)
+        session = getattr(connection, "greenworker_session", None)
+        if session is None:  # it is still connecting, or the cursor is closed
+            return method(self, *args, **kwargs)
+        return session.call(connection, partial(method, self, *args, **kwargs), blocks=blocks)
+
+    return calling

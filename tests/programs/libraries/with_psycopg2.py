@@ -1,0 +1,142 @@
+import io
+import os
+import socket
+import sys
+import threading
+
+assert "psycopg2" not in sys.modules, "5 MB for an app that may not use it"
+import psycopg2
+from psycopg2 import errors, extras, sql
+
+from tests.programs.libraries.common import concurrently, interrupt, raises, until
+from tests.support.patched import POOL
+from tests.support.proxy import Proxy
+
+URL = sys.argv[1]
+
+
+def query(statement, connection=None):
+    connection = connection or psycopg2.connect(URL)
+    with connection, connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchone()[0] if cursor.description else None
+
+
+def sleeping():
+    return query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+
+
+def row_lock():
+    """The holder commits only when all others wait for it."""
+    query("DROP TABLE IF EXISTS counter; CREATE TABLE counter AS SELECT 0 AS n")
+
+    def add(_):
+        with psycopg2.connect(URL) as connection, connection.cursor() as cursor:
+            cursor.execute("UPDATE counter SET n = n + %s RETURNING n", (1,))
+            if cursor.fetchone() == (1,):
+                until(lambda: query("SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'") == 19)
+        connection.close()
+
+    concurrently(add, 20)
+    assert query("SELECT n FROM counter") == 20
+
+
+def shared_connection():
+    connection = psycopg2.connect(URL)
+    connection.autocommit = True
+
+    def echo(number):
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT %s, pg_sleep(0.001)", (number,))
+            return cursor.fetchone()[0]
+
+    assert concurrently(echo, 20) == list(range(20))
+
+
+def copy_and_large_objects():
+    cursor = psycopg2.connect(URL).cursor()
+    cursor.execute("CREATE TEMPORARY TABLE numbers (n int)")
+    text = "".join(f"{number}\n" for number in range(250))
+    ours, theirs = socket.socketpair()
+    threading.Timer(0.01, lambda: (theirs.sendall(text.encode()), theirs.close())).start()
+    cursor.copy_from(ours.makefile(), "numbers")
+    cursor.copy_to(as_text := io.StringIO(), table="numbers")
+    cursor.copy_expert(sql.SQL("COPY {} TO STDOUT").format(sql.Identifier("numbers")), as_bytes := io.BytesIO())
+    assert as_text.getvalue() == as_bytes.getvalue().decode() == text
+    raises(TypeError, lambda: cursor.copy_from(object(), "numbers"))
+
+    large = cursor.connection.lobject(mode="rwb")
+    large.write(b"abc")
+    large.seek(1)
+    assert large.read() == b"bc"
+    large.unlink()
+
+
+def factories_and_errors():
+    connection = psycopg2.connect(URL, connection_factory=extras.RealDictConnection)
+    assert isinstance(connection, extras.RealDictConnection)
+    cursor = connection.cursor()
+    cursor.execute("CREATE TEMPORARY TABLE notes (n int, text text)")
+    cursor.executemany("INSERT INTO notes VALUES (%s, '5%%')", ((number,) for number in range(3)))
+    assert cursor.rowcount == 3
+    extras.execute_values(cursor, "INSERT INTO notes VALUES %s", [(3, "%s"), (4, "%")])
+    cursor.execute("SELECT text FROM notes WHERE text = %(text)s", {"text": "%s"})
+    assert cursor.fetchall() == [{"text": "%s"}]
+    with connection.cursor("named", cursor_factory=extras.NamedTupleCursor) as named:
+        named.itersize = 2
+        named.execute("SELECT n FROM notes")
+        assert [row.n for row in named] == [0, 1, 2, 3, 4]
+    assert raises(errors.DivisionByZero, lambda: cursor.execute("SELECT 1 / 0")).pgcode == "22012"
+
+
+def connect_timeout():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        accepted = []
+        threading.Thread(target=lambda: accepted.append(silent.accept())).start()
+        port = silent.getsockname()[1]
+        error = raises(psycopg2.OperationalError, lambda: psycopg2.connect(URL, port=port, connect_timeout=1))
+        assert "timeout expired" in str(error)
+        assert accepted, "the hub was blocked"
+
+
+def time_limit():
+    connection = psycopg2.connect(URL)
+    for statement in (
+        lambda: connection.cursor().execute("SELECT pg_sleep(600)"),
+        lambda: connection.cursor().copy_expert("COPY (SELECT pg_sleep(600)) TO STDOUT", io.StringIO()),
+        lambda: (named := connection.cursor("named"), named.execute("SELECT pg_sleep(600)"), list(named)),
+    ):
+        interrupt(statement, when=sleeping)
+        assert not sleeping()
+        connection.rollback()
+        assert query("SELECT 1", connection) == 1
+
+
+def time_limit_with_a_silent_server():
+    """The proxy runs in the hub, which the request to cancel must not block."""
+    from greenworker.green.libraries import threads
+
+    threads.CANCEL_TIMEOUT, before = 0.2, threads.CANCEL_TIMEOUT
+    with Proxy(psycopg2.connect(URL).info.port) as proxy:
+        connection = psycopg2.connect(URL, port=proxy.port)
+        proxy.freeze()
+        interrupt(lambda: connection.cursor().execute("SELECT 1"), when=lambda: True)
+        until(lambda: connection.closed)
+    threads.CANCEL_TIMEOUT = before
+
+
+def forked_process():
+    query("SELECT 1")  # leaves an idle thread, which the child does not have
+    if (pid := os.fork()) == 0:
+        os._exit(query("SELECT 7") + len(os.listdir("/proc/self/task")))
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 8
+
+
+def psycogreen():
+    __import__(f"psycogreen.{POOL}", fromlist=["patch_psycopg"]).patch_psycopg()
+    row_lock()
+    shared_connection()
+
+
+for name in sys.argv[2:]:
+    globals()[name]()
