@@ -6,15 +6,14 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.redis.keys import PARKED, SESSIONS, UNACKED, UNACKED_INDEX
-from tests.support.polling import wait_until
 from tests.support.redis_scenes import QUEUE, Consumer, Keys, consuming, open_publisher, outgoing, publish
 
 
-def test_the_bell_rings_for_a_queue_that_cannot_be_bound(redis_url: str) -> None:
+def test_a_queue_that_cannot_be_bound_is_consumed(redis_url: str) -> None:
     Keys(redis_url).redis.set("_kombu.binding.shop", "somebody's")
     with consuming(redis_url, [QueueSpec("q", exchange="shop")]) as consumer:
         publish(redis_url, [1])
-        wait_until(consumer.source._connection.queues_changed)
+        consumer.take(1)
 
 
 def test_what_is_no_message_is_delivered_as_a_malformed_one_and_can_be_given_back(redis_url: str) -> None:

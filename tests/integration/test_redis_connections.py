@@ -152,6 +152,7 @@ def test_a_user_with_no_more_rights_than_are_asked_for(tmp_path: Path) -> None:
 def test_without_the_right_to_be_told_of_messages_it_looks_for_them(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO")
     with RedisServer(tmp_path) as server:
         admin = client(server.url())
         admin.execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~*", "resetchannels", "+@all")

@@ -4,6 +4,7 @@ greenworker's keys all start with ``greenworker:``. The main ones are:
 
 * ``sessions``, a sorted set: consumer session -> expiry of its lease (milliseconds, by Redis' clock)
 * ``held:SESSION``, a sorted set: tag of each unsettled message of the session -> its sequence number
+* ``idle:QUEUE``, a sorted set: session that waits for a message -> since when (consumer/line.py)
 * ``parked``, a sorted set of messages that are delayed on the broker: list key, NUL, message -> due time (milliseconds)
 * ``published:ID``, a string: the receipt of a publish, kept for a while so that a retry does not publish twice
 * ``start:ID:RETRIES``, a string: a redelivered task that is running, or was when its process died (task_stores.py)
@@ -28,6 +29,7 @@ SESSIONS = f"{OWN_PREFIX}sessions"
 PARKED = f"{OWN_PREFIX}parked"
 SWEEPER = f"{OWN_PREFIX}sweeper"
 HELD_PREFIX = f"{OWN_PREFIX}held:"
+WAKEUP_PREFIX = f"{OWN_PREFIX}wakeup:"  # followed by a session: its pub/sub channel
 TAG_PREFIX = "gw:"  # distinguishes greenworker's tags in ``unacked`` from Celery's, which are plain UUIDs
 
 
@@ -69,6 +71,11 @@ def queue_keys(queue: str, layout: Layout = DEFAULT_LAYOUT) -> tuple[str, ...]:
 def held_key(session: str) -> str:
     """Return the key of the set of tags that a session holds."""
     return f"{HELD_PREFIX}{session}"
+
+
+def line_key(queue: str) -> str:
+    """Return the key of the line of a queue's idle consumers."""
+    return f"{OWN_PREFIX}idle:{queue}"
 
 
 def tag_of(session: str, number: int) -> str:

@@ -238,6 +238,44 @@ return {taken, credit, problem}
 """
 )
 
+# KEYS: lines. ARGV: session, TTL of the lines (ms).
+# Adds the session at the end of each line that it is not in. Returns the number of sessions ahead of it in each.
+JOIN = Script("""
+local ranks = {}
+for number, line in ipairs(KEYS) do
+  ranks[number] = redis.call('ZRANK', line, ARGV[1])
+  if not ranks[number] then
+    local time = redis.call('TIME')
+    redis.call('ZREM', line, '')
+    redis.call('ZADD', line, time[1] + time[2] / 1000000, ARGV[1])
+    redis.call('PEXPIRE', line, ARGV[2])
+    ranks[number] = redis.call('ZCARD', line) - 1
+  end
+end
+return ranks
+""")
+
+# KEYS: held, then lines. ARGV: session, prefix of the wakeup channels, and optionally a tag.
+# Removes the session from the lines and wakes the next in each. Does nothing and returns 0 if the tag is not in held.
+# If another session was first, it may be stuck, so it is removed too, and woken to join again. Sessions that no longer
+# listen are dropped.
+LEAVE = Script("""
+if ARGV[3] and not redis.call('ZSCORE', KEYS[1], ARGV[3]) then return 0 end
+local function wake(session) return redis.pcall('PUBLISH', ARGV[2] .. session, '') ~= 0 end
+for number = 2, #KEYS do
+  local line = KEYS[number]
+  local first = redis.call('ZPOPMIN', line)[1]
+  if first and first ~= ARGV[1] then
+    redis.call('ZREM', line, ARGV[1])
+    wake(first)
+  end
+  repeat
+    first = redis.call('ZRANGE', line, 0, 0)[1]
+  until not first or wake(first) or redis.call('ZREM', line, first) == 0
+end
+return 1
+""")
+
 # KEYS: unacked, unacked_index, held. ARGV: tags. Deletes their messages and returns how many existed.
 ACK = Script("""
 redis.call('ZREM', KEYS[2], unpack(ARGV))

@@ -13,10 +13,8 @@ from __future__ import annotations
 import logging
 import os
 import random
-import re
-import ssl
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -31,7 +29,6 @@ from greenworker.broker.redis.connection import (
     describe_error,
     open_redis_connection,
 )
-from greenworker.broker.redis.keys import queue_keys
 from greenworker.broker.redis.scripts import ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
@@ -41,36 +38,35 @@ logger = logging.getLogger(__name__)
 
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 REFUSED_DELAY = 1.0  # seconds between retries of refused commands
-# Seconds between polls for messages. With wakeups, polling only covers a lost notification, so the interval grows from
-# the first value to the second while polls find nothing. Without wakeups, polling is the only way to find messages.
-POLL_INTERVAL, POLL_INTERVAL_MAX = 1.0, 5.0
-POLL_INTERVAL_WITHOUT_WAKEUPS = 0.2
 
 PipelineStep = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
 
-CHANNEL = "__redis__:invalidate"
-PING = b"*1\r\n$4\r\nPING\r\n"
-CHUNK_BYTES = 65_536
-
-_NOTHING_TO_READ = (BlockingIOError, ssl.SSLWantReadError)
+TRACKING_CHANNEL = "__redis__:invalidate"
 
 
 class ConsumerConnection:
     """The pair of connections. Used only by the consumer's loop, except for ``send_without_reply``."""
 
-    def __init__(self, url: str, options: ConnectionOptions, reply_timeout: float) -> None:
-        """Connect. ``reply_timeout`` is in seconds. Raises BrokerError or LoginRefusedError."""
+    def __init__(self, url: str, options: ConnectionOptions, reply_timeout: float, channel: str) -> None:
+        """Connect, and subscribe to ``channel``. Raises BrokerError or LoginRefusedError."""
         self._url = url
         self._options = options
         self.reply_timeout = reply_timeout
-        self._queues: Sequence[str] = ()
+        self.channel = channel.encode()
         self._commands: RedisConnection | None = None
         self._wakeups: WakeupConnection | None = None
-        self._polling_only = False  # True once Redis has refused wakeups, which is logged once
+        self.has_wakeups = True  # False once Redis has refused pub/sub, which is logged once
+        self.has_tracking = True  # the same for CLIENT TRACKING
         self._retry_at, self._retry_delay = 0.0, RETRY_DELAY
         self._down_since: float | None = None  # monotonic; None while connected
-        self.poll_interval = POLL_INTERVAL
-        self._connect()
+        try:
+            self._connect()
+        except CONNECTION_ERRORS as exc:
+            self._drop()
+            raise BrokerError(f"broker {mask_url(url)}: {exc}") from exc
+        except BaseException:
+            self._drop()
+            raise
         self._silent_fd = os.eventfd(0, os.EFD_CLOEXEC)  # never readable: stands in for the wakeup socket
 
     @property
@@ -118,15 +114,6 @@ class ConsumerConnection:
         if commands is not None:
             commands.send_without_reply(command)
 
-    def watch(self, queues: Sequence[str]) -> None:
-        """Request wakeups for these queues. After one of CONNECTION_ERRORS, the connection is down."""
-        self._queues = tuple(queues)
-        try:
-            self._watch()
-        except CONNECTION_ERRORS as exc:
-            self.disconnect(exc)
-            raise
-
     # --- failure and reconnection
 
     def disconnect(self, reason: object) -> None:
@@ -137,7 +124,7 @@ class ConsumerConnection:
             logger.warning("Lost the connection to %s, reconnecting: %s", mask_url(self._url), reason)
 
     def reconnect(self, check: Callable[[], None]) -> bool:
-        """Reconnect and restore the wakeups, if an attempt is due. Return whether the connection is up.
+        """Reconnect, if an attempt is due. Return whether the connection is up.
 
         ``check`` is called once connected. If it raises one of CONNECTION_ERRORS, BrokerError or ResponseError, the
         attempt has failed. Other exceptions propagate.
@@ -146,7 +133,6 @@ class ConsumerConnection:
             return False
         try:
             self._connect()
-            self._watch()
             check()
         except (*CONNECTION_ERRORS, BrokerError, ResponseError) as exc:
             self._drop()
@@ -168,39 +154,37 @@ class ConsumerConnection:
 
     def _connect(self) -> None:
         self._commands = open_redis_connection(self._url, self._options)
-        if self._polling_only:
+        if not self.has_wakeups:
             return
-        conn = open_redis_connection(self._url, self._options)
+        self._wakeups = WakeupConnection(open_redis_connection(self._url, self._options), self.reply_timeout)
         try:
-            self._wakeups = WakeupConnection(conn, self.reply_timeout)
-        except WakeupRefusedError as exc:
-            conn.drop()
-            self._fall_back_to_polling(exc)
-        except BaseException:
-            conn.drop()
-            raise
-
-    def _watch(self) -> None:
-        if self._wakeups is None:
-            return
-        assert self._commands is not None
-        try:
-            self._wakeups.watch(self._commands, self._queues, self.reply_timeout)
-        except WakeupRefusedError as exc:
+            if self.has_tracking:
+                self._track(self._commands, self._wakeups)
+            self._wakeups.execute(("SUBSCRIBE", self.channel))
+        except ResponseError as exc:
             self._wakeups.drop()
-            self._wakeups = None
-            self._fall_back_to_polling(exc)
+            self._wakeups, self.has_wakeups, self.has_tracking = None, False, False
+            logger.warning(
+                "Redis does not allow notifications of new messages (SUBSCRIBE), so every idle worker polls, and a "
+                "task may start 0.2 s late: %s",
+                describe_error(exc),
+            )
 
-    def _fall_back_to_polling(self, exc: WakeupRefusedError) -> None:
-        self._polling_only = True
-        self.poll_interval = POLL_INTERVAL_WITHOUT_WAKEUPS
-        logger.warning(
-            "Redis does not allow notifications of new messages (CLIENT TRACKING, SUBSCRIBE %s): "
-            "polling every %g s instead. %s",
-            CHANNEL,
-            POLL_INTERVAL_WITHOUT_WAKEUPS,
-            exc,
-        )
+    def _track(self, commands: RedisConnection, wakeups: WakeupConnection) -> None:
+        """Have Redis report to ``wakeups`` the changes that ``commands`` asks for with CLIENT CACHING."""
+        try:
+            client = wakeups.execute(("CLIENT", "ID"))
+            commands.execute(("CLIENT", "TRACKING", "ON", "REDIRECT", client, "OPTIN"), self.reply_timeout)
+            commands.execute(("CLIENT", "CACHING", "YES"), self.reply_timeout)  # an ACL may refuse only this
+        except ResponseError as exc:
+            self.has_tracking = False
+            logger.info(
+                "Redis does not allow notifications of new messages (CLIENT TRACKING), so one idle worker polls, and "
+                "a task may start 20 ms late: %s",
+                describe_error(exc),
+            )
+        else:
+            wakeups.execute(("SUBSCRIBE", TRACKING_CHANNEL))
 
     def _drop(self) -> None:
         commands, self._commands = self._commands, None
@@ -212,33 +196,24 @@ class ConsumerConnection:
 
     # --- waiting
 
-    def fileno(self, listen: bool = True) -> int:
-        """Return the descriptor to wait on. Pass False for ``listen`` to ignore wakeups while the prefetch is full."""
-        return self._wakeups.fileno() if listen and self._wakeups is not None else self._silent_fd
+    def wait(self, waiter: LoopWaiter, timeout: float) -> Sequence[bytes]:
+        """Wait for a wakeup from Redis, for a notification of ``waiter``, or for ``timeout`` seconds.
 
-    def wait(self, waiter: LoopWaiter, timeout: float, listen: bool) -> bool:
-        """Wait for a wakeup from Redis (if ``listen``), for a notification of ``waiter``, or for ``timeout`` seconds.
-
-        Return whether a consumed queue has changed. After one of CONNECTION_ERRORS, the connection is down.
+        Return and raise like ``wakeups``.
         """
-        return waiter.wait(self.fileno(listen), timeout) and self.queues_changed()
+        descriptor = self._silent_fd if self._wakeups is None else self._wakeups.fileno()
+        return self.wakeups() if waiter.wait(descriptor, timeout) else ()
 
-    def queues_changed(self) -> bool:
-        """Return whether a consumed queue has changed since the last call. Raises like ``wait``."""
-        if self._wakeups is None:
-            return False
+    def wakeups(self) -> Sequence[bytes]:
+        """Return the tracked keys that have changed since the last call, and ``channel`` if it had a message.
+
+        After one of CONNECTION_ERRORS, the connection is down.
+        """
         try:
-            changed = self._wakeups.queues_changed()
-            self._wakeups.keep_alive()
+            return () if self._wakeups is None else self._wakeups.read()
         except CONNECTION_ERRORS as exc:
             self.disconnect(exc)
             raise
-        return changed
-
-    def record_poll(self, found: bool) -> None:
-        """Adapt ``poll_interval`` after a poll that no wakeup prompted, depending on whether it ``found`` messages."""
-        if not self._polling_only:
-            self.poll_interval = POLL_INTERVAL if found else min(self.poll_interval * 1.5, POLL_INTERVAL_MAX)
 
 
 class RefusalBackoff:
@@ -278,112 +253,50 @@ class KeyErrorLog:
     def __init__(self, text: str) -> None:
         """``text`` is the log message, with a ``%s`` for the error."""
         self._text = text
-        self._last = b""
+        self.last = b""
 
     def report(self, problem: bytes) -> None:
         """Log ``problem`` unless it is empty or the same as last time."""
-        if problem != self._last and problem:
+        if problem != self.last and problem:
             logger.error(self._text, problem.decode(errors="replace"))
-        self._last = problem
-
-
-class WakeupRefusedError(Exception):
-    """Redis refused a command that wakeups need, probably because of an ACL. ``args[0]`` is the reason."""
+        self.last = problem
 
 
 class WakeupConnection:
-    """The connection on which Redis reports that a consumed queue has changed. An idle consumer's loop waits on it.
-
-    A blocking pop is not used: it removes a message from its queue before the message is recorded in ``unacked``, so a
-    process that is killed in between would lose it.
-
-    Instead, the command connection enables CLIENT TRACKING in broadcast mode for all keys that start with the name of a
-    consumed queue, and redirects the invalidation messages to this connection. In RESP2 they arrive as pub/sub
-    messages. They are not parsed, only searched for the keys of the queues.
-    """
+    """The pub/sub connection on which an idle consumer's loop waits. All methods raise CONNECTION_ERRORS."""
 
     def __init__(self, conn: RedisConnection, timeout: float) -> None:
-        """Subscribe ``conn`` to invalidation messages. Raises WakeupRefusedError or CONNECTION_ERRORS."""
         self._conn = conn
-        self._ping_interval = timeout
-        try:
-            self._client_id: int = conn.execute(("CLIENT", "ID"), timeout)
-            conn.execute(("SUBSCRIBE", CHANNEL), timeout)
-        except ResponseError as exc:
-            raise WakeupRefusedError(describe_error(exc)) from exc
-        self._socket: Any = conn.socket
-        self._socket.settimeout(0.0)
-        self._names = re.compile(b"(?!)")  # matches the RESP-encoded keys of the consumed queues
-        self._max_name_bytes = 0  # length of the longest of them
-        self._tail = b""  # the end of the previous read, because a key may be split across two
+        self._timeout = timeout
         self._pinged_at = time.monotonic()
         self._answered = True
 
-    def watch(self, commands: RedisConnection, queues: Sequence[str], timeout: float) -> None:
-        """Report changes to ``queues`` from now on, except our own, which are made on the connection ``commands``.
-
-        Raises WakeupRefusedError or CONNECTION_ERRORS.
-        """
-        layout = commands.layout
-        names = [_as_resp(layout.prefix + key) for queue in queues for key in queue_keys(queue, layout)]
-        self._names = re.compile(b"|".join(map(re.escape, names)) or b"(?!)")
-        self._max_name_bytes = max(map(len, names), default=0)
-        prefixes = [argument for prefix in _prefixes(queues) for argument in ("PREFIX", layout.prefix + prefix)]
-        calls: list[Command] = [("CLIENT", "TRACKING", "OFF")]  # Redis refuses a prefix that is already tracked
-        if prefixes:
-            calls.append(("CLIENT", "TRACKING", "ON", "REDIRECT", self._client_id, "BCAST", *prefixes, "NOLOOP"))
-        for reply in commands.call(calls, timeout):
-            if isinstance(reply, ResponseError):
-                raise WakeupRefusedError(describe_error(reply))
+    def execute(self, command: Command) -> Any:
+        """Like ``RedisConnection.execute``. Use it only before there can be wakeups."""
+        return self._conn.execute(command, self._timeout)
 
     def fileno(self) -> int:
         """Return the socket's descriptor, for the loop to wait on."""
-        return int(self._socket.fileno())
+        return int(self._conn.socket.fileno())
 
-    def queues_changed(self) -> bool:
-        """Drain the socket without blocking. Return whether a consumed queue has changed. Raises CONNECTION_ERRORS."""
-        changed = False
-        while True:
-            try:
-                chunk = self._socket.recv(CHUNK_BYTES)
-            except _NOTHING_TO_READ:
-                return changed
-            if not chunk:
-                raise RedisConnectionError("Redis closed the wakeup connection")
-            self._answered = True
-            text = self._tail + chunk
-            changed = changed or self._names.search(text) is not None
-            # Keep less than the longest key, so that it does not match a second time.
-            self._tail = text[-(self._max_name_bytes - 1) :] if self._max_name_bytes > 1 else b""
+    def read(self) -> Sequence[bytes]:
+        """Drain the socket, and return the keys and channels that the wakeups name.
 
-    def keep_alive(self) -> None:
-        """Send a ping if one is due, because firewalls drop idle connections. Call this after ``queues_changed``.
-
-        Raise redis-py's ConnectionError if the previous ping was not answered.
+        Also send a ping if one is due, because firewalls drop idle connections.
         """
+        names: list[bytes] = []
+        while (reply := self._conn.receive(0.0)) is not None:
+            self._answered = True
+            if isinstance(reply, list) and reply[0] == b"message":
+                names += reply[2] if isinstance(reply[2], list) else [reply[1]]
         now = time.monotonic()
-        if now - self._pinged_at < self._ping_interval:
-            return
-        if not self._answered:
-            raise RedisConnectionError(f"no response on the wakeup connection for {self._ping_interval:g} s")
-        self._answered = False
-        self._pinged_at = now
-        self._socket.sendall(PING)
+        if now - self._pinged_at >= self._timeout:
+            if not self._answered:
+                raise RedisConnectionError(f"no response on the wakeup connection for {self._timeout:g} s")
+            self._answered, self._pinged_at = False, now
+            self._conn.send(("PING",))
+        return names
 
     def drop(self) -> None:
         """Close the connection. Idempotent."""
         self._conn.drop()
-
-
-def _as_resp(key: str) -> bytes:
-    raw = key.encode()
-    return b"$%d\r\n%b\r\n" % (len(raw), raw)
-
-
-def _prefixes(queues: Iterable[str]) -> list[str]:
-    """Return the fewest prefixes that cover the keys of ``queues``. Redis refuses overlapping prefixes."""
-    prefixes: list[str] = []
-    for queue in sorted(queues):
-        if not (prefixes and queue.startswith(prefixes[-1])):
-            prefixes.append(queue)
-    return prefixes

@@ -2,7 +2,7 @@
 
 There is no central process to clean up, so all consumers share the job. The reply to a renewal says whether dead
 consumers have left messages behind, and when the next parked message is due; the consumer then requeues the former and
-promotes the latter. Renewals are more frequent while there are parked messages, or if the consumer has to poll.
+promotes the latter. Renewals are more frequent while there are parked messages.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
 
+RENEW_INTERVAL, RENEW_INTERVAL_MAX = 1.0, 5.0  # seconds; grows from the first value to the second
 PARKED_INTERVAL = 1.0  # seconds between checks while there are parked messages
 CHUNK = 200  # messages per script call
 SWEEP_TIMEOUT = 10.0  # seconds until the sweeper lock expires, in case its holder dies
@@ -64,6 +65,7 @@ class Lease:
         self._session = session
         self._restorer = restorer
         self._due_at = 0.0  # monotonic
+        self._interval = RENEW_INTERVAL
         self._key_errors = KeyErrorLog("A due message stays parked, because its queue's key in Redis is unusable: %s")
 
     def begin(self, url: str) -> None:
@@ -112,12 +114,16 @@ class Lease:
         """Whether the lease may have expired because this process was stalled."""
         return time.monotonic() > self._due_at + self._session.lease_timeout / 2
 
-    def after_renewal(self, status: LeaseStatus) -> bool:
-        """Do the housekeeping that a renewal's reply calls for. Return whether queues may have new messages."""
-        interval = min(self._connection.poll_interval, self._session.lease_timeout / 4)
+    def after_renewal(self, status: LeaseStatus, patience: float) -> bool:
+        """Do the housekeeping that a renewal's reply calls for. Return whether queues may have new messages.
+
+        Parked messages are left to other consumers for ``patience`` seconds, so that each does not wake all of them.
+        """
+        interval = min(self._interval, self._session.lease_timeout / 4)
+        self._interval = min(self._interval * 1.5, RENEW_INTERVAL_MAX)
         moved = False
         if status.parked_due is not None:
-            interval = min(interval, status.parked_due, PARKED_INTERVAL)
+            interval = min(interval, max(patience, min(status.parked_due, PARKED_INTERVAL)))
             moved = status.parked_due <= 0 and self._promote()
         if (status.dead_sessions or status.stale_messages) and self._restorer.sweep():
             moved = True

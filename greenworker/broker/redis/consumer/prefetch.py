@@ -75,17 +75,23 @@ class Prefetcher:
     # --- taking
 
     @property
-    def has_capacity(self) -> bool:
-        """Whether the prefetch limits allow taking another message."""
-        return not self.stopped and self._bytes < self.prefetch_bytes and any(self._capacities(Counter()).values())
+    def wanted(self) -> Sequence[str]:
+        """The names of the queues from which the prefetch limits allow taking another message."""
+        if self.stopped or self._bytes >= self.prefetch_bytes:
+            return ()
+        return tuple(name for name, capacity in self._capacities(Counter()).items() if capacity)
 
-    def plan(self, session: RedisSession, settling: Iterable[str], *, poll: bool) -> TakeCall | None:
+    @property
+    def has_bad_key(self) -> bool:
+        """Whether the last take found a queue's key that is not a list."""
+        return bool(self._key_errors.last)
+
+    def plan(self, session: RedisSession, settling: Iterable[str]) -> TakeCall | None:
         """Return the next call that takes messages, or None if there is no capacity or no sign of messages.
 
-        ``settling`` are the tags settled in the same round trip, which frees capacity. With ``poll``, try to take
-        messages even if there is no sign of any.
+        ``settling`` are the tags settled in the same round trip, which frees capacity.
         """
-        if self.stopped or not (self.more or poll):
+        if self.stopped or not self.more:
             return None
         leaving = [self._unsettled[tag] for tag in settling if tag in self._unsettled]
         free_bytes = self.prefetch_bytes - self._bytes

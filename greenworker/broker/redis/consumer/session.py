@@ -27,16 +27,19 @@ from greenworker.broker.redis.keys import (
     TAG_PREFIX,
     UNACKED,
     UNACKED_INDEX,
+    WAKEUP_PREFIX,
     Layout,
     held_key,
+    line_key,
     queue_keys,
     tag_of,
 )
 from greenworker.broker.redis.message import entry_end
-from greenworker.broker.redis.scripts import ACK, BEGIN, END, PROMOTE, RENEW, TAKE, TOUCH, ScriptCall
+from greenworker.broker.redis.scripts import ACK, BEGIN, END, JOIN, LEAVE, PROMOTE, RENEW, TAKE, TOUCH, ScriptCall
 
 TOUCH_CHUNK = 1_000  # timestamps refreshed per script call
 PROMOTE_CHUNK = 100
+LINE_TTL = 3_600.0  # seconds; removes the line of a queue whose consumers were all killed
 PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is retried whose target key is not a list
 
 
@@ -126,6 +129,7 @@ class RedisSession:
         self.layout = layout
         self.id = uuid4().hex
         self.held = held_key(self.id)
+        self.channel = layout.prefix + WAKEUP_PREFIX + self.id
         self.lease_timeout = lease_timeout
         self.visibility_timeout = visibility_timeout
         self._number = 0  # the number of the next tag
@@ -187,6 +191,15 @@ class RedisSession:
             *queues,
         )
         return TakeCall(call, self.id, first, wanted, capacity, capacity_bytes)
+
+    def join(self, queues: Sequence[str]) -> ScriptCall:
+        """Return the call that joins the lines of ``queues``. Its reply is the number of sessions ahead in each."""
+        return JOIN([line_key(queue) for queue in queues], self.id, int(LINE_TTL * 1000))
+
+    def leave(self, queues: Sequence[str], after: TakeCall | None = None) -> ScriptCall:
+        """Return the call that leaves the lines of ``queues``, unless it comes ``after`` a take that found nothing."""
+        tag = [tag_of(self.id, after.first_number)] if after else []
+        return LEAVE([self.held, *map(line_key, queues)], self.id, self.layout.prefix + WAKEUP_PREFIX, *tag)
 
     def ack(self, tags: Sequence[str]) -> ScriptCall:
         """Return the call that acks ``tags``. Its reply is the number of them that this session still held."""

@@ -33,8 +33,9 @@ from greenworker.broker.redis.consumer.lease import (
     renew_session,
     session_lost_error,
 )
+from greenworker.broker.redis.consumer.line import WaitingLine
 from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
-from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
+from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakenMessage
 from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
@@ -83,9 +84,9 @@ class RedisSource:
         self._on_reconnect = options.on_reconnect
         self._for_celery = options.for_celery
         # Never wait longer for a reply than the lease lasts.
-        self._connection = ConsumerConnection(
-            url, connecting, min(connecting.heartbeat or REPLY_TIMEOUT, REPLY_TIMEOUT, options.lease_timeout)
-        )
+        reply_timeout = min(connecting.heartbeat or REPLY_TIMEOUT, REPLY_TIMEOUT, options.lease_timeout)
+        self._connection = ConsumerConnection(url, connecting, reply_timeout, self._session.channel)
+        self._line = WaitingLine(self._connection, self._session, self._on_found)
         self._restorer = Restorer(self._connection, self._session)
         self._lease = Lease(self._connection, self._session, self._restorer)
         self._keep_alive_at = 0.0  # monotonic time at which keep_alive next renews the lease
@@ -163,8 +164,6 @@ class RedisSource:
     def cancel_queue(self, name: str) -> None:
         self._prefetcher.remove(name)
         self._recall()
-        with self._handling_errors():
-            self._connection.watch(self._prefetcher.names)
 
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None:
         taken: Sequence[TakenMessage] | None = None
@@ -196,7 +195,6 @@ class RedisSource:
                 )
             self._prefetcher.add(queue)
         with self._handling_errors():
-            self._connection.watch(self._prefetcher.names)  # first, because Redis may refuse to bind a queue
             self._bind()
 
     def _bind(self) -> None:
@@ -234,6 +232,7 @@ class RedisSource:
         self._flush_outbox()
         self.closed = True  # drop later settlements, because their messages are about to be requeued
         self._lease.end(self._prefetcher.unsettled)
+        self._connection.call(*(command for command, _ in self._line.steps(())))
         if parked := self._connection.execute(("ZCARD", PARKED)):
             logger.log(
                 logging.WARNING if self._for_celery else logging.INFO,
@@ -255,16 +254,13 @@ class RedisSource:
             if self._lease.overdue:  # others may have our messages by now, so check with Redis before dispatching
                 self._run_once()
             else:
-                self._run_once(meanwhile=self._dispatch)
+                self._run_once(meanwhile=self._dispatch, idle=True)
         # If there is more to do, the next iteration dispatches what this one took, so tasks run while Redis works.
         if self._busy or self._prefetcher.dispatch(self.on_delivery, self):
             self._waiter.yield_now()
             return
         with self._handling_errors():
-            if self._connection.wait(
-                self._waiter, min(timeout, self._next_run_in), listen=self._prefetcher.has_capacity
-            ):
-                self._prefetcher.more = True
+            self._notice(self._connection.wait(self._waiter, min(timeout, self._next_run_in)))
 
     def _dispatch(self) -> None:
         """Dispatch the messages that have arrived, and yield so that their tasks can start."""
@@ -283,23 +279,26 @@ class RedisSource:
                 self._run_once()
         return False
 
-    def _check_wakeups(self) -> None:
-        """Check for wakeups. Raises CONNECTION_ERRORS."""
-        self._prefetcher.more = self._connection.queues_changed() or self._prefetcher.more
+    def _notice(self, wakeups: Sequence[bytes]) -> None:
+        self._prefetcher.more = self._line.notice(wakeups) or self._prefetcher.more
+
+    def _on_found(self) -> None:
+        # A key that is not a list always exists. Then only wakeups and renewals of the lease lead to a take.
+        self._prefetcher.more = self._prefetcher.more or not self._prefetcher.has_bad_key
 
     @property
     def _busy(self) -> bool:
         """Whether there is work to do without waiting."""
         if not self._connection.up or self._refusal.retry_in:
             return False
-        return bool(self._outbox) or (self._prefetcher.more and self._prefetcher.has_capacity)
+        return bool(self._outbox) or (self._prefetcher.more and bool(self._prefetcher.wanted))
 
     @property
     def _next_run_in(self) -> float:
         """Seconds until the next iteration is due even without a wakeup."""
         if not self._connection.up:
             return self._connection.retry_in
-        return self._refusal.retry_in or self._lease.due_in
+        return self._refusal.retry_in or min(self._lease.due_in, self._line.due_in(self._prefetcher.wanted))
 
     def _ready(self) -> bool:
         """Return whether commands can be sent now, after reconnecting if that is needed and due."""
@@ -312,55 +311,56 @@ class RedisSource:
         self._on_reconnect()
         return True
 
-    def _run_once(self, meanwhile: Callable[[], object] = lambda: None) -> None:
-        """Do everything that is due, usually in one round trip. See ``RedisConnection.call`` for ``meanwhile``."""
+    def _run_once(self, meanwhile: Callable[[], object] = lambda: None, *, idle: bool = False) -> None:
+        """Do everything that is due, usually in one round trip. See ``RedisConnection.call`` for ``meanwhile``.
+
+        ``idle`` means that the loop waits next if there are no messages, so it is time to join the line.
+        """
         if not self._ready():
             return
         settled = self._outbox.take()
         try:
-            self._settle_and_take(settled, meanwhile)
+            self._settle_and_take(settled, meanwhile, idle=idle)
         except BaseException:
+            self._line.rejoin()
             self._outbox.resend(settled, self._prefetcher)
             raise
 
-    def _settle_and_take(self, settled: Settled, meanwhile: Callable[[], object]) -> None:
-        """Renew the lease if it is due, send the settlements in ``settled``, and take new messages."""
+    def _settle_and_take(self, settled: Settled, meanwhile: Callable[[], object], *, idle: bool) -> None:
+        """Renew the lease if it is due, send the settlements in ``settled``, and take new messages or wait for them."""
         self._requeue(settled.requeued)
         self._prefetcher.settled(settled.replaced)
         steps: list[PipelineStep] = []
         statuses: list[LeaseStatus] = []  # this and ``held`` each get one reply if the lease is due
         held: list[int] = []
         known = self.unsettled
-        due = not self._lease.due_in
-        if due:
-            self._check_wakeups()
+        if not self._lease.due_in:
+            self._notice(self._connection.wakeups())
+            self._line.rejoin()
+            self._prefetcher.more = self._prefetcher.more or self._prefetcher.has_bad_key
             steps.append((self._session.renew(), lambda reply: statuses.append(LeaseStatus.of(reply))))
             steps.append((("ZCARD", self._session.held), held.append))
         steps += [(call, None) for call in self._session.touch_if_due(known)]
         if settled.acked:
             steps.append((self._session.ack(settled.acked), functools.partial(self._on_acked, settled)))
-        take = self._prefetcher.plan(self._session, settled.acked, poll=due)
+        take = self._prefetcher.plan(self._session, settled.acked)
         if take is not None:
-            polled = due and not self._prefetcher.more
-            steps.append((take.call, functools.partial(self._on_taken, take, polled=polled)))
+            steps.append((take.call, lambda reply: self._prefetcher.record_take(take, take.read(reply))))
+            steps += self._line.steps_after(take)
+        elif idle:
+            steps += self._line.steps(self._prefetcher.wanted)
         if steps:
             self._connection.pipeline(steps, meanwhile)
             self._refusal.end()
         if statuses:
             if not statuses[0].alive:
                 raise SessionExpiredError
-            self._prefetcher.more = self._lease.after_renewal(statuses[0]) or self._prefetcher.more
+            self._prefetcher.more = self._lease.after_renewal(statuses[0], self._line.patience) or self._prefetcher.more
         # Redis holds more messages for this session than we know of: a take that was sent on a failed connection can
         # still reach Redis after ``reclaim`` has run on the new one.
         if held and held[0] > known:
             self._lease.reclaim(self._prefetcher.unsettled)
             self._prefetcher.more = True
-
-    def _on_taken(self, take: TakeCall, reply: Any, *, polled: bool) -> None:
-        result = take.read(reply)
-        self._prefetcher.record_take(take, result)
-        if polled:
-            self._connection.record_poll(found=bool(result.taken))
 
     # --- settling
 
@@ -377,7 +377,7 @@ class RedisSource:
         if tags:
             self._restorer.requeue(tags)
             self._prefetcher.settled(tags)
-            self._prefetcher.more = True  # our own changes cause no wakeup
+            self._prefetcher.more = True
 
     def _on_acked(self, settled: Settled, existed: int) -> None:
         stale = len(settled.acked) - existed
@@ -402,6 +402,7 @@ class RedisSource:
         """Resume the session on a new connection. Raises SessionExpiredError."""
         self._lease.resume(self._prefetcher.unsettled)
         self._bind()
+        self._line.rejoin()
         self._prefetcher.more = True
 
     @contextlib.contextmanager

@@ -19,7 +19,6 @@ from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.redis import publisher as publisher_module
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.connection import describe_error, error_code
-from greenworker.broker.redis.consumer.connections import _prefixes
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession
 from greenworker.broker.redis.keys import (
     PRIORITY_STEPS,
@@ -268,11 +267,6 @@ def test_a_publisher_leaves_a_master_that_became_a_replica(monkeypatch: pytest.M
     publisher = publisher_module.RedisPublisher(["redis://"], ConnectionOptions(), PublisherOptions())
     publisher.publish([Outgoing(Envelope("", None, None, {}, {}), "q")])
     assert [link.dropped for link in links] == [True, False]
-
-
-def test_prefixes_never_overlap() -> None:
-    assert _prefixes(["q", "queue", "q2", "a", "ab", "b"]) == ["a", "b", "q"]
-    assert _prefixes([]) == []
 
 
 def test_numbers_of_takes_never_overlap() -> None:
