@@ -238,7 +238,12 @@ def open_publisher(settings: Settings) -> Publisher:
 
 def open_broadcasts(settings: Settings) -> Publisher:
     """Open the publisher for events and remote-control replies."""
-    return _publisher(settings, 2)
+    return _publisher(settings, broadcast_connections(settings))
+
+
+def broadcast_connections(settings: Settings) -> int:
+    """Return the size of the pool for events and remote-control replies."""
+    return min(2, settings.broker.publish_connections)
 
 
 def publisher_options(settings: Settings) -> PublisherOptions:

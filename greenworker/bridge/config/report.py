@@ -10,6 +10,7 @@ from typing import Any
 
 from celery.app.defaults import DEFAULTS
 
+from greenworker.app.services import broadcast_connections
 from greenworker.bridge.config.conf import configured_names, explicit_settings
 from greenworker.bridge.config.settings import (
     CELERY_DEFAULT,
@@ -22,6 +23,7 @@ from greenworker.bridge.versions import reason_for_fallback
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PROCESS
 from greenworker.settings.printing import shown_values
+from greenworker.settings.urls import broker_of
 
 PROCESS_POOLS = frozenset({"prefork", "processes"})
 # greenworker settings that only apply to native apps
@@ -69,6 +71,8 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
             "For all tasks, use --isolation process, or [worker] max_tasks and max_memory with [worker] processes"
         )
+    if "broker_pool_limit" in customized_names(celery) and broker_of(settings.broker.url[0]).driver == "amqp":
+        yield from _connection_note(settings, celery.conf.broker_pool_limit)
     project = explicit_settings(celery)
     pool = pool_name(project.get("worker_pool") or settings.worker.pool)
     if pool not in PROCESS_POOLS | {settings.worker.pool}:
@@ -84,6 +88,19 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
     ineffective = [name for name in customized_names(celery) if without_effect(name) and name != "worker_pool"]
     if ineffective:
         yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
+
+
+def _connection_note(settings: Settings, limit: Any) -> Iterator[str]:
+    """Tell a project that saves connections to RabbitMQ how many it needs."""
+    if str(limit or 1) != "1":
+        return
+    publishing, broadcasts = settings.broker.publish_connections, broadcast_connections(settings)
+    listening = int(settings.cluster.control)
+    yield (
+        f"broker_pool_limit = {limit}: each worker process holds up to {1 + publishing + listening + broadcasts} "
+        f"connections to RabbitMQ (1 to consume, {publishing} to publish tasks, {listening + broadcasts} for remote "
+        "control and events), and briefly more when it connects. Beat and each child process that sends tasks add one"
+    )
 
 
 def _has_default_slots(settings: Settings) -> bool:

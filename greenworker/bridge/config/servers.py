@@ -38,6 +38,7 @@ BROKER_SETTINGS = ("broker_url", "broker_read_url", "broker_write_url")
 _TLS_SCHEMES = {"amqp": "amqps", "pyamqp": "amqps", "redis": "rediss"}
 # ``broker_use_ssl`` key -> [broker] key
 TLS_FILES = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key"}
+_AMQP_TLS = ("server_hostname", "ciphers", "ssl_version", "tls_minimum_version", "tls_maximum_version")
 _NO_VERIFY = (ssl.CERT_NONE, "CERT_NONE", "none")
 
 # Redis transport options that do not affect the stored data. greenworker has its own settings for these or does not
@@ -128,9 +129,18 @@ def _urls(celery: Any) -> Iterator[str]:
         if is_native and not callable(celery.conf.broker_password):
             # Include the user, password and virtual host, which may come from separate settings. (A callable password
             # is instead evaluated for each connection.)
-            yield str(celery.connection_for_read(url).as_uri(include_password=True))
+            yield _full_url(celery.connection_for_read(url))
         else:
             yield url
+
+
+def _full_url(connection: Any) -> str:
+    """Return the URL of a kombu connection. kombu writes an IPv6 address percent-encoded instead of in brackets."""
+    url, host = str(connection.as_uri(include_password=True)), connection.hostname or ""
+    if ":" not in host:
+        return url
+    login, at, location = url.rpartition("@")
+    return f"{login}{at}{location.replace(quote(host, safe=''), f'[{host}]', 1)}"
 
 
 def _sentinel_url(celery: Any, urls: list[str]) -> str:
@@ -207,7 +217,19 @@ def with_tls(settings: Settings, celery: Any) -> Settings:
             changes[key] = str(file)
     if settings.origin("broker", "tls_verify").is_default:
         changes["tls_verify"] = options.get("cert_reqs") not in _NO_VERIFY
+    if not is_redis(url) and given is not True:
+        settings = replace(settings, make_kombu=partial(_make_amqps, celery, dict(given)))
     return replace(settings, broker=replace(settings.broker, **changes))
+
+
+def _make_amqps(celery: Any, project: Mapping[str, Any], url: str, **options: Any) -> Any:
+    """Like ``_make_kombu``, with the ``project``'s TLS options that [broker] has no setting for, such as ciphers."""
+    ours = options.get("ssl") or {}
+    others = {name: value for name, value in project.items() if value is not None and name in _AMQP_TLS}
+    if ours.get("cert_reqs") == ssl.CERT_NONE:
+        others.pop("server_hostname", None)  # py-amqp would check it, which ssl does not allow without verification
+    tls = dict(project) if project.get("context") else {**ours, **others}  # py-amqp takes no files beside a context
+    return _make_kombu(celery, url, **{**options, "ssl": tls})
 
 
 def _tls_url(url: str) -> str:

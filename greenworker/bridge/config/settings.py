@@ -79,6 +79,7 @@ COMBINED = {
     **dict.fromkeys(("broker_url", "broker_read_url", "broker_host", "broker_port"), ("broker", "url")),
     **dict.fromkeys(("broker_user", "broker_password", "broker_vhost", "broker_transport"), ("broker", "url")),
     "broker_use_ssl": ("broker", "tls_verify"),  # and tls_ca, tls_cert and tls_key
+    "broker_pool_limit": ("broker", "publish_connections"),  # which it can only lower
     "broker_transport_options": ("broker", "visibility_timeout"),  # other options go to kombu's transport
     "result_backend": ("results", "url"),
     "task_queues": ("worker", "queues"),
@@ -106,7 +107,6 @@ READ_BY_CELERY = {
     **dict.fromkeys(("beat_scheduler", "beat_max_loop_interval", "beat_schedule_filename", "beat_sync_every"), _BEAT),
     "broker_login_method": "the user and password are part of the URL",
     "broker_pool_acquire_timeout": "[broker] publish_timeout",
-    "broker_pool_limit": "[broker] publish_connections",
     "broker_write_url": "there is one broker for reading and writing",
     "enable_utc": "times in messages are always UTC",
     "imports": "App(include=[...])",
@@ -264,6 +264,10 @@ def with_project(settings: Settings, celery: Any) -> Settings:
             merged.take(mapping, value)
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
         merged.take(next(mapping for mapping in MAPPED if mapping.name == "timezone"), celery.conf.timezone)
+    if (limit := project.get("broker_pool_limit", conf.UNSET)) is not conf.UNSET:
+        # None and 0 turn Celery's pool off, which is also meant to save connections.
+        size = min(int(limit or 1), settings.broker.publish_connections) if str(limit or 1).isdecimal() else limit
+        merged.take(SettingMapping("broker_pool_limit", "broker", "publish_connections"), size)
     options = celery.conf.broker_transport_options or {}
     if "visibility_timeout" in options:
         merged.take(

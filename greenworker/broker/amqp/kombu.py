@@ -83,10 +83,11 @@ def tls_parameters(url: str, options: ConnectionOptions) -> dict[str, Any] | boo
     """
     if not is_encrypted(url):
         return False
+    check_hostname = options.tls_verify and options.tls_check_hostname
     parameters: dict[str, Any] = {
         "cert_reqs": ssl.CERT_REQUIRED if options.tls_verify else ssl.CERT_NONE,
         # py-amqp checks the host name whenever it gets one, which ssl does not allow without verification
-        "server_hostname": urlsplit(kombu_url(url)).hostname if options.tls_verify else None,
+        "server_hostname": urlsplit(kombu_url(url)).hostname if check_hostname else None,
         "ca_certs": options.tls_ca,  # None means the system's CAs
         "certfile": options.tls_cert,
         "keyfile": options.tls_key,
