@@ -28,7 +28,7 @@ from greenworker.app.remote.commands import Function, NodeCommands
 from greenworker.app.remote.generated import NAMES
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.send.bulk import Call, send_all
-from greenworker.app.send.routes import Router
+from greenworker.app.send.routes import Router, configured_route
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task as BaseTask
 from greenworker.app.task import check_same_function
@@ -280,6 +280,19 @@ class App(Client):
     def periodic_settings(self) -> Mapping[str, PeriodicSettings]:
         """The effective ``[beat NAME]`` sections, by name."""
         return self.settings.periodic
+
+    def known_queues(self) -> list[str]:
+        """Return the queues that the settings, the tasks and the schedules name. Routers are not called."""
+        settings = self.settings
+        names = [*settings.queues, *(section.queue for section in settings.routes.values())]
+        names += [section.queue for section in settings.periodic.values()]
+        return sorted({name for name in (*names, *self._queues_in_code()) if isinstance(name, str) and name})
+
+    def _queues_in_code(self) -> Iterable[object]:
+        for task in self.tasks.values():
+            routed = configured_route(self.settings.routes, task.name).get("queue")
+            yield routed or task.queue or self.settings.task.default_queue
+        yield from (task.call.options.get("queue") for task in self.periodic_tasks)
 
     def import_tasks(self) -> None:
         """Import the modules named by ``include`` and ``autodiscover_tasks``, once.

@@ -17,6 +17,7 @@ from celery.app.trace import setup_worker_optimizations
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base import units
 from greenworker.bridge.client import CeleryClient
+from greenworker.bridge.config.queues import project_queues
 from greenworker.bridge.config.settings import apply_overrides, with_project
 from greenworker.bridge.databases import share_connections
 from greenworker.bridge.execution import ENGINE
@@ -88,6 +89,9 @@ class CeleryApp(CeleryClient):
             install_shortcuts(self.celery)
         connect_new_relic()
         return settings
+
+    def _queues_in_code(self) -> Iterable[object]:
+        return project_queues(self.celery)
 
     def note_revoked(self, ids: Iterable[str]) -> None:
         """See App.note_revoked. Like Celery's worker, store the REVOKED state for tasks that have not started.

@@ -12,7 +12,8 @@ from dataclasses import field
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.records import record
-from greenworker.broker.connection import ConnectionOptions, kombu_url, open_first
+from greenworker.broker.connection import ConnectionOptions, kombu_url, open_first, queue_depth
+from greenworker.broker.health import BrokerCounts, QueueCounts, ServerHealth
 from greenworker.errors import BrokerError, SettingsError, UsageError
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.urls import scheme_of
@@ -125,6 +126,21 @@ class Driver:
             "dead letters can only be read from RabbitMQ, Redis or the embedded broker, "
             f"not from {mask_url(self.urls[0])}"
         )
+
+    # --- diagnosis ----------------------------------------------------------------------------------------------------
+
+    def health(self) -> ServerHealth:
+        """Connect and return what the server tells about itself."""
+        self.connect().release()
+        return ServerHealth(scheme_of(self.urls[0]))
+
+    def count_queues(self, queues: Sequence[str]) -> BrokerCounts:
+        """Connect and count the messages of ``queues``, without reading through them."""
+        connection = self.connect()
+        try:
+            return BrokerCounts({name: QueueCounts(queue_depth(connection, name), delayed=0) for name in queues}, 0)
+        finally:
+            connection.release()
 
     # --- stores -------------------------------------------------------------------------------------------------------
 

@@ -132,6 +132,7 @@ class ConsumerNode:
         self.logical_clock = parts.logical_clock
         self.events = parts.events
         self.ledger = parts.services.ledger
+        self.history = parts.history
         self.dispatcher = parts.services.dispatcher
         self.pool = parts.pool
         self.pool_size = parts.pool_size

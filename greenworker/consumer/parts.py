@@ -20,6 +20,7 @@ from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.green.base import LoopWaiter
+from greenworker.middleware.history import TaskHistory
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.results.store import ResultStore
@@ -52,6 +53,7 @@ class WorkerParts:
     queues: dict[str, QueueSpec]  # every queue consumed so far; written by the loop
     services: TaskServices
     results: ResultStore
+    history: TaskHistory
 
     # State that operators change by remote control
     revocations: Revocations

@@ -5,6 +5,7 @@ The client methods, the command line and docs/operating.md are generated from ea
 evaluated annotations, so this module has no ``from __future__ import annotations``.
 """
 
+import heapq
 import importlib
 import itertools
 import logging
@@ -15,6 +16,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from importlib import metadata
@@ -33,6 +35,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.request import Request, Stage
+from greenworker.middleware.history import SCHEDULED, PastTask
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.settings.model import BrokerSettings
@@ -49,6 +52,7 @@ MAX_LISTED_TASKS = 5_000  # tasks per reply; describing 100,000 would block the 
 MAX_LISTED_PARKED = 1_000
 TIMER_PRIORITY = 6  # the priority that Celery reports for every scheduled task
 MAX_STACKS = 100
+MAX_HISTORY = 200  # entries per reply, each of which may have a traceback
 TASK_OPTIONS = ("exchange", "routing_key", "rate_limit")  # the options that Celery's ``registered`` shows
 PACKAGES = ("kombu", "amqp", "redis", "gevent", "eventlet", "greenlet")
 
@@ -120,6 +124,46 @@ def query_task(node: Node, ids: Annotated[str | list[str], Argument(ID, "task id
         for request in node.ledger.at(*HELD_STAGES)
         if request.id in wanted
     }
+
+
+@commands.inspect
+def task_history(
+    node: Node,
+    search: Annotated[str, Argument(NAME, "a task id, or part of a task's name")] = "",
+    n: Annotated[int, Argument(COUNT, "number of entries (default: 20)")] = 20,
+    state: Annotated[str | None, Argument(NAME, "only this state, such as FAILURE")] = None,
+) -> Any:
+    """List the tasks that are here now or ended recently, latest first.
+
+    There is an entry for each attempt. A node remembers its last 5,000 successes and 1,000 of each other state. Celery
+    nodes do not support this command.
+    """
+    now = time.time()
+    held = (_held(each, now) for each in node.ledger.at(*HELD_STAGES) if each.id == search or search in each.name)
+    found = (
+        task
+        for task in itertools.chain(held, node.history.find(search))
+        if state in (None, task.state) and (task.state != SCHEDULED or task.id == search or (task.due or now) >= now)
+    )
+    return [task.as_json() for task in heapq.nlargest(min(n, MAX_HISTORY), found, key=lambda task: task.at)]
+
+
+def _held(request: Request, now: float) -> PastTask:
+    state = {"active": "STARTED", "scheduled": SCHEDULED}.get(_state_of(request), "RECEIVED")
+    at = now - (time.monotonic() - (request.started_at or request.received_at))
+    eta = request.message.eta
+    due = eta.timestamp() if eta and state == SCHEDULED else None
+    return PastTask(request.id, request.name, request.delivery.queue, state, request.message.retries + 1, at, due=due)
+
+
+@commands.inspect
+def task_failures(node: Node, n: Annotated[int, Argument(COUNT, "number of groups (default: 20)")] = 20) -> Any:
+    """List the recent failures and retries, grouped by task and exception.
+
+    Each group has its count, its latest traceback and ids, and the time at which the task last succeeded, if the node
+    remembers. Celery nodes do not support this command.
+    """
+    return node.history.failures()[: min(n, MAX_HISTORY)]
 
 
 @commands.inspect
@@ -256,6 +300,13 @@ def active_queues(node: Node) -> Any:
     """
     paused = node.consumer.queues.paused
     return [{**_queue(queue), "paused": paused.get(queue.name)} for queue in node.consumer.queues.specs]
+
+
+@commands.command("inspect", internal=True)
+def queue_overview(node: Node) -> Any:
+    """Report the app's queues, and the tasks that wait here for their ETA or rate limit, for app/remote/survey."""
+    delayed = Counter(request.delivery.queue for request in node.ledger.at(Stage.DEFERRED))
+    return {"known_queues": node.app.known_queues(), "delayed": dict(delayed), "time": time.time()}
 
 
 def _queue(queue: QueueSpec) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
+from greenworker.middleware.history import TaskHistory
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.protocol.control_state import PersistedCommand
@@ -88,6 +89,7 @@ class Node(Protocol):
     logical_clock: LamportClock  # shared by all nodes
     events: EventDispatcher
     ledger: Ledger
+    history: TaskHistory
     dispatcher: Dispatcher
     pool: Pool
     pool_size: PoolSize

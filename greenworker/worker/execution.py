@@ -43,6 +43,7 @@ from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.limits.client import LimitClient
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.middleware.django_caches import reuse_cache_connections
+from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import Hooks
 from greenworker.middleware.max_running import MaxRunningLimiter, RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
@@ -92,6 +93,7 @@ class Execution:
             self._hub_calls.proxy,
         )
 
+        self.history = TaskHistory()
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
@@ -208,6 +210,7 @@ class Execution:
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
         yield TaskEvents(self.events)
+        yield self.history
         if worker.measures is not None:
             yield worker.measures
         yield StartedResults(app.tasks, self.results, worker.hostname)

@@ -230,6 +230,7 @@ def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
         queues=worker.queues,
         services=execution.tasks,
         results=execution.results,
+        history=execution.history,
         revocations=worker.revocations,
         paused_queues=worker.paused_queues,
         changed_at=worker.changed_at,

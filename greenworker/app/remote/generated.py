@@ -45,6 +45,22 @@ class InspectMethods:
         """
         return self.ask("query_task", ids=_flat(ids))
 
+    def task_history(self, search: str = "", n: int = 20, state: str | None = None) -> Any:
+        """List the tasks that are here now or ended recently, latest first.
+
+        There is an entry for each attempt. A node remembers its last 5,000 successes and 1,000 of each other state.
+        Celery nodes do not support this command.
+        """
+        return self.ask("task_history", search=search, n=n, state=state)
+
+    def task_failures(self, n: int = 20) -> Any:
+        """List the recent failures and retries, grouped by task and exception.
+
+        Each group has its count, its latest traceback and ids, and the time at which the task last succeeded, if the
+        node remembers. Celery nodes do not support this command.
+        """
+        return self.ask("task_failures", n=n)
+
     def revoked(self) -> Any:
         """List the ids of revoked tasks."""
         return self.ask("revoked")
@@ -84,6 +100,10 @@ class InspectMethods:
         The format matches Celery's. ``paused`` is the time when the queue was paused, or None.
         """
         return self.ask("active_queues")
+
+    def queue_overview(self) -> Any:
+        """Report the app's queues, and the tasks that wait here for their ETA or rate limit, for app/remote/survey."""
+        return self.ask("queue_overview")
 
     def registered(self, *taskinfoitems: str | Sequence[str]) -> Any:
         """List the registered tasks, with the given options of each, such as rate_limit."""
@@ -328,9 +348,9 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 
 _NAMES = """
-active reserved scheduled query_task revoked slow stacks ping stats active_queues registered conf report clock hub
-isolation memsample memdump objgraph hello revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit
-add_consumer cancel_consumer drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events
-disable_events heartbeat shutdown election
+active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
+queue_overview registered conf report clock hub isolation memsample memdump objgraph hello revoke
+revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer cancel_consumer drop_waiting pause
+resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import copy
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from celery.app.routes import MapRoute
 from celery.exceptions import QueueNotFound
 from celery.utils.nodenames import worker_direct
 from kombu.entity import Exchange
@@ -47,6 +48,18 @@ def with_queues(settings: Settings, celery: Any) -> Settings:
     # Do not use the keys: in Celery 5.6 they may be aliases, for example of a broadcast queue.
     names = tuple(queue.name for queue in queues.consume_from.values())
     return replace(settings, worker=replace(worker, queues=names))
+
+
+def project_queues(celery: Any) -> Iterator[object]:
+    """Yield the names of the queues in the project's settings and tasks, except temporary ones."""
+    yield from (queue.name for queue in list(celery.amqp.queues.values()) if not queue.auto_delete)
+    options = [entry.get("options") for entry in (celery.conf.beat_schedule or {}).values()]
+    for router in celery.amqp.routes:
+        if isinstance(router, MapRoute):
+            options += [*router.map.values(), *router.patterns.values()]
+    queues = [each.get("queue") if isinstance(each, Mapping) else each for each in options]
+    for queue in (*queues, *(getattr(task, "queue", None) for task in celery.tasks.values())):
+        yield getattr(queue, "name", queue)
 
 
 def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from greenworker.broker.connection import ConnectionOptions, kombu_url
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery
+    from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -77,6 +78,16 @@ class AmqpDriver(Driver):
         from greenworker.broker.amqp.admin import AmqpDeadQueue
 
         return AmqpDeadQueue(self.urls, name, self.connecting, options)
+
+    def health(self) -> ServerHealth:
+        from greenworker.broker.amqp.health import read_health
+
+        return read_health(self.urls, self.connecting)
+
+    def count_queues(self, queues: Sequence[str]) -> BrokerCounts:
+        from greenworker.broker.amqp.health import count_queues
+
+        return count_queues(self.urls, self.connecting, queues)
 
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         from greenworker.broker.amqp.beat import AmqpBeatStore

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope
+    from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -86,6 +87,16 @@ class RedisDriver(Driver):
         from greenworker.broker.redis.admin import RedisDeadQueue
 
         return RedisDeadQueue(self.urls, name, self.connecting, options.timeout)
+
+    def health(self) -> ServerHealth:
+        from greenworker.broker.redis.health import read_health
+
+        return read_health(self.urls, self.connecting)
+
+    def count_queues(self, queues: Sequence[str]) -> BrokerCounts:
+        from greenworker.broker.redis.health import count_queues
+
+        return count_queues(self.urls, self.connecting, queues)
 
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         from greenworker.broker.redis.beat import RedisBeatStore

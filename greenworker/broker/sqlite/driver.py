@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from greenworker.broker.beat import BeatOptions, BeatStore
     from greenworker.broker.dead_letters import DeadQueue
     from greenworker.broker.delivery import Delivery, Envelope
+    from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
@@ -70,6 +71,16 @@ class SqliteDriver(Driver):
         from greenworker.broker.sqlite.admin import SqliteDeadQueue
 
         return SqliteDeadQueue(database_path(self.urls[0]), name)
+
+    def health(self) -> ServerHealth:
+        from greenworker.broker.sqlite.health import read_health
+
+        return read_health(database_path(self.urls[0]))
+
+    def count_queues(self, queues: Sequence[str]) -> BrokerCounts:
+        from greenworker.broker.sqlite.health import count_queues
+
+        return count_queues(database_path(self.urls[0]), queues)
 
     def beat_store(self, publishing: PublisherOptions, options: BeatOptions) -> BeatStore:
         from greenworker.broker.sqlite.beat import SqliteBeatStore

@@ -1,0 +1,187 @@
+"""Surveys a deployment: the broker's health, the nodes, and every queue that the app or a node knows of.
+
+Rule: a survey changes nothing, and its cost does not grow with the number of queued messages.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field, replace
+from typing import Any, Protocol
+
+from greenworker.app.remote.broadcast import by_node
+from greenworker.app.remote.commands import DEFAULT_TIMEOUT
+from greenworker.app.remote.control import REPLY_TIMEOUT, Control, HasQueues
+from greenworker.app.remote.dead_letters import SUFFIX, dead_name
+from greenworker.app.services import connection_options
+from greenworker.base.records import record
+from greenworker.broker.driver import Driver
+from greenworker.broker.drivers import make_driver
+from greenworker.broker.health import BrokerCounts, ServerHealth
+from greenworker.errors import BrokerError
+from greenworker.settings.model import Settings
+
+GREENWORKER, CELERY = "greenworker", "celery"
+
+
+class KnowsQueues(HasQueues, Protocol):
+    """An App, for a survey."""
+
+    def known_queues(self) -> list[str]: ...
+
+
+@record
+class NodeReport:
+    """A node that replied. ``queues`` includes the ``paused`` ones, and is empty if the node accepts no tasks.
+
+    Celery's nodes do not tell how many tasks are ``running``, how many wait in memory for their ETA or rate limit
+    (``delayed``, by queue), their app's ``known_queues``, or how far their clock is ahead of ours.
+    """
+
+    kind: str
+    queues: Sequence[str]
+    paused: Sequence[str] = ()
+    slots: int | None = None
+    running: int | None = None
+    total: int = 0
+    uptime: float | None = None
+    memory_bytes: int | None = None
+    delayed: Mapping[str, int] = field(default_factory=dict)
+    known_queues: Sequence[str] = ()
+    clock_offset: float | None = None
+
+
+@record
+class QueueReport:
+    """A queue. See QueueCounts; here ``delayed`` includes the tasks that wait in ``nodes``, which have the queue."""
+
+    name: str
+    depth: int | None
+    consumers: int | None
+    oldest: float | None
+    delayed: int | None
+    dead: int
+    paused: bool
+    nodes: Sequence[str]
+
+    @property
+    def unconsumed(self) -> bool:
+        """Whether messages wait that no worker will take, although nobody has paused the queue."""
+        return bool(self.depth) and self.consumers == 0 and not self.paused
+
+
+@record
+class Survey:
+    """The state of a deployment. ``delayed`` is the total of all queues, on the broker and in nodes.
+
+    During an alarm the broker may not carry commands. ``nodes`` is then empty, and consumers may be unknown.
+    """
+
+    broker: ServerHealth
+    nodes: Mapping[str, NodeReport]
+    queues: Sequence[QueueReport]
+    delayed: int
+
+
+def survey(
+    app: KnowsQueues, queues: Iterable[str] = (), *, nodes: bool = True, timeout: float = DEFAULT_TIMEOUT
+) -> Survey:
+    """Survey the app's queues, the nodes' and ``queues``. Nodes have ``timeout`` seconds to reply.
+
+    Without ``nodes``, ask only the broker. Raise BrokerError, or StateFolderError for the embedded broker.
+    """
+    driver = impatient_driver(app.settings)
+    health = driver.health()
+    found: Mapping[str, NodeReport] = {}
+    if nodes and not health.blocked:
+        try:
+            with Control(app).connected() as control:
+                found = ask_nodes(control, timeout)
+        except BrokerError:
+            if not health.alarms:  # otherwise the alarm is the better explanation
+                raise
+    asked = nodes and bool(found or not health.alarms)
+    known = {*queues, *app.known_queues()}
+    for node in found.values():
+        known.update(node.queues, node.known_queues, node.delayed)
+    names = sorted(known or app.settings.worker.consumed_queues)
+    counts = driver.count_queues(list(dict.fromkeys([*names, *map(dead_name, names)])))
+    return Survey(
+        health,
+        found,
+        [_queue_report(name, counts, found, asked) for name in names],
+        counts.delayed + sum(sum(node.delayed.values()) for node in found.values()),
+    )
+
+
+def impatient_driver(settings: Settings) -> Driver:
+    """Return a driver for the broker that waits only a few seconds for each reply."""
+    return make_driver(settings.broker.url, replace(connection_options(settings), reply_timeout=REPLY_TIMEOUT))
+
+
+def _queue_report(name: str, counts: BrokerCounts, nodes: Mapping[str, NodeReport], asked: bool) -> QueueReport:
+    own = counts.queues[name]
+    having = sorted(node for node, report in nodes.items() if name in report.queues)
+    consuming = [node for node in having if name not in nodes[node].paused]
+    held = sum(node.delayed.get(name, 0) for node in nodes.values())
+    return QueueReport(
+        name,
+        own.depth,
+        len(consuming) if own.consumers is None and asked else own.consumers,
+        own.oldest,
+        None if own.delayed is None else own.delayed + held,
+        0 if name.endswith(SUFFIX) else counts.queues[dead_name(name)].depth or 0,
+        bool(having) and not consuming,
+        having,
+    )
+
+
+def ask_nodes(control: Control, timeout: float = DEFAULT_TIMEOUT) -> dict[str, NodeReport]:
+    """Return the nodes that reply within ``timeout`` seconds, by name."""
+    stats = _mappings(by_node(control.broadcast("stats", reply=True, timeout=timeout) or []))
+    ours = [name for name, reply in stats.items() if "steps" in reply]
+    overviews: dict[str, Any] = {}
+
+    def note_clock(reply: Mapping[str, Any]) -> None:
+        for name, overview in _mappings(reply).items():
+            # The node read its clock between our request and now. Assume the moment that is closest to its reading.
+            offset = overview["time"] - min(max(overview["time"], asked_at), time.time())
+            overviews[name] = {**overview, "clock_offset": offset}
+
+    asked_at = time.time()
+    if ours:  # not to Celery's nodes, which log a traceback for each unknown command
+        control.broadcast("queue_overview", {}, ours, reply=True, timeout=timeout, callback=note_clock)
+    queues = ask_some(control, "active_queues", {}, [name for name in stats if name not in ours], timeout)
+    return {name: _node_report(stats[name], overviews.get(name, {}), queues.get(name)) for name in sorted(stats)}
+
+
+def ask_some(
+    control: Control, command: str, arguments: Mapping[str, Any], nodes: Sequence[str], timeout: float
+) -> dict[str, Any]:
+    """Return the replies of ``nodes`` by name, as soon as all have replied. An empty list means none, not all."""
+    return by_node(control.broadcast(command, arguments, nodes, reply=True, timeout=timeout) or []) if nodes else {}
+
+
+def _mappings(replies: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    return {name: reply for name, reply in replies.items() if isinstance(reply, Mapping) and "error" not in reply}
+
+
+def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_queues: Any) -> NodeReport:
+    pool, memory_kib = stats.get("pool") or {}, (stats.get("rusage") or {}).get("maxrss")
+    consuming = stats.get("steps", {}).get("consumer", {}).get("tasks") or {}
+    if isinstance(active_queues, list):
+        consuming = {"queues": [queue["name"] for queue in active_queues]}
+    return NodeReport(
+        GREENWORKER if "steps" in stats else CELERY,
+        [] if consuming.get("quiet") else consuming.get("queues", []),
+        list(consuming.get("paused", ())),
+        pool.get("max-concurrency"),
+        pool.get("busy"),
+        sum((stats.get("total") or {}).values()),
+        stats.get("uptime"),
+        memory_kib * 1024 if isinstance(memory_kib, int) else None,
+        overview.get("delayed", {}),
+        overview.get("known_queues", ()),
+        overview.get("clock_offset"),
+    )

@@ -1,0 +1,47 @@
+"""Reports the free disk space and the queues of the embedded broker."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+from greenworker.base.units import MIB
+from greenworker.broker.health import DISK, BrokerCounts, QueueCounts, ServerHealth, age_of_oldest
+from greenworker.broker.sqlite.store import PARKED, READY, QueueStore
+from greenworker.broker.virtual import decode_message
+
+MIN_FREE_BYTES = 50 * MIB  # as RabbitMQ's disk_free_limit
+
+
+def read_health(path: Path) -> ServerHealth:
+    """See Driver.health."""
+    QueueStore(path).close()  # raises if the file is missing or unusable
+    is_full = shutil.disk_usage(path).free < MIN_FREE_BYTES
+    return ServerHealth("SQLite", sqlite3.sqlite_version, [DISK] if is_full else [])
+
+
+def count_queues(path: Path, queues: Sequence[str]) -> BrokerCounts:
+    """See Driver.count_queues."""
+    with closing(QueueStore(path)) as store:
+        parked = dict(store.read(f"SELECT queue, count(*) FROM messages WHERE {PARKED} GROUP BY queue"))
+        counts = {
+            name: QueueCounts(
+                depth=store.size(name) if store.has_queue(name) else None,
+                oldest=_oldest(store, name),
+                delayed=parked.get(name, 0),
+            )
+            for name in queues
+        }
+    return BrokerCounts(counts, sum(parked.values()))
+
+
+def _oldest(store: QueueStore, queue: str) -> float | None:
+    first = f"SELECT min(id) FROM messages INDEXED BY messages_ready WHERE queue = ? AND {READY}"
+    heads = store.read(f"SELECT head FROM contents WHERE id = ({first})", (queue,))
+    try:
+        return age_of_oldest([decode_message(head)["properties"].get("timestamp") for (head,) in heads])
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None  # not written by greenworker; a worker will dead-letter it

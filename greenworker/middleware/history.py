@@ -1,0 +1,140 @@
+"""Middleware that remembers how recent tasks ended, for ``greenworker task`` and the dashboard.
+
+Rules:
+
+* It keeps no arguments, no exceptions and no large results alive: only short strings and numbers.
+* A success costs one tuple and one append. Everything else is computed when somebody asks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from greenworker.broker.publisher import Outgoing
+from greenworker.execution.middleware import Middleware
+from greenworker.execution.outcome import Outcome, Retried, Succeeded
+from greenworker.execution.request import Request
+from greenworker.protocol.display import bounded_text, safe_str, shorten
+from greenworker.protocol.results import FAILURE, RETRY, SUCCESS
+
+SCHEDULED = "SCHEDULED"  # the state of a task that waits for its ETA
+MAX_SUCCESSES = 5_000  # about 1.5 MB
+MAX_OTHERS = 1_000  # for each other state, so that a retry storm does not displace the failures
+MAX_RESULT_CHARS, MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS = 200, 500, 4_000
+MAX_IDS = 10  # in a group of failures
+
+_SMALL = frozenset({type(None), bool, float})
+
+
+class PastTask(NamedTuple):
+    """One attempt of a task. ``at`` is the Unix time at which it entered ``state``, and ``due`` that of its next start.
+
+    ``result`` is the value if that is small, or else its type.
+    """
+
+    id: str
+    name: str
+    queue: str
+    state: str
+    attempt: int
+    at: float
+    runtime: float | None = None
+    result: Any = None
+    due: float | None = None
+    exception: str | None = None
+    error: str | None = None
+    traceback: str | None = None
+
+    def as_json(self) -> dict[str, Any]:
+        result = f"<{self.result.__name__}>" if isinstance(self.result, type) else repr(self.result)
+        return {**self._asdict(), "result": result if self.state == SUCCESS else None}
+
+
+class TaskHistory(Middleware):
+    """The latest tasks in each state, oldest first. Any thread may use it: appends and copies are atomic."""
+
+    def __init__(self) -> None:
+        self._successes: deque[tuple[Any, ...]] = deque(maxlen=MAX_SUCCESSES)  # the first fields of PastTask
+        self._others: dict[str, deque[PastTask]] = {}
+
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
+        message = request.message
+        if type(outcome) is not Succeeded:
+            self._add(_unsuccessful(request, outcome))
+            return
+        value = outcome.value
+        kind = type(value)
+        if not (
+            kind in _SMALL
+            or (kind is int and value.bit_length() <= MAX_RESULT_CHARS)
+            or (kind is str and len(value) <= MAX_RESULT_CHARS)
+        ):
+            value = kind
+        name, queue = request.task.name, request.delivery.queue
+        self._successes.append(
+            (message.id, name, queue, SUCCESS, message.retries + 1, time.time(), request.runtime, value)
+        )
+
+    def on_moved(self, outgoing: Outgoing) -> None:
+        headers, now = outgoing.envelope.headers, time.time()
+        task_id, name, retries = headers.get("id"), headers.get("task"), headers.get("retries")
+        if outgoing.delay and isinstance(task_id, str) and isinstance(name, str):  # protocol 1 has no headers
+            attempt = retries + 1 if isinstance(retries, int) else 1
+            self._add(PastTask(task_id, name, outgoing.routing_key, SCHEDULED, attempt, now, due=now + outgoing.delay))
+
+    def _add(self, task: PastTask) -> None:
+        self._others.setdefault(task.state, deque(maxlen=MAX_OTHERS)).append(task)
+
+    def find(self, search: str = "") -> Iterator[PastTask]:
+        """Yield the tasks whose id is ``search`` or whose name contains it, in no particular order."""
+        states: list[deque[Any]] = [self._successes, *self._others.copy().values()]
+        for rows in states:
+            yield from (PastTask(*row) for row in rows.copy() if row[0] == search or search in row[1])
+
+    def failures(self) -> list[dict[str, Any]]:
+        """Return the failures and retries grouped by task and exception, latest first. See ``task_failures``."""
+        groups: dict[tuple[str, str, str | None], list[PastTask]] = {}
+        for state in (FAILURE, RETRY):
+            for task in self._others.get(state, deque()).copy():
+                groups.setdefault((task.name, state, task.exception), []).append(task)
+        succeeded_at = {row[1]: row[5] for row in self._successes.copy()} if groups else {}
+        described: list[dict[str, Any]] = [
+            {
+                **{key: getattr(tasks[-1], key) for key in ("name", "state", "exception", "error", "traceback", "at")},
+                "count": len(tasks),
+                "first_at": tasks[0].at,
+                "ids": list(dict.fromkeys(task.id for task in reversed(tasks)))[:MAX_IDS],
+                "succeeded_at": succeeded_at.get(name),
+            }
+            for (name, _, _), tasks in groups.items()
+        ]
+        return sorted(described, key=lambda group: -group["at"])
+
+
+def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:
+    error, now = outcome.error, time.time()
+    due = None
+    if isinstance(outcome, Retried):
+        when = outcome.retry.when
+        due = when.timestamp() if isinstance(when, datetime) else now + (when if isinstance(when, (int, float)) else 0)
+    return PastTask(
+        request.id,
+        request.task.name,
+        request.delivery.queue,
+        outcome.state,
+        request.message.retries + 1,
+        now,
+        request.runtime if request.started_at else None,
+        due=due,
+        exception=None if error is None else bounded_text(type(error).__name__, MAX_ERROR_CHARS),
+        error=None if error is None else shorten(safe_str(error), MAX_ERROR_CHARS),
+        traceback=_end_of(outcome.traceback) if outcome.traceback else None,
+    )
+
+
+def _end_of(traceback: str) -> str:
+    return traceback if len(traceback) <= MAX_TRACEBACK_CHARS else "..." + traceback[-MAX_TRACEBACK_CHARS:]

@@ -1,0 +1,71 @@
+"""Where is my task, which queue is stuck, what is wrong: the answers about a running worker."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+
+from greenworker.app.remote.history import find_tasks
+from greenworker.app.remote.survey import Survey, survey
+from tests.support.diagnosis import NODE, Shop, wait_for_value
+from tests.support.polling import wait_until
+from tests.support.scene import OpenScene
+
+QUICK = {("redis", "celery"), ("rabbitmq", "native")}
+CASES = [
+    pytest.param((broker, kind), id=f"{broker}-{kind}", marks=[] if (broker, kind) in QUICK else [pytest.mark.full])
+    for broker in ("redis", "rabbitmq", "sqlite")
+    for kind in ("native", "celery")
+]
+
+
+@pytest.fixture(scope="module", params=CASES)
+def shop(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Any:
+    """A worker without a result backend, and three tasks in a queue that it does not consume."""
+    broker, kind = request.param
+    shop = Shop(open_module_scene(broker), kind)
+    worker = shop.start()
+    for _ in range(3):
+        shop.send("mail", queue="mail")
+    yield shop
+    worker.kill()
+
+
+def surveyed(shop: Shop) -> Survey:
+    return wait_for_value(lambda: found if (found := survey(shop.scene.client, timeout=0.3)).nodes else None)
+
+
+def test_a_survey_finds_routed_queues_and_counts_delayed_and_dead_tasks(shop: Shop) -> None:
+    before = surveyed(shop).delayed
+    shop.wait_for(shop.send("retry", 300), "RETRY")
+    shop.send("echo", 1, countdown=7200)
+    shop.send("reject")
+    wait_until(lambda: survey(shop.scene.client, ["celery"], nodes=False).queues[0].dead)
+    found = wait_for_value(lambda: found if (found := surveyed(shop)).delayed == before + 2 else None)
+    celery, mail = found.queues  # the client knows no tasks: the worker has told of "mail"
+    assert (mail.name, mail.depth, mail.consumers, mail.unconsumed) == ("mail", 3, 0, True)
+    assert (celery.consumers, celery.nodes, celery.dead, celery.unconsumed) == (1, [NODE], 1, False)
+    if shop.scene.url.startswith("amqp"):
+        assert (mail.oldest, celery.delayed) == (None, None)
+    else:
+        assert mail.oldest is not None
+        assert (celery.delayed, mail.delayed) == (before + 2, 0)
+    assert found.broker.version
+    assert found.broker.alarms == []
+
+
+def test_the_history_has_results_errors_and_due_times(shop: Shop) -> None:
+    assert shop.wait_for(shop.send("echo", 42), "SUCCESS")["result"] == "42"
+    assert shop.wait_for(shop.send("echo", "x" * 1000), "SUCCESS")["result"] == "<str>"
+    failed = shop.wait_for(shop.send("fail", "out of stock"), "FAILURE")
+    assert (failed["exception"], failed["error"]) == ("ValueError", "out of stock")
+    assert "raise ValueError(text)" in failed["traceback"]
+    retried = shop.wait_for(shop.send("retry", 3600), "RETRY")
+    assert retried["due"] == pytest.approx(time.time() + 3600, abs=60)
+    control = shop.scene.client.control
+    groups = {group["exception"]: group for group in control.inspect(NODE, 20.0).task_failures()}
+    assert (groups["ValueError"]["ids"][0], groups["ConnectionError"]["state"]) == (failed["id"], "RETRY")
+    [found] = find_tasks(control, surveyed(shop).nodes, "p.fai", n=1, timeout=20.0)
+    assert found == {**failed, "node": NODE}
