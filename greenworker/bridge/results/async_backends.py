@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import Any
 
+from celery.app.defaults import DEFAULTS
 from celery.backends.base import SyncBackendMixin
 from celery.utils.functional import LRUCache
 from kombu.mixins import ConsumerMixin
@@ -22,6 +23,8 @@ from greenworker.errors import ResultsError
 from greenworker.protocol.results import PENDING, SUCCESS
 
 FALLBACK_POLL_INTERVAL = 2.0  # seconds until the first poll, in case a notification is lost
+# Seconds, unless the project sets its own. With Celery's 120, a frozen master would stop all work for that long.
+REDIS_TIMEOUT, REDIS_CONNECT_TIMEOUT = 10.0, 5.0
 MAX_BUFFERED_REPLIES = 8_192  # rpc results buffered until they are read; the same limit as Celery's
 
 
@@ -72,7 +75,7 @@ _USES_SCRIPT: ContextVar[bool] = ContextVar("uses_script", default=False)  # Tru
 
 
 class SharedRedis(ListeningBackend):
-    """The mixin for Redis, including TLS and Sentinel. All waiters share one extra connection outside the pool.
+    """The mixin for Redis, including TLS, Sentinel and Cluster. All waiters share one extra connection.
 
     Celery reads the existing result before it stores a new one. Here a script does both in one round trip, which saves
     a third of a task's CPU time.
@@ -85,30 +88,40 @@ class SharedRedis(ListeningBackend):
 
         self.max_connections = connections  # applies unless the project sets redis_max_connections
         super().__init__(connections=connections, connection_pool=BlockingConnectionPool, **kwargs)
-        self._channels = RedisChannels(self._open_connection)
+        self._channels = RedisChannels(self.open_connection)
+        self._has_scripts = True
+        params = self.connparams
+        if params.get("socket_timeout") == DEFAULTS["redis_socket_timeout"]:
+            params["socket_timeout"] = REDIS_TIMEOUT
+        if "path" not in params:
+            params["socket_connect_timeout"] = params.get("socket_connect_timeout") or REDIS_CONNECT_TIMEOUT
 
     @cached_property
     def _store(self) -> Any:
         return self.client.register_script(_STORE)
 
-    def run_script(self, script: Any, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
-        """Run a registered script and return its reply.
+    def _run_store(self, *arguments: Any) -> Any:
+        """Run _STORE with its key and arguments. Return its reply, or the error if scripts seem to be refused.
 
         Like Celery's own writes, it goes in a pipeline: Sentry records the arguments of single commands, which here
         are the tasks' return values.
         """
         from redis.exceptions import NoScriptError
 
+        from greenworker.broker.redis.results import may_refuse_scripts
+
         with self.client.pipeline(transaction=False) as pipeline:
-            (reply,) = pipeline.evalsha(script.sha, len(keys), *keys, *args).execute(raise_on_error=False)
+            (reply,) = pipeline.evalsha(self._store.sha, 1, *arguments).execute(raise_on_error=False)
             if isinstance(reply, NoScriptError):
-                (reply,) = pipeline.eval(script.script, len(keys), *keys, *args).execute(raise_on_error=False)
-        if isinstance(reply, Exception):
+                (reply,) = pipeline.eval(_STORE, 1, *arguments).execute(raise_on_error=False)
+        if isinstance(reply, Exception) and not may_refuse_scripts(reply):
             raise reply
         return reply
 
     def _store_result(self, *args: Any, **kwargs: Any) -> Any:
-        token = _USES_SCRIPT.set(self.serializer == "json" and not getattr(self, "compression", None))
+        token = _USES_SCRIPT.set(
+            self._has_scripts and self.serializer == "json" and not getattr(self, "compression", None)
+        )
         try:
             return super()._store_result(*args, **kwargs)
         finally:
@@ -120,15 +133,21 @@ class SharedRedis(ListeningBackend):
     def _set(self, key: bytes, value: Any, *expires: float | None) -> None:
         """``expires`` is passed by Celery 5.7, which can use a different expiry for failures."""
         seconds = next((each for each in expires if each is not None), self.expires)
+        refused = False
         if _USES_SCRIPT.get():
-            if self.run_script(self._store, [key], [value, int(seconds or 0)]) >= 0:
+            reply = self._run_store(key, value, int(seconds or 0))
+            refused = not isinstance(reply, int)
+            if not refused and reply >= 0:
                 return
             found = self.client.get(key)
             if found and self.decode_result(found)["status"] == SUCCESS:
                 return
         super()._set(key, value, *expires)
+        if refused:  # only now is it clear that the script was the problem
+            self._has_scripts = False
 
-    def _open_connection(self) -> Any:
+    def open_connection(self) -> Any:
+        """Return a new RedisConnection. Raises redis-py's errors."""
         from greenworker.broker.redis.connection import RedisConnection
 
         # Use a separate RESP2 pool, because RESP3 distinguishes pub/sub messages from replies differently.
@@ -137,15 +156,31 @@ class SharedRedis(ListeningBackend):
         connection.connect()
         return RedisConnection(connection)
 
-    def _get_sentinel_instance(self, **params: Any) -> Any:
-        """Make the Sentinel pool block for a free connection too. Only called for a Sentinel URL."""
-        from redis import BlockingConnectionPool
-        from redis.sentinel import SentinelConnectionPool
+    def _get_pool(self, **params: Any) -> Any:
+        """Return a pool whose connections follow the master, also in place of redis-py's pool for sentinels."""
+        from redis.backoff import NoBackoff
+        from redis.retry import Retry
 
-        blocking_pool = type("SentinelConnectionPool", (SentinelConnectionPool, BlockingConnectionPool), {})
-        sentinel = super()._get_sentinel_instance(**params)
-        sentinel.master_for = partial(sentinel.master_for, connection_pool_class=blocking_pool)
-        return sentinel
+        from greenworker.broker.redis.connection import following
+
+        kind, arguments = _connection_class(params)
+        arguments.setdefault("retry", Retry(NoBackoff(), 1))  # so that a task's read survives a move of the master
+        return self.ConnectionPool(connection_class=following(kind, self._master), **arguments)
+
+    @cached_property
+    def _master(self) -> Any:
+        from greenworker.broker.redis.master import SentinelMaster, SlotOwner, has_hash_tag
+
+        params, options = self.connparams, self.app.conf.result_backend_transport_options or {}
+        if "hosts" in params:
+            sentinels = [(each["host"], each["port"]) for each in params["hosts"]]
+            arguments, others = options.get("sentinel_kwargs") or {}, options.get("min_other_sentinels", 0)
+            return SentinelMaster(sentinels, options.get("master_name", ""), arguments, others)
+        if "host" in params and has_hash_tag(prefix := self.task_keyprefix.decode()):
+            kind, arguments = _connection_class(params)
+            del arguments["max_connections"]
+            return SlotOwner((params["host"], int(params["port"])), prefix, partial(kind, **arguments))
+        return None
 
     @contextmanager
     def listening(self, task_id: str) -> Iterator[Pause]:
@@ -169,6 +204,17 @@ class SharedRedis(ListeningBackend):
     def on_chord_part_return(self, *args: Any, **kwargs: Any) -> Any:
         """Retry during an outage. Counting a part is idempotent, and the chord would never finish without it."""
         return self.outage.retry(partial(super().on_chord_part_return, *args, **kwargs))
+
+
+def _connection_class(params: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Split a Redis backend's parameters into a connection class and the rest, without what concerns sentinels."""
+    import redis
+
+    arguments = dict(params)
+    kind = arguments.pop("connection_class", redis.Connection)
+    if arguments.pop("hosts", None):
+        kind = redis.SSLConnection if issubclass(kind, redis.SSLConnection) else redis.Connection
+    return kind, arguments
 
 
 class SharedRpc(ListeningBackend):

@@ -44,7 +44,9 @@ Pause = Callable[[float], object]  # returns after the given seconds, or earlier
 # names from DB-API 2.0 (PEP 249) or conventional ones. ProgrammingError means that the table is missing.
 _OUTAGE_ERRORS = frozenset(
     {
+        "AskError",
         "AutoReconnect",
+        "ClusterDownError",
         "ConnectionError",
         "ConnectionFailure",
         "HTTPClientError",
@@ -54,6 +56,7 @@ _OUTAGE_ERRORS = frozenset(
         "ProgrammingError",
         "ReadOnlyError",
         "TimeoutError",
+        "TryAgainError",
     }
 )
 

@@ -6,9 +6,8 @@ Only Redis and rpc have a writer. For other backends, and for results that only 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
-from functools import cached_property
 from typing import Any
 
 from celery.states import SUCCESS
@@ -17,7 +16,8 @@ from greenworker.app.app import App
 from greenworker.app.services import results_options, results_store
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.results.async_backends import SharedRedis, SharedRpc
-from greenworker.errors import EncodeError, ResultsError
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.errors import EncodeError, ResultsAwayError, ResultsError
 from greenworker.protocol.results import ResultMeta, encode_meta
 from greenworker.protocol.serialization import encode, has_stock_json_encoder
 from greenworker.results.record import Record
@@ -74,51 +74,26 @@ def document_writer(app: App, celery: Any) -> DocumentWriter | None:
     if backend.serializer != "json" or getattr(backend, "compression", None):
         return None
     if isinstance(backend, SharedRedis):
-        return DocumentWriter(celery, RedisDocuments(backend, results_options(app.settings, create=True)))
+        return DocumentWriter(celery, _redis_writer(backend, results_options(app.settings, create=True)))
     if isinstance(backend, SharedRpc):
         store = results_store(app.settings, lambda: app.publisher, create=True)
         return DocumentWriter(celery, store) if isinstance(store, BufferedResults) else None
     return None
 
 
-# Stores and publishes documents without overwriting an earlier success. KEYS: the tasks' keys. ARGV: the expiry in
-# seconds (0 for never), then the documents. Returns 1 for each document, or the error text if it was not stored.
-_STORE = """
-local replies = {}
-for number, key in ipairs(KEYS) do
-  local document, reply = ARGV[number + 1], 1
-  if redis.pcall('GETRANGE', key, 0, 19) ~= '{"status": "SUCCESS"' then
-    if ARGV[1] == '0' then reply = redis.pcall('SET', key, document)
-    else reply = redis.pcall('SETEX', key, ARGV[1], document) end
-    if reply.err then reply = reply.err else
-      redis.pcall('PUBLISH', key, document)
-      reply = 1
-    end
-  end
-  replies[number] = reply
-end
-return replies
-"""
+def _redis_writer(backend: SharedRedis, options: ResultsOptions) -> BufferedResults:
+    """Return a writer with one connection from the project's backend, which has the address and credentials."""
+    from greenworker.broker.redis.connection_pool import RedisConnectionPool
+    from greenworker.broker.redis.results import RedisWriter
 
-
-class RedisDocuments(BufferedResults):
-    """Writes to Redis through the client of the project's backend, which has the address and credentials."""
-
-    def __init__(self, backend: SharedRedis, options: ResultsOptions) -> None:
-        super().__init__(backend.as_uri(), options)
-        self._backend = backend
-        self._expires = int(backend.expires or 0)
-
-    @cached_property
-    def _script(self) -> Any:
-        return self._backend.client.register_script(_STORE)
-
-    def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
-        """See results/writer.BatchSink."""
-        keys = [self._backend.get_key_for_task(record.task_id) for record in batch]
-        replies = self._backend.run_script(self._script, keys, [self._expires, *(record.body for record in batch)])
-        return {
-            record: ResultsError(f"Redis refused the write: {reply}")
-            for record, reply in zip(batch, replies, strict=True)
-            if reply != 1
-        }
+    pool = RedisConnectionPool(
+        [backend.as_uri()],
+        ConnectionOptions(),
+        1,
+        name="result backend",
+        unavailable=ResultsAwayError,
+        refused=ResultsError,
+        opener=lambda url, connecting: backend.open_connection(),
+    )
+    options = replace(options, expires=int(backend.expires or 0), serializer="json")
+    return RedisWriter(backend.as_uri(), pool, options, backend.task_keyprefix.decode())

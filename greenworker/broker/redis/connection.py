@@ -1,7 +1,7 @@
 """A single pipelining connection to Redis, and readable explanations of Redis errors.
 
-redis-py connects, authenticates and writes the commands; ReplyReader reads the replies. redis-py's clients are not used
-because they reconnect and retry on their own: a script that takes messages would then run twice.
+redis-py connects, authenticates and sends; ReplyReader reads the replies. redis-py's clients are not used because they
+reconnect and retry on their own: a script that takes messages would then run twice.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from kombu.utils.imports import symbol_by_name
-from redis.backoff import NoBackoff
 from redis.connection import Connection, DefaultParser, SSLConnection, UnixDomainSocketConnection
 from redis.exceptions import (
     AuthenticationError,
@@ -22,15 +21,12 @@ from redis.exceptions import (
     InvalidResponse,
     NoPermissionError,
     NoScriptError,
-    OutOfMemoryError,
-    ReadOnlyError,
     RedisError,
     ResponseError,
 )
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
-from redis.retry import Retry
-from redis.sentinel import MasterNotFoundError, Sentinel
+from redis.sentinel import MasterNotFoundError
 
 from greenworker.broker.connection import (
     ConnectionOptions,
@@ -41,12 +37,12 @@ from greenworker.broker.connection import (
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout
+from greenworker.broker.redis.master import Master, SentinelMaster, SlotOwner, has_hash_tag, timeouts
 from greenworker.broker.redis.scripts import Argument, ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
 
 CLIENT_NAME = "greenworker"
-_Sentinel: Any = Sentinel  # only some releases of redis-py annotate it
 SILENCE_LIMIT = 30.0  # seconds without a reply after which a connection counts as broken, if heartbeats are off
 
 Command = ScriptCall | tuple[Argument, ...]
@@ -54,6 +50,10 @@ Command = ScriptCall | tuple[Argument, ...]
 # After one of these, a connection is unusable. Redis may or may not have run the last commands.
 CONNECTION_ERRORS = (OSError, RedisConnectionError, RedisTimeoutError, InvalidResponse)
 
+_NEEDS_TAG = (
+    "on a Redis Cluster, all keys must be in one slot: put a hash tag such as {celery} in global_keyprefix, in "
+    "[broker] and [results] or in a Celery project's broker_transport_options and result_backend_transport_options"
+)
 _CODE = re.compile(r"^(?:.*[:\s]-)?([A-Z]{3,}) ")  # Redis < 7 puts other text before the code in a script's error
 _ADVICE = {
     "OOM": "its memory is full: raise maxmemory, or free some memory",
@@ -64,12 +64,27 @@ _ADVICE = {
     "MASTERDOWN": "it is a replica that has lost its master",
     "NOPERM": "the user's ACL does not allow it; greenworker needs +@all -@dangerous, and access to all its keys and "
     "channels (~* &*)",
-    "MOVED": "it is a Redis Cluster node, which kombu and greenworker do not support",
-    "CLUSTERDOWN": "it is a Redis Cluster node, which kombu and greenworker do not support",
+    "MOVED": f"another node has the key. Unless it has just moved, note that {_NEEDS_TAG}",
+    "CROSSSLOT": _NEEDS_TAG,
+    "ASK": "the cluster is moving the keys to another node",
+    "CLUSTERDOWN": "the cluster is down, or has not yet replaced a failed node",
 }
 # Codes of errors that are transient, or that an operator can fix. The command is retried.
-TRANSIENT_CODES = frozenset({"OOM", "READONLY", "MISCONF", "NOREPLICAS", "BUSY", "MASTERDOWN", "TRYAGAIN"})
-_CODE_BY_CLASS = {OutOfMemoryError: "OOM", ReadOnlyError: "READONLY", NoPermissionError: "NOPERM"}
+TRANSIENT_CODES = frozenset(
+    {"OOM", "READONLY", "MISCONF", "NOREPLICAS", "BUSY", "MASTERDOWN", "TRYAGAIN", "MOVED", "ASK", "CLUSTERDOWN"}
+)
+# redis-py strips the code from errors that have their own class. Which ones do depends on its version.
+_CODE_BY_CLASS = {
+    "OutOfMemoryError": "OOM",
+    "ReadOnlyError": "READONLY",
+    "NoPermissionError": "NOPERM",
+    "MasterDownError": "MASTERDOWN",
+    "MovedError": "MOVED",
+    "AskError": "ASK",
+    "TryAgainError": "TRYAGAIN",
+    "ClusterDownError": "CLUSTERDOWN",
+    "ClusterCrossSlotError": "CROSSSLOT",
+}
 
 CHUNK_BYTES = 65_536
 MAX_LINE_BYTES = 1024 * 1024  # the longest lines are errors, which may quote a command
@@ -77,27 +92,30 @@ MAX_DEPTH = 16  # levels of nested arrays; our scripts return two
 
 _END = b"\r\n"
 _BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
+_MASTERS: dict[str, Master] = {}  # shared by the whole process, so that one failover is noticed once
 _parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
 
 
 def error_code(error: ResponseError) -> str:
     """Return the code of an error reply, such as OOM, or an empty string if it has none."""
-    for kind, code in _CODE_BY_CLASS.items():  # redis-py strips the code from errors that have their own class
-        if isinstance(error, kind):
-            return code
+    if code := _CODE_BY_CLASS.get(type(error).__name__):
+        return code
     match = _CODE.match(f"{error} ")
     return match[1] if match and match[1] != "ERR" else ""
 
 
-def is_from_replica(reply: Any) -> bool:
-    """Return whether ``reply`` is a READONLY error, which the old master returns after a failover."""
-    return isinstance(reply, ResponseError) and error_code(reply) == "READONLY"
+def is_misdirected(reply: Any) -> bool:
+    """Return whether ``reply`` says that another server is the master now, so that a new connection is needed."""
+    return isinstance(reply, ResponseError) and error_code(reply) in {"READONLY", "MOVED"}
 
 
 def describe_error(error: ResponseError) -> str:
     """Return a readable description of an error reply, with advice if there is any."""
     advice = _ADVICE.get(error_code(error))
     return f"{advice} ({error})" if advice else str(error)
+
+
+is_from_replica = is_misdirected
 
 
 def check_replies(replies: Sequence[Any]) -> Sequence[Any]:
@@ -224,7 +242,7 @@ class RedisConnection:
         self.socket.settimeout(timeout)  # raises if the socket is closed; redis-py would silently reconnect
         with self._heartbeat_writer:
             unread, self._unread = self._unread, 0
-            connection.send_packed_command(connection.pack_commands(commands), check_health=False)
+            connection.send_packed_command(_pack(commands), check_health=False)
         try:
             meanwhile()
             for _ in range(unread):
@@ -233,6 +251,22 @@ class RedisConnection:
         except BaseException:
             self.drop()  # otherwise the next caller would read our replies
             raise
+
+
+def _pack(commands: Sequence[tuple[Argument, ...]]) -> list[bytes]:
+    """Encode commands as chunks to send, without copying large arguments. redis-py takes twice as long."""
+    chunks: list[bytes] = []
+    parts: list[bytes] = []
+    for command in commands:
+        parts.append(b"*%d\r\n" % len(command))
+        for argument in command:
+            data = argument if isinstance(argument, bytes) else str(argument).encode()
+            if len(data) < CHUNK_BYTES:
+                parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
+            else:
+                chunks += b"".join([*parts, b"$%d\r\n" % len(data)]), data
+                parts = [_END]
+    return [*chunks, b"".join(parts)]
 
 
 def open_redis_connection(url: str, options: ConnectionOptions) -> RedisConnection:
@@ -267,28 +301,60 @@ def connect_error(url: str, options: ConnectionOptions, exc: Exception) -> Broke
 
 
 def _connection(address: RedisAddress, options: ConnectionOptions) -> Any:
-    """Create a redis-py connection, without connecting it."""
-    arguments: dict[str, Any] = {
-        "db": address.database,
-        "protocol": 2,  # with RESP3, CLIENT TRACKING messages would be interleaved with replies
-        **_connect_arguments(options, address.login),
-    }
+    """Create a redis-py connection, without connecting it. Its timeout is for the login; each call sets its own."""
+    arguments = {"db": address.database, **_login(address.login), **timeouts(options.connect_timeout)}
     if address.path is not None:
         return UnixDomainSocketConnection(path=address.path, **arguments)  # type: ignore[no-untyped-call, abstract]
-    host, port = address.hosts[0] if address.master_name is None else _discover_master(address, options)
+    host, port = address.hosts[0]
     kind, tls = (SSLConnection, tls_options(options)) if address.tls else (Connection, {})
-    return kind(host=host, port=port, socket_keepalive=True, **arguments, **tls)
+    return following(kind, master_of(address, options))(host=host, port=port, socket_keepalive=True, **arguments, **tls)
 
 
-def _connect_arguments(options: ConnectionOptions, login: Login) -> dict[str, Any]:
-    return {
-        "username": login.username,
-        "password": login.password,
-        "credential_provider": login.provider and _credential_provider(login.provider),
-        "socket_connect_timeout": options.connect_timeout,
-        "socket_timeout": options.connect_timeout,  # for the login; after that, each call sets its own
-        "retry": Retry(NoBackoff(), 0),
-    }
+def master_of(address: RedisAddress, options: ConnectionOptions) -> Master | None:
+    """Return what finds the master, or None if it is always at the address in the URL."""
+    prefix, tls = Layout.of(options).prefix, tls_options(options) if address.tls else {}
+    master: Master
+    if address.master_name is not None:
+        arguments = {**_login(address.sentinel_login), "ssl": address.tls, **tls}
+        master, prefix = SentinelMaster(address.hosts, address.master_name, arguments), ""
+    elif address.hosts and has_hash_tag(prefix):
+        make = functools.partial(SSLConnection if address.tls else Connection, **_login(address.login), **tls)
+        master = SlotOwner(address.hosts[0], prefix, make)
+    else:
+        return None
+    return _MASTERS.setdefault(repr((address, prefix, tls)), master)
+
+
+@functools.cache
+def following(kind: type[Any], master: Master | None) -> type[Any]:
+    """Return a subclass of redis-py's connection class ``kind`` that does not stay with a former master.
+
+    Without ``master`` it reconnects to the same address, which a managed service points to the new one.
+    """
+
+    class FollowingConnection(kind):  # type: ignore[misc]
+        def _connect(self) -> Any:  # abstract in redis-py's base class; ``connect`` is not always called
+            if master is not None:
+                self.host, self.port = master.locate(self.socket_connect_timeout or SILENCE_LIMIT)
+                master.track(self)
+            return super()._connect()
+
+        def read_response(self, *args: Any, **options: Any) -> Any:
+            try:
+                return super().read_response(*args, **options)
+            except ResponseError as exc:
+                if not is_misdirected(exc):
+                    raise
+                self.disconnect()
+                raise RedisConnectionError(describe_error(exc)) from exc
+
+    return FollowingConnection
+
+
+def _login(login: Login) -> dict[str, Any]:
+    if login.provider:
+        return {"credential_provider": _credential_provider(login.provider)}
+    return {"username": login.username, "password": login.password}
 
 
 @functools.cache  # a provider caches its tokens
@@ -315,21 +381,6 @@ def tls_options(options: ConnectionOptions) -> dict[str, Any]:
         "ssl_certfile": options.tls_cert,
         "ssl_keyfile": options.tls_key,
     }
-
-
-def _discover_master(address: RedisAddress, options: ConnectionOptions) -> tuple[str, int]:
-    """Ask the sentinels for the master's host and port."""
-    assert address.master_name is not None
-    arguments = {**_connect_arguments(options, address.sentinel_login), "protocol": 2}
-    if address.tls:
-        arguments |= {"ssl": True, **tls_options(options)}
-    sentinel = _Sentinel(address.hosts, sentinel_kwargs=arguments)
-    try:
-        host, port = sentinel.discover_master(address.master_name)
-    finally:
-        for client in sentinel.sentinels:
-            client.connection_pool.disconnect()
-    return host, port
 
 
 def _error_class(exc: Exception) -> type[BrokerError]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,7 +19,7 @@ from greenworker.broker.redis.connection import (
     RedisConnection,
     check_replies,
     describe_error,
-    is_from_replica,
+    is_misdirected,
     open_redis_connection,
 )
 from greenworker.errors import BrokerError, GreenworkerError
@@ -31,6 +32,7 @@ class RedisConnectionPool:
 
     ``name`` says what is stored, and prefixes error messages. ``unavailable`` is the exception to raise if Redis is
     unreachable, ``refused`` if it refuses the login or a command. ``setting`` names the setting behind ``count``.
+    ``opener`` connects to one of ``urls``, and raises BrokerError or one of CONNECTION_ERRORS.
     """
 
     def __init__(
@@ -43,10 +45,12 @@ class RedisConnectionPool:
         unavailable: type[GreenworkerError],
         refused: type[GreenworkerError],
         setting: str | None = None,
+        opener: Callable[[str, ConnectionOptions], RedisConnection] = open_redis_connection,
     ) -> None:
         self._urls = urls
         self._options = options
         self._count = count
+        self._opener = opener
         self._name, self._unavailable, self._refused = name, unavailable, refused
         self._setting = setting or f"{count} at most"
         self.reopen()
@@ -66,25 +70,27 @@ class RedisConnectionPool:
         return self._connect(math.inf, self._options)
 
     def _connect(self, deadline: float, options: ConnectionOptions) -> RedisConnection:
-        conn: RedisConnection = open_first(self._urls, options, deadline, open_redis_connection)
+        conn: RedisConnection = open_first(self._urls, options, deadline, self._opener)
         return conn
 
     def call(self, commands: Sequence[Command], timeout: float) -> list[Any]:
         """Pipeline the commands and return their replies, including error replies (see ``RedisConnection.call``).
 
-        The commands must be idempotent: if the connection died while idle, they are resent on another one. Raise
-        ``unavailable`` if Redis does not reply within ``timeout`` seconds, or MIN_TIMEOUT if that is longer.
+        The commands must be idempotent: if the connection died while idle or the master has moved, they are resent on
+        another one. Raise ``unavailable`` if Redis does not reply within ``timeout`` seconds, or MIN_TIMEOUT if that is
+        longer.
         """
         timeout = max(MIN_TIMEOUT, timeout)
         deadline = time.monotonic() + timeout
         conn = self._pool.acquire(deadline)
         if conn is not None:
-            try:
-                return self._call(conn, commands, timeout)
-            except CONNECTION_ERRORS:
-                other = self._pool.acquire(time.monotonic() + _time_left(deadline))
-                if other is not None:  # idle for just as long, so probably dead too
-                    other.drop()
+            with contextlib.suppress(*CONNECTION_ERRORS):  # raised below if a new connection fails too
+                replies = self._call(conn, commands, timeout)
+                if not any(map(is_misdirected, replies)):
+                    return replies
+            other = self._pool.acquire(time.monotonic() + _time_left(deadline))
+            if other is not None:  # idle for just as long, so probably dead too
+                other.drop()
         try:
             return self._call(self._open_reserved(_time_left(deadline)), commands, _time_left(deadline))
         except CONNECTION_ERRORS as exc:
@@ -117,7 +123,7 @@ class RedisConnectionPool:
         usable = False
         try:
             replies = conn.call(commands, timeout)
-            usable = not any(map(is_from_replica, replies))
+            usable = not any(map(is_misdirected, replies))
             return replies
         finally:
             self._pool.release(conn, usable=usable)

@@ -16,7 +16,7 @@ from greenworker.broker.connection import ConnectionOptions, with_url_parameters
 from greenworker.broker.driver import KombuAddress
 from greenworker.broker.listening import POLL_TIMEOUT, ListeningConnection
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
-from greenworker.broker.redis.connection import connect_error, open_redis_connection, tls_options
+from greenworker.broker.redis.connection import connect_error, following, master_of, open_redis_connection, tls_options
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
 
@@ -152,7 +152,10 @@ def open_kombu(url: str, options: ConnectionOptions) -> Any:
         connect_timeout=options.connect_timeout,
         transport_options=_transport_options(address, options),
     )
-    connection.transport.Channel = lossless_channel(connection.transport.Channel)
+    channel = connection.transport.Channel = lossless_channel(connection.transport.Channel)
+    master = master_of(address, options)
+    channel.connection_class = following(channel.connection_class, master)
+    channel.connection_class_ssl = following(channel.connection_class_ssl, master)
     try:
         connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)  # type: ignore[no-untyped-call]
     except (OSError, RedisError) as exc:  # kombu needs more than a login, or Redis has just gone down

@@ -40,7 +40,7 @@ from greenworker.broker.redis.connection import (
     check_replies,
     describe_error,
     error_code,
-    is_from_replica,
+    is_misdirected,
     open_redis_connection,
 )
 from greenworker.broker.redis.consumer.source import RedisSource
@@ -55,7 +55,7 @@ logger = logging.getLogger(__name__)
 CHUNK = 500  # messages per script call
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 MIN_ATTEMPT_TIMEOUT = 0.1  # seconds that an attempt gets even if the deadline has passed
-MAX_ATTEMPT_TIMEOUT = 30.0  # seconds of silence before switching connections, however much time is left
+MAX_ATTEMPT_TIMEOUT = 10.0  # seconds of silence before switching connections, however much time is left
 RECEIPT_TTL = 60  # seconds that a batch's receipt outlives its deadline
 
 
@@ -223,11 +223,11 @@ class RedisPublisher:
             result = _send(producer, batch, timeout)
         except ResponseError as exc:
             # The connection is still usable, unless the server is no longer the master.
-            replica = is_from_replica(exc)
-            if replica and producer is not None:
+            moved = is_misdirected(exc)
+            if moved and producer is not None:
                 refused = producer.url
                 self._urls = sorted(self._urls, key=lambda url: url == refused)  # try it last
-            self._pool.release(producer, usable=not replica)
+            self._pool.release(producer, usable=not moved)
             raise
         except BaseException:  # the connection failed, or a time limit interrupted this greenlet in mid-write
             self._pool.release(producer, usable=False)

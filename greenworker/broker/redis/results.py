@@ -4,8 +4,11 @@ Storing a result sets the expiring key ``celery-task-meta-<task id>``, and publi
 same name for any waiters. One script does both, and never overwrites a SUCCESS, which is final. Redis cannot decode the
 documents, so the script looks for the status at the position where each serializer writes it.
 
-A batch is sent as one pipeline. All greenlets that store or wait for results share ``[results] connections``
-connections, one of which is reserved for pub/sub.
+A batch is sent as one pipeline of single-key commands, which clustered servers accept. Where scripts are refused, it
+takes two pipelines with the commands of Celery's backend: one reads the existing results, the other writes.
+
+All greenlets that store or wait for results share ``[results] connections`` connections, one of which is reserved for
+pub/sub.
 """
 
 from __future__ import annotations
@@ -15,16 +18,18 @@ import math
 import re
 import time
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import describe_error
+from greenworker.broker.redis.connection import Command, describe_error, error_code
 from greenworker.broker.redis.connection_pool import RedisConnectionPool
+from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.pubsub import RedisChannels
 from greenworker.broker.redis.scripts import Script, ScriptCall
 from greenworker.errors import ResultsAwayError, ResultsError
-from greenworker.protocol.results import ResultMeta
+from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record, RefusedRecordError
 from greenworker.results.store import BufferedResults, ResultsOptions, is_final, require_final
 from greenworker.settings.secrets import mask_url
@@ -61,13 +66,106 @@ return type(reply) == 'table' and reply.err or 1
 _RECORD_ERRORS = re.compile(r"WRONGTYPE|exceeds maximum allowed size|invalid bulk length|Protocol error")
 
 
-class RedisResults(BufferedResults):
-    """The ResultStore (results/store.py) on a Redis server, or on the master behind sentinels."""
+class RedisWriter(BufferedResults):
+    """Writes results to Redis through ``pool``, under ``key_prefix`` and the task's id."""
+
+    def __init__(self, location: str, pool: RedisConnectionPool, options: ResultsOptions, key_prefix: str) -> None:
+        super().__init__(location, options)
+        self._pool = pool
+        self._key_prefix = key_prefix
+        self._expires = b"%d" % (max(1, math.ceil(options.expires)) if options.expires else 0)
+        # Used only by the writer's thread:
+        self._has_scripts = True
+        self._warned_cannot_publish = False  # whether the missing permission to publish was logged
+        self._suspect: tuple[Record | None, int] = None, 0  # a record, and how often Redis disconnected on it
+
+    def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
+        try:
+            replies = self._store(batch)
+        except ResultsAwayError as exc:
+            if len(batch) != 1 or not self._is_too_large(batch[0]):
+                raise
+            reason = "Redis closes the connection when it is written, so it is probably too large (proto-max-bulk-len)"
+            return {batch[0]: RefusedRecordError(f"{reason}: {exc}")}
+        failed: dict[Record, Exception] = {}
+        for record, reply in zip(batch, replies, strict=True):
+            if isinstance(reply, ResponseError):
+                failed[record] = _write_error(reply)
+            elif isinstance(reply, bytes) and not self._warned_cannot_publish:
+                self._warned_cannot_publish = True
+                logger.warning(
+                    "Redis stores results but does not let the worker publish them, so callers get them up to %g s "
+                    "late: the user's ACL must allow the channels %s* (%s)",
+                    POLL_INTERVAL,
+                    self._key_prefix,
+                    reply.decode(errors="replace"),
+                )
+        return failed
+
+    def _store(self, batch: Sequence[Record]) -> list[Any]:
+        """Store the records, and return STORE's reply for each."""
+        if not self._has_scripts:
+            return self._store_without_scripts(batch)
+        prefix, expires = self._key_prefix, self._expires
+        calls = [ScriptCall(STORE, (b"1", prefix + record.task_id, record.body, expires)) for record in batch]
+        replies = self._pool.call(calls, CALL_TIMEOUT)
+        if not all(map(may_refuse_scripts, replies)):
+            return replies
+        refusal, replies = replies[0], self._store_without_scripts(batch)
+        if not any(isinstance(reply, ResponseError) for reply in replies):
+            self._has_scripts = False
+            logger.info("Storing results without a script, because %s refuses it: %s", self.location, refusal)
+        return replies
+
+    def _store_without_scripts(self, batch: Sequence[Record]) -> list[Any]:
+        """Like ``_store``, but not atomically: a SUCCESS that arrives between the two steps is overwritten."""
+        keys = [self._key_prefix + record.task_id for record in batch]
+        replies = self._pool.call([("GET", key) for key in keys], CALL_TIMEOUT)
+        final: set[str] = set()
+        written: list[int] = []
+        commands: list[Command] = []
+        for index, (key, record, found) in enumerate(zip(keys, batch, replies, strict=True)):
+            if isinstance(found, ResponseError):
+                continue
+            replies[index] = 0
+            if key in final or (found and self._has_succeeded(record.task_id, found)):
+                continue
+            if record.meta.status == SUCCESS:
+                final.add(key)
+            written.append(index)
+            commands.append(
+                ("SET", key, record.body) if self._expires == b"0" else ("SETEX", key, self._expires, record.body)
+            )
+            commands.append(("PUBLISH", key, record.body))
+        done = self._pool.call(commands, CALL_TIMEOUT)
+        for index, stored, published in zip(written, done[::2], done[1::2], strict=True):
+            replies[index] = str(published).encode() if isinstance(published, ResponseError) else 1
+            if isinstance(stored, ResponseError):
+                replies[index] = stored
+        return replies
+
+    def _has_succeeded(self, task_id: str, document: bytes) -> bool:
+        try:
+            return self._decoded(task_id, document).status == SUCCESS
+        except ResultsError:  # not a result, so the script would overwrite it too
+            return False
+
+    def _is_too_large(self, record: Record) -> bool:
+        """Return whether Redis has repeatedly disconnected on this large record while it is otherwise responsive."""
+        self._pool.execute(("PING",), CALL_TIMEOUT)
+        before, tries = self._suspect
+        self._suspect = record, (tries + 1 if before is record else 1)
+        return record.size > SUSPECT_BYTES and self._suspect[1] >= SUSPECT_TRIES
+
+    def _decoded(self, task_id: str, document: bytes) -> ResultMeta:
+        return self.decode_document(task_id, document, self.content_type, self.content_encoding)
+
+
+class RedisResults(RedisWriter):
+    """The ResultStore (results/store.py) on a Redis server, or on the master behind sentinels or in a cluster."""
 
     def __init__(self, url: str, connecting: ConnectionOptions, options: ResultsOptions) -> None:
-        super().__init__(mask_url(url), options)
-        self._expires = "0" if not options.expires else str(max(1, math.ceil(options.expires)))
-        self._pool = RedisConnectionPool(
+        pool = RedisConnectionPool(
             [url],
             connecting,
             max(1, options.connections - 1),
@@ -76,10 +174,9 @@ class RedisResults(BufferedResults):
             refused=ResultsError,
             setting="[results] connections",
         )
-        self._channels = RedisChannels(self._pool.open)
-        # Used only by the writer's thread:
-        self._warned_cannot_publish = False  # whether the missing permission to publish was logged
-        self._suspect: tuple[Record | None, int] = None, 0  # a record, and how often Redis disconnected on it
+        super().__init__(mask_url(url), pool, options, KEY_PREFIX)
+        self._channels = RedisChannels(pool.open)
+        self._channel_prefix = Layout.of(connecting).prefix + KEY_PREFIX
 
     def start(self) -> None:
         """Raise ResultsError if Redis refuses the worker's login. If Redis is unreachable, only log that."""
@@ -96,8 +193,6 @@ class RedisResults(BufferedResults):
         self._channels.close()
         self._pool.close()
 
-    # --- reading
-
     def get(self, task_id: str) -> ResultMeta | None:
         return self._read(task_id, CALL_TIMEOUT)
 
@@ -109,7 +204,7 @@ class RedisResults(BufferedResults):
         deadline = time.monotonic() + timeout
         meta = self._read(task_id, timeout)
         if not is_final(meta):
-            with self._channels.listening(KEY_PREFIX + task_id) as listener:
+            with self._channels.listening(self._channel_prefix + task_id) as listener:
                 while not is_final(meta) and (remaining := deadline - time.monotonic()) > 0:
                     document = listener.next(min(remaining, POLL_INTERVAL))
                     if document is not None:
@@ -121,43 +216,10 @@ class RedisResults(BufferedResults):
     def forget(self, task_id: str) -> None:
         self._pool.execute(("DEL", KEY_PREFIX + task_id), CALL_TIMEOUT)
 
-    def _decoded(self, task_id: str, document: bytes) -> ResultMeta:
-        return self.decode_document(task_id, document, self.content_type, self.content_encoding)
 
-    # --- writing, in the writer's thread
-
-    def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
-        try:
-            replies = self._pool.call([self._store(record) for record in batch], CALL_TIMEOUT)
-        except ResultsAwayError as exc:
-            if len(batch) != 1 or not self._is_too_large(batch[0]):
-                raise
-            reason = "Redis closes the connection when it is written, so it is probably too large (proto-max-bulk-len)"
-            return {batch[0]: RefusedRecordError(f"{reason}: {exc}")}
-        failed: dict[Record, Exception] = {}
-        for record, reply in zip(batch, replies, strict=True):
-            if isinstance(reply, ResponseError):
-                failed[record] = _write_error(reply)
-            elif isinstance(reply, bytes) and not self._warned_cannot_publish:
-                self._warned_cannot_publish = True
-                logger.warning(
-                    "Redis stores results but does not let the worker publish them, so callers get them up to %g s "
-                    "late: the user's ACL must allow the channels %s* (%s)",
-                    POLL_INTERVAL,
-                    KEY_PREFIX,
-                    reply.decode(errors="replace"),
-                )
-        return failed
-
-    def _store(self, record: Record) -> ScriptCall:
-        return STORE((KEY_PREFIX + record.task_id,), record.body, self._expires)
-
-    def _is_too_large(self, record: Record) -> bool:
-        """Return whether Redis has repeatedly disconnected on this large record while it is otherwise responsive."""
-        self._pool.execute(("PING",), CALL_TIMEOUT)
-        before, tries = self._suspect
-        self._suspect = record, (tries + 1 if before is record else 1)
-        return record.size > SUSPECT_BYTES and self._suspect[1] >= SUSPECT_TRIES
+def may_refuse_scripts(reply: Any) -> bool:
+    """Return whether this reply to a script may mean that the server runs none. Servers word that differently."""
+    return isinstance(reply, ResponseError) and error_code(reply) in {"", "NOPERM"}
 
 
 def _write_error(reply: ResponseError) -> Exception:
