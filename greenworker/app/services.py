@@ -203,6 +203,7 @@ def connection_options(settings: Settings) -> ConnectionOptions:
         tls_cert=broker.tls_cert,
         tls_key=broker.tls_key,
         tls_verify=broker.tls_verify,
+        redis_tls=settings.redis_tls,
         global_keyprefix=broker.global_keyprefix or "",
         sep=broker.sep or "",
         priority_steps=tuple(map(int, broker.priority_steps)),

@@ -60,6 +60,11 @@ class RedisServer:
     def url(self, database: int = 0) -> str:
         return f"redis://127.0.0.1:{self.port}/{database}"
 
+    def send(self, signum: signal.Signals) -> None:
+        """Send a signal, such as SIGSTOP to freeze the server."""
+        assert self._process is not None
+        self._process.send_signal(signum)
+
     def new_database(self) -> str:
         """Return the URL of an unused database. Note that all databases of a server share its pub/sub channels."""
         return self.url(next(self._databases))

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from greenworker.app.services import connection_options, driver_for
 from greenworker.bridge.config.conf import set_value
-from greenworker.broker.connection import KOMBU_PREFIX
+from greenworker.broker.connection import KOMBU_PREFIX, with_url_parameters
 from greenworker.broker.drivers import driver_class_for
 from greenworker.errors import SettingsError
 from greenworker.settings.model import Settings
@@ -39,6 +39,7 @@ _TLS_SCHEMES = {"amqp": "amqps", "pyamqp": "amqps", "redis": "rediss"}
 # ``broker_use_ssl`` key -> [broker] key
 TLS_FILES = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key"}
 _AMQP_TLS = ("server_hostname", "ciphers", "ssl_version", "tls_minimum_version", "tls_maximum_version")
+_REDIS_TLS = frozenset(f"ssl_{name}" for name in (*TLS_FILES, "cert_reqs"))  # those that [broker] has settings for
 _NO_VERIFY = (ssl.CERT_NONE, "CERT_NONE", "none")
 
 # Redis transport options that do not affect the stored data. greenworker has its own settings for these or does not
@@ -137,6 +138,9 @@ def _urls(celery: Any) -> Iterator[str]:
 def _full_url(connection: Any) -> str:
     """Return the URL of a kombu connection. kombu writes an IPv6 address percent-encoded instead of in brackets."""
     url, host = str(connection.as_uri(include_password=True)), connection.hostname or ""
+    provider = getattr(connection, "credential_provider", None)  # since kombu 5.6
+    if isinstance(provider, str):
+        url = f"{url}{'&' if '?' in url else '?'}credential_provider={provider}"
     if ":" not in host:
         return url
     login, at, location = url.rpartition("@")
@@ -216,8 +220,13 @@ def with_tls(settings: Settings, celery: Any) -> Settings:
                 raise SettingsError([f"broker_use_ssl of the Celery project: {name}: there is no file {str(file)!r}"])
             changes[key] = str(file)
     if settings.origin("broker", "tls_verify").is_default:
-        changes["tls_verify"] = options.get("cert_reqs") not in _NO_VERIFY
-    if not is_redis(url) and given is not True:
+        # None means CERT_NONE to redis-py. But in a URL, it is what kombu makes of a misspelled value.
+        no_verify = (*_NO_VERIFY, None) if is_redis(url) and given == celery.conf.broker_use_ssl else _NO_VERIFY
+        changes["tls_verify"] = options.get("cert_reqs", ssl.CERT_REQUIRED) not in no_verify
+    if is_redis(url):
+        others = {name: value for name, value in given.items() if name.startswith("ssl_") and name not in _REDIS_TLS}
+        settings = replace(settings, redis_tls=others)
+    elif given is not True:
         settings = replace(settings, make_kombu=partial(_make_amqps, celery, dict(given)))
     return replace(settings, broker=replace(settings.broker, **changes))
 
@@ -320,12 +329,12 @@ def _results_for_celery(url: str, settings: Settings, celery: Any) -> str:
     from greenworker.broker.redis.connection import tls_options
     from greenworker.broker.redis.kombu import kombu_redis_url, sentinel_options
 
-    address = parse_address(url)
+    address, connecting = parse_address(url), with_url_parameters(connection_options(settings), url)
     if address.tls:
-        set_value(celery, "redis_backend_use_ssl", tls_options(connection_options(settings)))
+        set_value(celery, "redis_backend_use_ssl", tls_options(connecting))
     if address.master_name is not None:
         given = celery.conf.result_backend_transport_options or {}
-        options = sentinel_options(address, connection_options(settings))
+        options = sentinel_options(address, connecting)
         options["sentinel_kwargs"] = {**(given.get("sentinel_kwargs") or {}), **options["sentinel_kwargs"]}
         set_value(celery, "result_backend_transport_options", {**given, **options})
         return kombu_redis_url(address)

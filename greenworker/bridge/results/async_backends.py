@@ -146,6 +146,11 @@ class SharedRedis(ListeningBackend):
         if refused:  # only now is it clear that the script was the problem
             self._has_scripts = False
 
+    def on_connection_error(self, max_retries: Any, exc: Exception, *args: Any) -> Any:
+        """Begin the outage at once, not after Celery's 20 retries, so that other tasks wait instead of retrying too."""
+        self.outage.begin(exc)
+        return super().on_connection_error(max_retries, exc, *args)
+
     def open_connection(self) -> Any:
         """Return a new RedisConnection. Raises redis-py's errors."""
         from greenworker.broker.redis.connection import RedisConnection

@@ -115,9 +115,6 @@ def describe_error(error: ResponseError) -> str:
     return f"{advice} ({error})" if advice else str(error)
 
 
-is_from_replica = is_misdirected
-
-
 def check_replies(replies: Sequence[Any]) -> Sequence[Any]:
     """Return ``replies``, or raise the first error among them."""
     for reply in replies:

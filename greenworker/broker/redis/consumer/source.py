@@ -24,7 +24,7 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
-from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_from_replica
+from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_misdirected
 from greenworker.broker.redis.consumer.connections import ConsumerConnection, PipelineStep, RefusalBackoff
 from greenworker.broker.redis.consumer.lease import (
     Lease,
@@ -434,7 +434,7 @@ class RedisSource:
 
     def _on_refused(self, exc: ResponseError) -> None:
         """Handle a refused command: log it once and schedule a retry."""
-        if is_from_replica(exc):  # after a failover: reconnecting finds the new master
+        if is_misdirected(exc):  # after a failover: reconnecting finds the new master
             self._connection.disconnect(describe_error(exc))
         else:
             self._refusal.begin(exc)
