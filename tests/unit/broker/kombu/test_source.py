@@ -15,7 +15,8 @@ from celery import Celery
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
 from greenworker.broker.drivers import make_driver, open_any
-from greenworker.broker.kombu.driver import KombuPublisher, KombuSource
+from greenworker.broker.kombu.driver import KombuPublisher
+from greenworker.broker.kombu.source import KombuSource
 from greenworker.broker.listener import Listener
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.errors import BrokerError, PublishError
