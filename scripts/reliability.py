@@ -19,7 +19,7 @@ from xml.etree import ElementTree
 REPOSITORY = Path(__file__).resolve().parent.parent
 TABLE = REPOSITORY / "docs" / "reliability.toml"
 FIGURES = REPOSITORY / "docs" / "reliability_figures.json"
-BROKERS = {"classic": "RabbitMQ", "quorum": "RabbitMQ", "redis": "Redis", "sqlite": "embedded"}
+BROKERS = {"classic": "RabbitMQ", "quorum": "RabbitMQ", "redis": "Redis", "sqlite": "embedded", "sqs": "SQS"}
 POOLS = ("gevent", "eventlet", "threads", "solo")
 TEXT = """\
 # Reliability

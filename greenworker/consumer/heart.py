@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 from typing import TYPE_CHECKING, ClassVar
@@ -15,23 +16,26 @@ if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer
 
 ON_DEMAND_INTERVAL = 60.0  # the ``freq`` reported, in seconds, when heartbeats are only sent on request
+MAX_RATE = 5.0  # heartbeats a second from all nodes together, each of which receives them all
 
 
 class Heart(ConsumerStep["Consumer"]):
     """Sends ``worker-online``, ``worker-heartbeat`` and ``worker-offline`` with Celery's fields.
 
-    If ``[cluster] heartbeat_interval`` is 0, heartbeats are only sent on request.
+    If ``[cluster] heartbeat_interval`` is 0, heartbeats are only sent on request. If it is not set, a node in a large
+    cluster skips heartbeats to stay within MAX_RATE, and announces that in ``freq``.
     """
 
     name: ClassVar[str] = "heart"
     requires: ClassVar[tuple[str, ...]] = ("events",)
     _ticker: Ticker | None = None
+    _skips = 0  # intervals that remain without an event
 
     def start(self, consumer: Consumer) -> None:
         interval = consumer.parts.settings.cluster.heartbeat_interval
         if interval > 0:
             self.beat(consumer, "worker-online")
-            self._ticker = Ticker(consumer.parts.timer, interval, lambda: self.beat(consumer))
+            self._ticker = Ticker(consumer.parts.timer, interval, lambda: self._tick(consumer))
 
     def stop(self, consumer: Consumer) -> None:
         ticker, self._ticker = self._ticker, None
@@ -40,6 +44,13 @@ class Heart(ConsumerStep["Consumer"]):
             if consumer.closing.is_set():
                 self.beat(consumer, "worker-offline")
 
+    def _tick(self, consumer: Consumer) -> None:
+        if self._skips <= 0:
+            self.beat(consumer)
+            return
+        self._skips -= 1
+        heartbeat_sent.send(self)  # liveness probes depend on it
+
     def beat(self, consumer: Consumer, kind: str = "worker-heartbeat") -> None:
         """Send a heartbeat immediately. Safe to call from any greenlet or thread."""
         parts = consumer.parts
@@ -47,8 +58,12 @@ class Heart(ConsumerStep["Consumer"]):
             heartbeat_sent.send(self)
         if parts.handover.replaced:  # its successor speaks for the node
             return
+        interval, intervals = parts.settings.cluster.heartbeat_interval, 1
+        if interval and parts.settings.origin("cluster", "heartbeat_interval").is_default:
+            intervals = math.ceil(consumer.cluster.members.count / (MAX_RATE * interval))
+        self._skips = intervals - 1
         fields = {
-            "freq": parts.settings.cluster.heartbeat_interval or ON_DEMAND_INTERVAL,
+            "freq": interval * intervals or ON_DEMAND_INTERVAL,
             "active": parts.pool.busy,
             "processed": sum(parts.services.dispatcher.started.values()),
             "loadavg": _load_average(),

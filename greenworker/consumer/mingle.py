@@ -4,19 +4,24 @@ Celery clients only broadcast these commands, so a node that was not listening h
 therefore asks every time its listener connects, not just at startup. Tasks wait up to one second for the replies. If
 the listener finds no other nodes, nothing is asked and tasks do not wait.
 
+A list of revokes can have 2 MB. So greenworker's nodes reply with only the checksum of a long list, and this node then
+fetches the lists that differ from its own, from a few of them. Celery's nodes always reply with the whole list.
+
 The request uses a separate connection, because during a resource alarm RabbitMQ stops reading from any connection that
 has published.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from greenworker.app.remote.broadcast import Broadcast, asking, node_queue
+from greenworker.app.remote.broadcast import Broadcast, ask, asking, node_queue, send_command
 from greenworker.app.services import connection_options
 from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import ConsumerStep
@@ -33,6 +38,9 @@ REPLY_TIMEOUT = 5.0  # seconds to keep listening, because late replies are still
 # Seconds that tasks wait for further replies after the first, if the broker cannot count the nodes. Every node receives
 # all revokes and has synced at its own startup, so the first reply is almost always complete.
 EXTRA_REPLY_TIMEOUT = 0.1
+FETCH_TIMEOUT = 2.0  # seconds; less than REPLY_TIMEOUT, so that there is time to ask another node
+MAX_FETCHES = 3  # long lists fetched in one sync
+MAX_SHARED = 1_000  # revokes that this node broadcasts if others lack them: the newest
 CLOSING_INTERVAL = 0.05  # how often a waiting step checks for shutdown
 STOP_TIMEOUT = 0.2  # seconds; a thread that is still connecting after this is abandoned
 INTERRUPT_INTERVAL = 0.01
@@ -52,6 +60,9 @@ class Mingle(ConsumerStep[Consumer]):
     def create(self, consumer: Consumer) -> None:
         self._thread = LoopThread("mingle", lambda: self._run(consumer))
         self._others: int | None = 0
+        self._unshared: list[str] = []  # this node's revokes from before the sync, which others may lack
+        self._checksum = 0  # of all its revokes from before the sync
+        self._fetched: list[Any] = []  # the checksums of the lists fetched in this sync
         self._synced = threading.Event()  # set when tasks need not wait for more replies
         mailbox = node_queue(consumer.parts.hostname)
         consumer.listener.count_others(mailbox, self._begin)
@@ -94,17 +105,48 @@ class Mingle(ConsumerStep[Consumer]):
             self._synced.set()
 
     def _ask(self, consumer: Consumer) -> None:
-        parts = consumer.parts
-        # No heartbeats: the connection only lives for seconds, or for as long as a task blocks this thread.
-        options = replace(connection_options(parts.settings), heartbeat=0)
-        self._connection = connection = open_any(parts.settings.broker.url, options)
-        try:
+        self._unshared, self._fetched = consumer.parts.revocations.listing()[-MAX_SHARED:], []
+        self._checksum = consumer.parts.revocations.checksum()
+        with self._connect(consumer) as connection:
             if not self._thread.stopping:
-                arguments = {"from_node": parts.hostname, "revoked": parts.revocations.listing()}
+                # False asks for checksums. Earlier releases would refuse a new argument, but ignore this value.
+                arguments = {"from_node": consumer.parts.hostname, "revoked": False}
                 self._listen(consumer, connection, Broadcast("hello", arguments))
+
+    @contextlib.contextmanager
+    def _connect(self, consumer: Consumer) -> Iterator[Any]:
+        """Open a connection that ``stop`` can interrupt."""
+        settings, previous = consumer.parts.settings, self._connection
+        # No heartbeats: the connection only lives for seconds, or for as long as a task blocks this thread.
+        options = replace(connection_options(settings), heartbeat=0)
+        self._connection = connection = open_any(settings.broker.url, options)
+        try:
+            yield connection
         finally:
-            self._connection = None
+            self._connection = previous
             connection.release()
+
+    def _exchange(self, consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
+        """Merge a node's reply, fetch its list if that is needed, and share the revokes that it lacks."""
+        parts, checksum = consumer.parts, answer.get("checksum")
+        accept, hello = parts.settings.broker.accept, {"from_node": parts.hostname}
+        _merge_reply(consumer, name, answer)
+        if checksum is not None:
+            if len(self._fetched) >= MAX_FETCHES or checksum in (*self._fetched, self._checksum):
+                return
+            self._fetched.append(checksum)
+            with self._connect(consumer) as connection:
+                replies = list(ask(connection, Broadcast("hello", hello, [name]), timeout=FETCH_TIMEOUT, accept=accept))
+            answer = replies[0].get(name, {}) if replies else {}
+            if not isinstance(answer, dict) or "revoked" not in answer:
+                self._fetched[-1] = None  # another node with this list may reply
+                return
+            _merge_reply(consumer, name, answer)
+        known = set(_strings(answer.get("revoked")))
+        if unknown := [each for each in self._unshared if each not in known]:
+            self._unshared = [each for each in self._unshared if each in known]
+            with self._connect(consumer) as connection:
+                send_command(connection, Broadcast("hello", {**hello, "revoked": unknown}), accept)
 
     def _listen(self, consumer: Consumer, connection: Any, request: Broadcast) -> None:
         """Merge replies until all nodes have replied or the timeout expires."""
@@ -130,7 +172,7 @@ class Mingle(ConsumerStep[Consumer]):
                         elif own_name_replies == 2:
                             logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
-                            _merge_reply(consumer, name, answer)
+                            self._exchange(consumer, name, answer)
                             answered.add(name)
                             known.update(_strings(answer.get("nodes")))
                 if answered and others is None:

@@ -44,6 +44,8 @@ from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
 
+BRIEF_LENGTH = 100  # the longest list in a reply to the ``hello`` that a starting node sends to all others
+
 commands = NodeCommands()
 
 HELD_STAGES = (Stage.RUNNING, Stage.DEFERRED, Stage.WAITING)
@@ -470,9 +472,16 @@ def hello(
         return None
     if isinstance(revoked, (list, dict)):  # older Celery versions send a mapping keyed by id
         node.revocations.merge([task_id for task_id in revoked if isinstance(task_id, str)])
-    extra: dict[str, Any] = {"nodes": node.cluster.members.names} if node.cluster.running else {}
+    brief = revoked is False  # see consumer/mingle.py
+    extra: dict[str, Any] = {}
+    if node.cluster.running and not (brief and node.cluster.members.count > BRIEF_LENGTH):
+        extra["nodes"] = node.cluster.members.names
+    if brief and len(node.revocations.by_id) > BRIEF_LENGTH:
+        extra["checksum"] = node.revocations.checksum()
+    else:
+        extra["revoked"] = node.revocations.listing()
     if node.replaced:
         extra["replaced"] = True
     if persisted := node.consumer.control_state.known:
         extra["orders"] = list(map(str, persisted))
-    return {"revoked": node.revocations.listing(), "clock": node.logical_clock.forward(), **extra}
+    return {"clock": node.logical_clock.forward(), **extra}

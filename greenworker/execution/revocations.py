@@ -10,6 +10,7 @@ A stamp is written as ``header=value``, as on Celery's command line.
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Iterable, Sequence
 
 from greenworker.base.threads import QueueThread
@@ -67,6 +68,10 @@ class Revocations:
     def listing(self) -> list[str]:
         """Return the revoked ids, oldest first."""
         return list(self.by_id)
+
+    def checksum(self) -> int:
+        """Return a checksum of the revoked ids, in any order, for comparing them with another node's."""
+        return sum(zlib.crc32(each.encode(errors="replace")) for each in self.listing())
 
     def stamps(self) -> list[str]:
         """Return the revoked stamps, oldest first."""

@@ -293,7 +293,8 @@ class ClusterSettings:
         15.0,
         Duration(),
         "Interval between heartbeat events; 0 disables them. A node that is silent for twice this time is considered "
-        "lost. Monitors that request a heartbeat get one immediately.",
+        "lost. Monitors that request a heartbeat get one immediately. Unless it is set, it grows by 15 s for every "
+        "75 nodes.",
         flags=("--heartbeat-interval",),
         switches=(("--without-heartbeat", "0"),),
     )

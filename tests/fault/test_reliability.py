@@ -16,7 +16,7 @@ import pytest
 from scripts.reliability import read_promises
 from tests.conftest import skip_or_fail
 from tests.support import rabbitmq, redis_server
-from tests.support.reliability import brokers, connections, endings, tasks, workers
+from tests.support.reliability import brokers, connections, endings, fleets, sqs, tasks, workers
 from tests.support.reliability.trial import Figures, Server, Trial
 
 Scenario = Callable[[Trial], Figures]
@@ -36,7 +36,7 @@ def scenarios(*modules: ModuleType) -> Mapping[str, Scenario]:
     }
 
 
-SCENARIOS = scenarios(connections, brokers, workers, tasks, endings)
+SCENARIOS = scenarios(connections, brokers, workers, tasks, endings, fleets, sqs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ def cells() -> Iterator[Any]:
 def trial(request: pytest.FixtureRequest, cell: Cell, tmp_path: Path) -> Iterator[Trial]:
     """The trial of a cell, on the run's broker of that kind, which is started when it is first asked for."""
     shared: Callable[[], Server | None] = lambda: None  # noqa: E731 - SQLite has no server
-    if cell.broker != "sqlite":
+    if cell.broker not in {"sqlite", "sqs"}:
         module, fixture = (redis_server, "redis_session") if cell.broker == "redis" else (rabbitmq, "rabbitmq_session")
         skip_or_fail(request, module.missing())
         shared = functools.partial(request.getfixturevalue, fixture)
@@ -91,4 +91,6 @@ def test_every_promise_has_a_test_and_every_test_a_promise() -> None:
 
 def test_every_promise_has_a_case_in_the_quick_tier() -> None:
     quick = {case.values[0].promise for case in cells() if full not in case.marks}
-    assert {promise.name for promise in PROMISES} - quick == set(), "name a broker in `quick` in docs/reliability.toml"
+    slow = {"sqs"}  # brokers that only the full tier has
+    names = {promise.name for promise in PROMISES if not set(promise.brokers) <= slow}
+    assert names - quick == set(), "name a broker in `quick` in docs/reliability.toml"

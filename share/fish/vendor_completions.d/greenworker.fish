@@ -140,7 +140,7 @@ complete -c greenworker -n '_shtab_greenworker_using worker' -l events-buffer-li
 complete -c greenworker -n '_shtab_greenworker_using worker' -l events-buffer-bytes -x -d 'Maximum total size of the buffered events. The oldest are dropped first. Default: 32MiB.'
 complete -c greenworker -n '_shtab_greenworker_using worker' -l events-sent -xka "yes no" -d 'Send a task-sent event for each published task, so that monitors see tasks before a worker receives them. Default: no.'
 complete -c greenworker -n '_shtab_greenworker_using worker' -l cluster-control -xka "yes no" -d 'Respond to remote-control commands. Default: yes.'
-complete -c greenworker -n '_shtab_greenworker_using worker' -l heartbeat-interval -l cluster-heartbeat-interval -x -d 'Interval between heartbeat events; 0 disables them. A node that is silent for twice this time is considered lost. Monitors that request a heartbeat get one immediately. Default: 15s.'
+complete -c greenworker -n '_shtab_greenworker_using worker' -l heartbeat-interval -l cluster-heartbeat-interval -x -d 'Interval between heartbeat events; 0 disables them. A node that is silent for twice this time is considered lost. Monitors that request a heartbeat get one immediately. Unless it is set, it grows by 15 s for every 75 nodes. Default: 15s.'
 complete -c greenworker -n '_shtab_greenworker_using worker' -l without-heartbeat -d 'Same as --cluster-heartbeat-interval 0.'
 complete -c greenworker -n '_shtab_greenworker_using worker' -l cluster-gossip -xka "yes no" -d 'Listen to other nodes'"'"' events, to track which are alive and take part in elections. Default: yes.'
 complete -c greenworker -n '_shtab_greenworker_using worker' -l without-gossip -d 'Same as --cluster-gossip no.'

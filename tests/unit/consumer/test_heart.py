@@ -26,6 +26,7 @@ class Node:
         self.clock = FakeClock()
         self.events = RecordingEvents()
         self.closing = threading.Event()
+        self.cluster = SimpleNamespace(members=SimpleNamespace(count=1))
         self.parts = SimpleNamespace(
             settings=Settings(cluster=ClusterSettings(**cluster)),
             timer=FakeTimer(self.clock),
@@ -52,6 +53,21 @@ def test_an_idle_node_tells_of_itself_four_times_a_minute() -> None:
     assert node.kinds == ["worker-online"] + 4 * ["worker-heartbeat"]
     fields = node.events.told[-1][1]
     assert (fields["freq"], fields["active"], fields["processed"]) == (15.0, 2, 7)
+
+
+def test_in_a_large_cluster_it_skips_events_but_not_the_signal() -> None:
+    node, heart, signals = Node(), Heart(), []
+    node.cluster.members.count = 300
+
+    def receiver(sender: object, **kwargs: object) -> None:
+        signals.append(sender)
+
+    heartbeat_sent.connect(receiver)
+    heart.start(node)  # type: ignore[arg-type]
+    node.live(2 * MINUTE)
+    heartbeat_sent.disconnect(receiver)
+    assert [fields["freq"] for _, fields in node.events.told] == 3 * [MINUTE]
+    assert len(signals) == 9
 
 
 def test_a_node_that_may_not_see_the_load_of_its_machine_tells_of_itself(monkeypatch: pytest.MonkeyPatch) -> None:
