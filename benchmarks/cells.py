@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks import memory, mixed, rates, scraping, waiting
+from benchmarks import fleet, memory, mixed, rates, scraping, waiting
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.trial import Figures, Trial
 
@@ -303,6 +303,22 @@ CELLS = {
             Goal("messages in 10 s", own(waiting.MESSAGES), most=1),
         ),
         once=True,
+    ),
+    "fleet": Cell(
+        "Redis commands for ten tasks a second, by the number of idle workers",
+        partial(fleet.commands, sizes=(2, 40)),
+        (OURS, "celery"),
+        (
+            Goal(
+                "times as many at 40 nodes as at 2",
+                lambda medians: medians[OURS][fleet.per_task(40)] / medians[OURS][fleet.per_task(2)],
+                most=1.5,
+            ),
+        ),
+        once=True,
+        shown=(fleet.per_task(2), fleet.per_task(40), fleet.IDLE),
+        note="Commands inside scripts count, and so does what idle workers send meanwhile. greenworker has its "
+        "defaults; Celery runs without heartbeats and gossip.",
     ),
     "latency": Cell(
         "From the call to the start of the task, on an idle worker, RabbitMQ",
