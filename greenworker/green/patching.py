@@ -10,7 +10,6 @@ import contextlib
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -26,10 +25,14 @@ PATCHED_MODULES = (
     "_thread", "os", "queue", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time",
 )  # fmt: skip
 
-# A library's module, and the one in ``green/libraries`` that patches it.
+# A library's module, and the function in ``green/libraries`` that patches it.
 PATCHED_LIBRARIES = {
-    "psycopg2": "postgres",
-    "MySQLdb.connections": "mysql",
+    "psycopg2": "postgres:install",
+    "MySQLdb.connections": "mysql:install",
+    "sqlite3": "sqlite:install",
+    "grpc": "grpcio:install",
+    "sqlalchemy": "pools:patch_sqlalchemy",
+    "redis": "pools:patch_redis",
 }
 
 
@@ -58,11 +61,7 @@ class BlockingDriver(NamedTuple):
 BLOCKING_DRIVERS = (
     BlockingDriver("_mysql_connector", "connect with use_pure=True"),
     BlockingDriver("confluent_kafka", "use kafka-python, or alternate poll(0) with time.sleep"),
-    BlockingDriver(
-        "grpc",
-        "call grpc.experimental.{pool}.init_{pool}() before creating the first channel",
-        ("grpc.experimental.gevent", "grpc.experimental.eventlet"),
-    ),
+    BlockingDriver("grpc", "use the 'gevent' pool", ("grpc.experimental.gevent",)),
     BlockingDriver("cx_Oracle", "use oracledb in thin mode"),
     BlockingDriver("oracledb", "do not call init_oracle_client(): thin mode is pure Python"),
     BlockingDriver("pyodbc", "run its tasks in a worker with the 'threads' pool"),
@@ -129,7 +128,7 @@ def blocking_drivers(pool: str) -> tuple[PatchFinding, ...]:
     if pool not in GREEN_POOLS:
         return ()
     return tuple(
-        PatchFinding(driver.module, "its network calls block the event loop", driver.remedy.format(pool=pool))
+        PatchFinding(driver.module, "its network calls block the event loop", driver.remedy)
         for driver in BLOCKING_DRIVERS
         if driver.module in sys.modules
         and not any(name in sys.modules for name in driver.fixed_by)
@@ -226,14 +225,22 @@ def _patch_libraries(pool: str) -> None:
 
     hub_thread = threading.get_native_id()
 
-    def install(ours: str) -> None:
+    def install(theirs: str, ours: str) -> None:
+        import logging
+        from pkgutil import resolve_name
+
         from greenworker.green.backends import get_backend
         from greenworker.green.libraries.threads import DriverThreads
 
-        import_module(f"greenworker.green.libraries.{ours}").install(DriverThreads(get_backend(pool), hub_thread))
+        try:
+            resolve_name(f"greenworker.green.libraries.{ours}")(DriverThreads(get_backend(pool), hub_thread))
+        except (ImportError, AttributeError) as exc:  # an unknown version, or the project's own module of that name
+            logging.getLogger(__name__).warning(
+                "Cannot adapt %s to green threads (%s): give the tasks that use it isolation = process", theirs, exc
+            )
 
     for theirs, ours in PATCHED_LIBRARIES.items():
-        call_when_imported(theirs, functools.partial(install, ours))
+        call_when_imported(theirs, functools.partial(install, theirs, ours))
 
 
 def _patch_asyncio(pool: str) -> None:

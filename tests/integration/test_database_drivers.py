@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import getpass
+import re
+import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support.greenproc import green_pools, run_patched
+from tests.support.celery_versions import install
+from tests.support.greenproc import ROOT, green_pools, run_patched
+from tests.support.polling import wait_until
 from tests.support.postgres import Postgres, missing
 from tests.support.programs import load_program
 
@@ -30,3 +38,60 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 )
 def test_psycopg2(server: Postgres, pool: str, checks: str) -> None:
     run_patched(pool, load_program("libraries/with_psycopg2"), server.url(), *checks.split())
+
+
+@green_pools
+@pytest.mark.parametrize("more", ["", pytest.param("backlog", marks=pytest.mark.full)])
+def test_sqlite3_waits_for_a_lock_in_the_hub(pool: str, more: str, tmp_path: Path) -> None:
+    run_patched(pool, load_program("libraries/with_sqlite"), str(tmp_path / "notes.db"), more)
+
+
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
+def test_a_backlog_waits_for_a_pool_and_a_stuck_pool_is_named_once(pool: str, redis_url: str) -> None:
+    warnings = run_patched(pool, load_program("libraries/with_pools"), redis_url).splitlines()
+    assert [re.findall(r"(\w+Pool) of 2 .* raise .*(pool_size|max_connections)", line) for line in warnings] == [
+        [("QueuePool", "pool_size")],
+        [("ConnectionPool", "max_connections")],
+        [("BlockingConnectionPool", "max_connections")],
+        [("ConnectionPool", "max_connections")],
+    ]
+
+
+def test_a_module_that_only_has_the_name_of_a_driver_is_imported(tmp_path: Path) -> None:
+    (tmp_path / "grpc.py").write_text("")
+    source = "import logging, sys; logging.basicConfig(stream=sys.stdout); import grpc"
+    assert "Cannot adapt grpc" in run_patched("gevent", source, env={"PYTHONPATH": str(tmp_path)})
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("more", ["", "again"])
+def test_grpcio(more: str) -> None:
+    folder = install("grpcio", ["grpcio"])
+    run_patched("gevent", load_program("libraries/with_grpcio"), more, env={"PYTHONPATH": str(folder)})
+
+
+@pytest.fixture(scope="module")
+def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
+    """The folder with mysqlclient, and a server's socket. Both are from conda-forge: the driver has no wheels."""
+    if shutil.which("micromamba") is None:
+        pytest.skip("needs micromamba")
+    version = f"{sys.version_info.major}.{sys.version_info.minor}"
+    prefix, folder = ROOT / ".cache" / f"mysql-{version}", tmp_path_factory.mktemp("mysql")
+    if not (prefix / "conda-meta").exists():
+        create = ["micromamba", "create", "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]
+        subprocess.run([*create, f"python={version}", "mysqlclient", "mysql-server"], check=True, timeout=600)
+    command = [str(prefix / "bin/mysqld"), "--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/data"]
+    subprocess.run([*command, "--initialize-insecure"], check=True, timeout=120)
+    with subprocess.Popen([*command, "--skip-networking", "--mysqlx=0", f"--socket={folder}/socket"]) as process:
+        try:
+            wait_until((folder / "socket").exists, 60, "MySQL's socket")
+            yield prefix / f"lib/python{version}/site-packages", folder / "socket"
+        finally:
+            process.kill()
+
+
+@pytest.mark.full
+@green_pools
+def test_mysqlclient(mysql: tuple[Path, Path], pool: str) -> None:
+    env = {"LD_PRELOAD": str(mysql[0].parents[1] / "libstdc++.so.6")}  # greenlet would load the system's older one
+    run_patched(pool, load_program("libraries/with_mysqlclient"), *map(str, mysql), env=env)

@@ -34,7 +34,7 @@ class DriverThreads:
     """The threads of one driver. ``hub_thread`` is the native id of the thread that runs the tasks."""
 
     def __init__(self, backend: Backend, hub_thread: int) -> None:
-        self._backend = backend
+        self.backend = backend
         self._hub_thread = hub_thread
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._native_queue = backend.original("_queue", "SimpleQueue")
@@ -44,15 +44,15 @@ class DriverThreads:
 
     @cached_property
     def hub_calls(self) -> HubCalls:
-        return HubCalls(self._backend)
+        return HubCalls(self.backend)
 
     @cached_property
     def _caller(self) -> HubCaller:
-        return self._backend.make_caller()
+        return self.backend.make_caller()
 
     def can_wait(self) -> bool:
         """Return whether the caller can wait in the hub. Not in other threads, forked processes or the hub itself."""
-        return threading.get_native_id() == self._hub_thread and getcurrent() is not self._backend.hub()
+        return threading.get_native_id() == self._hub_thread and getcurrent() is not self.backend.hub()
 
     def start(self, function: Callable[[], Any]) -> ThreadCall:
         """Start ``function`` in a thread, with the caller's contextvars."""
