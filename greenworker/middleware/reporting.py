@@ -32,6 +32,7 @@ from greenworker.protocol.results import FAILURE, PENDING, REJECTED, STARTED, Re
 from greenworker.protocol.stamps import stamps_of
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS
 from greenworker.results.store import ResultStore
+from greenworker.service.logs import log_routine_line
 
 logger = logging.getLogger("greenworker.task")
 
@@ -55,12 +56,19 @@ class TaskLog(Middleware):
         return super().uses_hook(hook) and (self.level_enabled or hook is Middleware.on_outcome)
 
     def on_received(self, request: Request) -> None:
-        logger.log(self._level, "Task %s received", request, extra=_log_fields(request))
+        self._log(self._level, "Task %s received", request)
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         level = self._level_of(outcome)
         if level is not None:
-            logger.log(level, "Task %s %s", request, describe(request, outcome), extra=_log_fields(request))
+            self._log(level, "Task %s %s", request, describe(request, outcome))
+
+    @staticmethod
+    def _log(level: int, template: str, request: Request, *more: str) -> None:
+        """These lines are logged outside the task, so they need the fields that ``TaskFilter`` adds inside it."""
+        name, task_id = request.message.task, request.message.id
+        if not log_routine_line(logger, level, template % (request, *more), name, task_id):
+            logger.log(level, template, request, *more, extra={"task_id": task_id, "task_name": name}, stacklevel=2)
 
     def _level_of(self, outcome: Outcome) -> int | None:
         """Return the log level for an outcome, or None if it is not logged."""
@@ -70,11 +78,6 @@ class TaskLog(Middleware):
             case Rejected() | Requeued():
                 return logging.WARNING
         return self._level if self.level_enabled else None
-
-
-def _log_fields(request: Request) -> dict[str, str]:
-    """Return the fields that ``service/logs.TaskFilter`` adds inside a task. These lines are logged outside it."""
-    return {"task_id": request.message.id, "task_name": request.message.task}
 
 
 def describe(request: Request, outcome: Outcome) -> str:

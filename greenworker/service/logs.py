@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import logging
 import os
 import re
 import socket
 import sys
+import time
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from json.encoder import encode_basestring as json_string
 from pathlib import Path
-from typing import Any, TextIO
+from types import FunctionType
+from typing import Any, TextIO, cast
 
 from greenworker.green.base import Backend
 from greenworker.protocol.display import shorten
@@ -25,6 +26,12 @@ OWN_LOGGERS = ("greenworker", "celery")  # including their children
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
 CONTEXT_MODULE = "greenworker.app.context"  # not imported: a supervisor runs no tasks, and it would cost 10 MB
+
+# Logger's methods, except any that an agent has replaced before this module was imported
+LOGGER_METHODS = tuple(
+    method if type(method) is FunctionType and method.__globals__ is vars(logging) else None
+    for method in (logging.Logger.callHandlers, logging.Logger.makeRecord, logging.Logger.handle)
+)
 
 JOURNAL_ADDRESS = "/run/systemd/journal/socket"
 IDENTIFIER = "greenworker"  # in the journal, unless the unit has a SyslogIdentifier
@@ -192,7 +199,7 @@ class TextFormatter(_Formatter):
         self._color = color
 
     def format(self, record: logging.LogRecord) -> str:
-        at = datetime.fromtimestamp(record.created).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
+        at = f"{_local_time(int(record.created))}.{int(record.created % 1 * 1000):03}"
         message = self.message_of(record)
         if record.exc_info:
             message += f"\n{self.formatException(record.exc_info)}"
@@ -208,18 +215,79 @@ class JsonFormatter(_Formatter):
     """One JSON object per line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception."""
 
     def format(self, record: logging.LogRecord) -> str:
-        line: dict[str, Any] = {
-            "at": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
-            "level": record.levelname,
-            "logger": record.name,
-            "message": self.message_of(record),
-        }
+        # Built by hand, which takes a third of the time of json.dumps.
+        line = (
+            f'{{"at": "{_utc_time(int(record.created))}.{int(record.created % 1 * 1000):03}+00:00", '
+            f'"level": {json_string(str(record.levelname))}, "logger": {json_string(str(record.name))}, '
+            f'"message": {json_string(self.message_of(record))}'
+        )
         task = task_of(record)
         if task is not None:
-            line["task_name"], line["task_id"] = task
+            line += f', "task_name": {json_string(str(task[0]))}, "task_id": {json_string(str(task[1]))}'
         if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line, ensure_ascii=False, default=str)
+            line += f', "exception": {json_string(self.formatException(record.exc_info))}'
+        return line + "}"
+
+
+@functools.lru_cache(1)
+def _local_time(second: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
+
+
+@functools.lru_cache(1)
+def _utc_time(second: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+
+
+class RoutineRecord:
+    """The parts of a LogRecord that this module reads."""
+
+    __slots__ = ("created", "levelname", "levelno", "msg", "name", "task_id", "task_name")
+
+    args = exc_info = pathname = lineno = None
+
+    def __init__(self, name: str, level: int, text: str, task_name: str, task_id: str) -> None:
+        self.created = time.time()
+        self.levelno, self.levelname = level, logging.getLevelName(level)
+        self.name, self.msg, self.task_name, self.task_id = name, text, task_name, task_id
+
+    def getMessage(self) -> str:  # noqa: N802 - logging's name
+        return self.msg
+
+
+def log_routine_line(logger: logging.Logger, level: int, text: str, task_name: str, task_id: str) -> bool:
+    """Write one of the two lines that every task logs, if only this module's code would see its record.
+
+    Otherwise return False, and the caller must log it as usual. That takes four times as long, and for an empty task it
+    is a third of the cost. Lines are not buffered: the last one before a crash is the one that matters.
+    """
+    handler = _only_handler(logger)
+    if handler is None:
+        return False
+    if level >= handler.level and logger.isEnabledFor(level):
+        assert handler.lock is not None
+        with handler.lock:
+            handler.emit(cast(logging.LogRecord, RoutineRecord(logger.name, level, text, task_name, task_id)))
+    return True
+
+
+def _only_handler(logger: logging.Logger) -> LogHandler | None:
+    """Return the handler that ``set_up`` made, unless anything else handles, filters or alters the logger's records."""
+    kind = type(logger)
+    hooks = kind.callHandlers, kind.makeRecord, kind.handle  # Sentry and APM agents replace these
+    if logger.filters or hooks != LOGGER_METHODS or logging.getLogRecordFactory() is not logging.LogRecord:
+        return None
+    while logger.parent is not None and logger.propagate:
+        for other in logger.handlers:
+            if type(other) is not logging.NullHandler:
+                return None
+        logger = logger.parent
+    if logger.parent is not None or len(logger.handlers) != 1:
+        return None
+    handler = logger.handlers[0]
+    if type(handler) is not LogHandler or type(handler.formatter) not in (JsonFormatter, TextFormatter):
+        return None
+    return handler if len(handler.filters) == 1 and type(handler.filters[0]) is TaskFilter else None
 
 
 def task_of(record: logging.LogRecord) -> tuple[str, str] | None:

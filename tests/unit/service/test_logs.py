@@ -5,13 +5,14 @@ from __future__ import annotations
 import io
 import json
 import logging
+import re
 from collections.abc import Iterator
 
 import pytest
 
 from greenworker.app.context import CURRENT, TaskContext
 from greenworker.green.backends import get_backend
-from greenworker.service.logs import set_up
+from greenworker.service.logs import log_routine_line, set_up
 from greenworker.settings.model import LogSettings
 
 
@@ -107,3 +108,36 @@ def test_level_is_that_of_the_settings() -> None:
 def test_chatty_libraries_are_kept_quiet_even_at_debug(name: str) -> None:
     set_up(LogSettings(format="text", level="DEBUG"), get_backend("threads"), io.StringIO())
     assert not logging.getLogger(name).isEnabledFor(logging.DEBUG)
+
+
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_a_routine_line_reads_like_any_other(form: str) -> None:
+    stream, logger = io.StringIO(), logging.getLogger("shop.routine")
+    set_up(LogSettings(format=form), get_backend("threads"), stream)
+    text = 'Task "é" 100%s\\\tdone'
+    assert log_routine_line(logger, logging.INFO, text, "shop.add", "id-1")
+    assert log_routine_line(logger, logging.DEBUG, text, "shop.add", "id-1")
+    logger.info(text, extra={"task_name": "shop.add", "task_id": "id-1"})
+    routine, usual = re.sub(r"\d\d:\d\d:\d\d\.\d{3}", "", stream.getvalue()).splitlines()
+    assert routine == usual
+    assert form == "text" or json.loads(routine)["message"] == text
+
+
+@pytest.mark.parametrize(
+    ("target", "name", "value"),
+    [
+        (logging.getLogger("shop"), "handlers", [logging.StreamHandler()]),
+        (logging.getLogger("shop.routine"), "filters", [logging.Filter()]),
+        (logging.getLogger("shop.routine"), "propagate", False),
+        (logging.Logger, "callHandlers", lambda logger, record: None),  # as Sentry does
+        (logging, "_logRecordFactory", lambda *args: logging.LogRecord(*args)),  # noqa: PLW0108
+    ],
+)
+def test_routine_lines_take_the_usual_path_if_anything_else_would_see_them(
+    target: object, name: str, value: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream = io.StringIO()
+    set_up(LogSettings(), get_backend("threads"), stream)
+    monkeypatch.setattr(target, name, value)
+    assert not log_routine_line(logging.getLogger("shop.routine"), logging.INFO, "text", "shop.add", "id-1")
+    assert not stream.getvalue()
