@@ -19,7 +19,6 @@ from greenworker.base import units
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config.queues import project_queues
 from greenworker.bridge.config.settings import apply_overrides, with_project
-from greenworker.bridge.databases import share_connections
 from greenworker.bridge.execution import ENGINE
 from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
 from greenworker.bridge.results.store import CeleryResults, check_own_backend, share_backend
@@ -81,7 +80,6 @@ class CeleryApp(CeleryClient):
         worker_signals.begin(settings)  # receivers may change the project's settings
         settings = self.use_settings(settings)
         setup_worker_optimizations(self.celery, self.hostname)
-        share_connections(max(1, settings.worker.database_connections // (settings.worker.processes or 1)))
         FlaskTaskContexts().connect()
         worker_signals.connect(settings)
         install_producers(self)

@@ -14,6 +14,7 @@ from typing import Any
 
 from greenworker.bridge.senders import Facade
 from greenworker.consumer.consumer import Consumer
+from greenworker.middleware.release import close_django_connections, uses_django
 from greenworker.pool.base import Run
 
 logger = logging.getLogger(__name__)
@@ -50,6 +51,8 @@ class StrategyPool(Facade):
                     callback(result)
             finally:
                 services.ledger.end_batch(job)
+                if uses_django():  # batches pass through no middleware
+                    close_django_connections()
 
         if not consumer.closing.is_set():
             services.ledger.begin_batch(job)

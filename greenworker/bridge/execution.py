@@ -299,5 +299,4 @@ ENGINE = Engine(
     task_log=CeleryTaskLog,
     handoff=CeleryHandoff,
     results=_results,
-    releases_django=False,  # bridge/databases handles Django's connections
 )

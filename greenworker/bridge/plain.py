@@ -39,6 +39,7 @@ from greenworker.bridge.shortcuts import quick_repr
 from greenworker.bridge.stacks import patch_stacks
 from greenworker.bridge.versions import reason_for_fallback
 from greenworker.protocol.message import TaskMessage
+from greenworker.service.logs import log_routine_line
 
 logger = logging.getLogger(__name__)
 
@@ -49,12 +50,13 @@ RESULT_AGNOSTIC_RECEIVERS = frozenset(
     {
         "celery.fixups.django",
         "greenworker.bridge.app",
-        "greenworker.bridge.databases",
         "opentelemetry.instrumentation.celery",
     }
 )
 
 MESSAGE_OVERRIDES_IGNORE_RESULT = (5, 6, 3)  # in earlier versions of Celery, a task's ignore_result=True always wins
+
+STOCK_LOG_SUCCESS = "Task %(name)s[%(id)s] succeeded in %(runtime)ss: %(return_value)s"  # projects may replace it
 
 prerun, postrun, success = signals.task_prerun, signals.task_postrun, signals.task_success
 
@@ -222,17 +224,19 @@ def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, Exce
 
 def _log_success(task: Any, message: TaskMessage, value: Any, seconds: float) -> None:
     """Log a success exactly as Celery's tracer does, because projects parse and filter these lines."""
-    trace.info(
-        trace.LOG_SUCCESS,
-        {
-            "id": message.id,
-            "name": message.shadow or task.name,
-            "return_value": quick_repr(value, task.resultrepr_maxsize),
-            "runtime": seconds,
-            "args": message.argsrepr or safe_repr(message.args),  # type: ignore[no-untyped-call]
-            "kwargs": message.kwargsrepr or safe_repr(message.kwargs),  # type: ignore[no-untyped-call]
-        },
-    )
+    fields = {
+        "id": message.id,
+        "name": message.shadow or task.name,
+        "return_value": quick_repr(value, task.resultrepr_maxsize),
+        "runtime": seconds,
+        "args": message.argsrepr or safe_repr(message.args),  # type: ignore[no-untyped-call]
+        "kwargs": message.kwargsrepr or safe_repr(message.kwargs),  # type: ignore[no-untyped-call]
+    }
+    is_stock = trace.LOG_SUCCESS == STOCK_LOG_SUCCESS and trace.info.__module__ == trace.__name__
+    if not (
+        is_stock and log_routine_line(trace.logger, logging.INFO, trace.LOG_SUCCESS % fields, task.name, message.id)
+    ):
+        trace.info(trace.LOG_SUCCESS, fields)
 
 
 def count_accepted(request: CeleryRequest) -> None:

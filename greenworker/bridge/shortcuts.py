@@ -1,4 +1,4 @@
-"""Faster replacements for the code in which Celery's client spends a third of each call.
+"""Faster replacements for the code in which Celery spends a third of each call, and for its Django fixup.
 
 Invariant: a shortcut only handles the common case and falls back to Celery's code for everything else. No values are
 cached, so a project can change its settings at any time.
@@ -6,13 +6,18 @@ cached, so a project can change its settings at any time.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
+from weakref import ReferenceType
 
+from celery import signals
 from celery.app import amqp, trace
 from celery.app.utils import Settings
 from celery.utils.saferepr import saferepr
+
+from greenworker.middleware.release import uses_django
 
 MAX_CACHED_NAMES = 1_000  # setting names whose spellings are cached
 MAX_ARGUMENTS = 20
@@ -27,6 +32,22 @@ def install_shortcuts(celery: Any) -> None:
     for module in (amqp, trace):
         if module.saferepr is saferepr:
             module.saferepr = quick_repr
+
+
+def bypass_django_fixup() -> None:
+    """Disconnect the per-task receivers of Celery's Django fixup, which cost a fifth of an empty task.
+
+    They close connections and caches. ``middleware/release`` does the same, and only after tasks that have opened one.
+    """
+    fixups: Any = sys.modules.get("celery.fixups.django")
+    if fixups is None or not uses_django():
+        return
+    for signal in (signals.task_prerun, signals.task_postrun):
+        for _, receiver in list(signal.receivers):
+            method = receiver() if isinstance(receiver, ReferenceType) else receiver
+            is_stock = type(getattr(method, "__self__", None)) is fixups.DjangoWorkerFixup
+            if is_stock and method.__module__ == fixups.__name__:
+                signal.disconnect(method)
 
 
 class QuickSettings(Settings):  # type: ignore[misc]
@@ -59,6 +80,10 @@ def _spellings(name: str, prefix: str | None, renamings: Any) -> tuple[str, ...]
 def quick_repr(value: Any, maxlen: int | None = None, *more: Any, **options: Any) -> str:
     """Return the same as ``saferepr``. For a few numbers and simple strings, ``repr`` is six times as fast."""
     kind = type(value)
+    if (value is None or kind is bool or kind is float or (kind is int and abs(value) < 2**63)) and maxlen:
+        text = repr(value)
+        if len(text) < maxlen:
+            return text
     if (
         maxlen
         and kind in (tuple, list, dict)

@@ -25,6 +25,7 @@ from greenworker.bridge.extensions import project_steps, serve_commands, share_r
 from greenworker.bridge.requests import CeleryRequest
 from greenworker.bridge.schedulers import has_own_scheduler
 from greenworker.bridge.senders import HeartFacade, WorkerFacade
+from greenworker.bridge.shortcuts import bypass_django_fixup
 from greenworker.green.backends import get_backend
 from greenworker.protocol.message import Envelope
 from greenworker.service.logs import LogHandler, use_color, use_native_handler_locks
@@ -100,6 +101,8 @@ class WorkerSignals:
         """Send worker_process_init before a process's first task. Projects use it to open per-process resources."""
         if os.getpid() != self._worker.pid:
             self._worker.pool_cls = PREFORK_POOL  # so that Django's fixup keeps no connection pool in each child
+        else:
+            bypass_django_fixup()
         self._celery.loader.init_worker_process()
         celery_signals.worker_process_init.send(sender=self._hostname)
 

@@ -33,6 +33,8 @@ from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, AppImportError, StateFolderError
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import PatchFinding, blocking_drivers, check
+from greenworker.middleware.django_connections import share_connections
+from greenworker.middleware.release import uses_django
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
@@ -122,6 +124,9 @@ def _run(
         handover=handover,
         start_fork_server=partial(start_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
+    if uses_django():  # after the fork server has started: its children use plain connections
+        size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
+        share_connections(backend, size, controller.isolation.child_count)
     finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
         announce(banner(controller))

@@ -12,6 +12,7 @@ import importlib
 import sys
 import weakref
 from collections import defaultdict, deque
+from collections.abc import Callable
 from typing import Any
 
 MAX_IDLE_CLIENTS = 100  # for each cache; any more are left to the garbage collector
@@ -39,6 +40,19 @@ def reuse_cache_connections() -> None:
         return cache
 
     create_connection.greenworker_reuses = True  # type: ignore[attr-defined]
+    caches.create_connection = create_connection
+
+
+def on_cache_created(call: Callable[[], object]) -> None:
+    """Call ``call`` in each thread that creates a cache object."""
+    caches = importlib.import_module("django.core.cache").caches
+    create = caches.create_connection
+
+    @functools.wraps(create)
+    def create_connection(alias: str) -> Any:
+        call()
+        return create(alias)
+
     caches.create_connection = create_connection
 
 

@@ -20,15 +20,18 @@ import inspect
 import logging
 import operator
 import sys
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
+from weakref import WeakValueDictionary
 
 from greenworker.base.clock import Timer
 from greenworker.errors import SettingsError
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.request import Request
+from greenworker.middleware.django_caches import on_cache_created
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
@@ -53,6 +56,65 @@ class AsyncRelease:
         return self._in_slot()
 
 
+class DjangoUse:
+    """The threads that have opened a connection or a cache.
+
+    Asking Django would cost every task a tenth of an empty one. So would a thread-local flag: a slot that has touched a
+    thread-local is not reused.
+    """
+
+    def __init__(self) -> None:
+        self._local = threading.local()  # keeps a thread's entry alive until the thread exits
+        self.threads: WeakValueDictionary[int, set[None]] = WeakValueDictionary()
+
+    def note(self, **kwargs: Any) -> None:
+        if (thread := threading.get_ident()) not in self.threads:
+            self.threads[thread] = self._local.marker = set()
+
+
+class DjangoRelease(AsyncRelease):
+    """Closes the current thread's database connections and caches, as Celery does after each task.
+
+    ``django.db.close_old_connections`` is not enough: it keeps connections for CONN_MAX_AGE seconds, one per slot. In a
+    worker, closing a connection returns it to the pool (``django_connections``).
+    """
+
+    def __init__(self) -> None:
+        tuple(importlib.import_module("django.db").connections)  # fail at startup if Django's settings are missing
+        super().__init__(self._in_own_thread, self._close)
+        self.use = DjangoUse()
+        self.use.note()  # this thread has imported the project, and may run its tasks
+        importlib.import_module("django.db.backends.signals").connection_created.connect(self.use.note, weak=False)
+        on_cache_created(self.use.note)
+
+    def _close(self) -> None:
+        close_django_connections()
+        self.use.threads.pop(threading.get_ident(), None)
+
+    @asynccontextmanager
+    async def _in_own_thread(self) -> AsyncIterator[None]:
+        """Give the task its own ``sync_to_async`` thread. Otherwise all tasks share one, and its connection."""
+        from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+
+        async with ThreadSensitiveContext() as context:
+            yield
+            if context in SyncToAsync.context_to_thread_executor:  # it was used
+                await sync_to_async(close_django_connections)()
+
+
+def close_django_connections() -> None:
+    """Close the current thread's connections to databases and caches."""
+    db = sys.modules["django.db"]
+    for connection in db.connections.all(initialized_only=True):
+        try:
+            connection.close()
+        except db.Error as exc:  # some drivers raise if it was already lost
+            logger.debug("Cannot close the connection to database %r: %r", connection.alias, exc)
+        if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
+            del db.connections[connection.alias]
+    importlib.import_module("django.core.cache").close_caches()
+
+
 class Releases(Middleware):
     """Runs all releases, in order."""
 
@@ -61,6 +123,7 @@ class Releases(Middleware):
         self._named = named
         self._around = [(name, release.around) for name, release in named if isinstance(release, AsyncRelease)]
         self._calls = TimedCalls(timer, RELEASE_TIMEOUT, limits=limits)
+        self._django_use = named[0][1].use if len(named) == 1 and isinstance(named[0][1], DjangoRelease) else None
 
     @property
     def enabled(self) -> bool:
@@ -97,6 +160,8 @@ class Releases(Middleware):
         run = request.run
         if not request.started_at or run is None:  # it never started, so this is not its slot
             return
+        if self._django_use is not None and threading.get_ident() not in self._django_use.threads:
+            return
         discard_pending_throws()  # a time limit may have fired just as the body finished
         for name, release in self._named:
             try:
@@ -107,10 +172,10 @@ class Releases(Middleware):
                 logger.exception("Task %s: [worker] release %s failed", request, name)
 
 
-def worker_releases(settings: Settings, timer: Timer, *, django: bool, limits: bool) -> Releases:
-    """Return the middleware for ``[worker] release``. With ``django``, add Django's if the project uses it."""
+def worker_releases(settings: Settings, timer: Timer, *, limits: bool) -> Releases:
+    """Return the middleware for ``[worker] release``, and for Django if the project uses it."""
     names = settings.worker.release
-    if DJANGO not in names and django and uses_django():
+    if DJANGO not in names and uses_django():
         names = (*names, DJANGO)  # last, since the others may use its connections
     return Releases(find_releases(names), timer, limits=limits)
 
@@ -136,7 +201,7 @@ def find_releases(names: Sequence[str]) -> list[tuple[str, Release]]:
 
 def _find(name: str) -> Release:
     if name == DJANGO:
-        return _django()
+        return DjangoRelease()
     kind, _, rest = name.partition(":")
     if kind == "sqlalchemy":
         if not rest:
@@ -160,34 +225,6 @@ def _afterwards(release: Callable[[], Awaitable[object]]) -> Callable[[], Abstra
 def _attribute(name: str) -> Any:
     module, _, attribute = name.partition(":")
     return operator.attrgetter(attribute)(importlib.import_module(module))
-
-
-def _django() -> Release:
-    """Return a release that closes all database connections of the current green thread.
-
-    ``django.db.close_old_connections`` is not enough: it keeps connections for CONN_MAX_AGE seconds, one per slot. With
-    Django's own connection pool (OPTIONS: pool), closing returns the connection to the pool for the next task.
-    """
-    connections = importlib.import_module("django.db").connections
-    tuple(connections)  # fail at startup, where the operator sees it, if Django's settings are missing
-
-    def close_all() -> None:
-        for connection in connections.all(initialized_only=True):
-            connection.close()
-            if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
-                del connections[connection.alias]
-
-    @asynccontextmanager
-    async def in_own_thread() -> AsyncIterator[None]:
-        """Give the task its own ``sync_to_async`` thread. Otherwise all tasks share one, and its connection."""
-        from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
-
-        async with ThreadSensitiveContext() as context:
-            yield
-            if context in SyncToAsync.context_to_thread_executor:  # it was used
-                await sync_to_async(close_all)()
-
-    return AsyncRelease(in_own_thread, close_all)
 
 
 def _sqlalchemy(session: Any) -> Release:

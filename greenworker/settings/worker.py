@@ -195,8 +195,8 @@ class WorkerSettings:
     database_connections: int = setting(
         20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
-        "Maximum number of connections per Django database, shared by the tasks of a Celery project; other tasks wait "
-        "for a free one. If none is released for 3 s, 20% more are allowed, plus one for logging.",
+        "Size of the connection pool for each Django database. Tasks borrow a connection for a query or a transaction, "
+        "and wait if none is free. If none is released for 3 s, 20% more are allowed, plus one for logging.",
     )
     steps: tuple[str, ...] = setting(
         (),

@@ -124,7 +124,7 @@ class ChildWorker:
 
         backend.install_context_inheritance()
         self._timer = timer = HeapTimer(clock)
-        releases = worker_releases(settings, timer, django=engine.releases_django, limits=True)
+        releases = worker_releases(settings, timer, limits=True)
         self._coroutines = CoroutineRunner(backend, None, around=releases.for_coroutines)
         app.use_worker(self._coroutines.run, self._send_event, HubCalls(backend).proxy)
         self._handoff = engine.handoff(app)

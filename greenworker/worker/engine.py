@@ -31,6 +31,5 @@ class Engine:
     task_log: type[TaskLog] = TaskLog
     handoff: Callable[[Any], Handoff] = Handoff
     results: Callable[[Any], ResultStore] = own_results
-    releases_django: bool = True  # release Django's connections after every task by default (middleware/release.py)
     acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks
     cold_delay: float = 0.0  # seconds that a cold shutdown waits for running tasks

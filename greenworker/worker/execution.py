@@ -75,9 +75,7 @@ class Execution:
         self._worker = worker
         self._app = app = worker.app
         self.start_context = _prepare_project(worker)
-        self._releases = worker_releases(
-            worker.settings, worker.timer, django=worker.engine.releases_django, limits=worker.capabilities.limits
-        )
+        self._releases = worker_releases(worker.settings, worker.timer, limits=worker.capabilities.limits)
         self._coroutines = CoroutineRunner(
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )

@@ -106,14 +106,23 @@ def test_django_tasks_share_connections(
     assert server.execute("SELECT count(*) FROM shop_order") == [(count,)]
 
 
-def test_only_idle_connections_are_taken_back(server: Postgres) -> None:
-    """See the scenes."""
+@pytest.mark.parametrize(
+    ("pool", "database"),
+    [
+        pytest.param("gevent", {}, id="psycopg"),
+        pytest.param("gevent", {"driver": "psycopg2"}, id="psycopg2", marks=pytest.mark.full),
+        pytest.param("gevent", {"OPTIONS": {"pool": {"min_size": 2}}}, id="own-pool", marks=pytest.mark.full),
+        pytest.param("eventlet", {}, id="eventlet", marks=pytest.mark.full),
+    ],
+)
+def test_django_connection_pool(pool: str, database: dict[str, Any], server: Postgres) -> None:
+    """See the scenarios in that program."""
     scenes = subprocess.run(
-        [sys.executable, REPOSITORY / "tests/support/projects/django_scenes.py", "gevent"],
-        env={**os.environ, **django_environ(server, "memory://"), "RESULT_URL": "cache+memory://"},
+        [sys.executable, REPOSITORY / "tests/support/projects/django_scenes.py", pool],
+        env={**os.environ, **django_environ(server, "memory://", **database), "RESULT_URL": "cache+memory://"},
         stdout=subprocess.PIPE,
         check=True,
-        timeout=50.0,
+        timeout=100.0,
     )
     assert {name: wrong for name, wrong in json.loads(scenes.stdout).items() if wrong} == {}
 

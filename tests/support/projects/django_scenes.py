@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import sys
 import threading
 import time
@@ -16,7 +17,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
-from uuid import uuid4
 
 from greenworker.green.patching import patch
 
@@ -28,18 +28,27 @@ import pytest
 
 django.setup()
 
-from celery.app.trace import build_tracer
 from django.db import OperationalError, connection, transaction
+from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db.backends.signals import connection_created
+from django.db.models.expressions import RawSQL
 from shop.models import Order
-from shop.tasks import forget_transaction, place_order
 
-from greenworker.bridge import databases
-from greenworker.bridge.databases import share_connections
+from greenworker.green.backends import get_backend
+from greenworker.middleware import database_pool
+from greenworker.middleware.django_connections import share_connections
+from greenworker.middleware.release import close_django_connections
 from tests.support.polling import wait_until
 
 PERMITS = 2
 TIMEOUT = 20.0  # seconds to wait for anything that must happen
 REFUSED = 0.3  # seconds to wait for a permit that must not be granted
+HAS_OWN_POOL = bool(connection.settings_dict["OPTIONS"].get("pool"))
+database_pool.CHECK_INTERVAL = 0.05
+
+
+def share(timeout: float) -> None:
+    share_connections(get_backend(sys.argv[1]), PERMITS, timeout=timeout)
 
 
 class Thread(threading.Thread):
@@ -111,6 +120,12 @@ def after_a_transaction(pause: Callable[[], None]) -> None:
     assert Order.objects.get(pk=order.pk).number == 2
 
 
+def in_a_commit_hook(pause: Callable[[], None]) -> None:
+    with transaction.atomic():
+        Order.objects.create(number=2)
+        transaction.on_commit(pause)
+
+
 def in_a_transaction(pause: Callable[[], None]) -> None:
     with transaction.atomic():
         order = Order.objects.create(number=3)
@@ -145,19 +160,20 @@ def with_an_iterator(pause: Callable[[], None]) -> None:
     assert next(orders).number == 3
 
 
-def idle_connections_are_taken_back() -> None:
-    share_connections(PERMITS, TIMEOUT)
-    for body in (between_queries, after_a_transaction):
+def idle_connections_are_returned() -> None:
+    share(TIMEOUT)
+    for body in (between_queries, after_a_transaction, in_a_commit_hook):
         with others(body):
             assert not is_refused(), body
 
 
-def connections_in_use_are_not() -> None:
-    share_connections(PERMITS, REFUSED)
+def connections_in_use_are_kept() -> None:
+    share(REFUSED)
     for body in (in_a_transaction, in_a_transaction_by_hand, with_a_setting, with_an_iterator):
         with others(body):
             assert is_refused(), body
             Order.objects.using("archive").count()  # the thread that called share_connections needs no permit
+            close_django_connections()
 
 
 def two_databases_crosswise() -> None:
@@ -170,7 +186,7 @@ def two_databases_crosswise() -> None:
             with transaction.atomic(using=second):
                 Order.objects.using(second).create()
 
-    share_connections(PERMITS, TIMEOUT)
+    share(TIMEOUT)
     pairs = [("default", "archive"), ("archive", "default")] * 5
     for thread in [Thread(lambda pair=pair: body(*pair)) for pair in pairs]:  # type: ignore[misc]
         thread.finish()
@@ -184,7 +200,7 @@ def green_threads_that_end_without_closing() -> None:
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
 
-    share_connections(PERMITS, TIMEOUT)
+    share(TIMEOUT)
     for thread in [Thread(body) for _ in range(3 * PERMITS)]:
         thread.finish()
 
@@ -200,25 +216,143 @@ def an_error_within_a_query() -> None:
         except django.db.IntegrityError:
             pause()
 
-    share_connections(PERMITS, TIMEOUT)
+    share(TIMEOUT)
     with others(body):
         assert not is_refused()
 
 
-def a_transaction_that_a_task_leaves_open() -> None:
-    """It is rolled back, and does not affect the next task in the same thread."""
+def as_task(body: Callable[[], Any]) -> Any:
+    """Run ``body`` in another thread, release its connections as the worker does, and return its value."""
+    values = []
 
-    def run(task: Any, number: int) -> Any:
-        tracer = build_tracer(task.name, task, app=task.app)
-        return tracer(str(uuid4()), (number,), {}, {"is_eager": False}).retval
+    def task() -> None:
+        try:
+            values.append(body())
+        finally:
+            close_django_connections()
+
+    Thread(task).finish()
+    return values[0]
+
+
+def evaluate(sql: str) -> Any:
+    """Return the value of an SQL expression, through the ORM."""
+    return Order.objects.annotate(value=RawSQL(sql, ())).values_list("value", flat=True).first()
+
+
+def run_sql(sql: str) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+@contextmanager
+def receiver(function: Callable[[], object]) -> Iterator[None]:
+    def receive(**kwargs: Any) -> None:
+        function()
+
+    connection_created.connect(receive, sender=DatabaseWrapper)
+    try:
+        yield
+    finally:
+        connection_created.disconnect(receive, sender=DatabaseWrapper)
+
+
+def sessions_stay_open() -> None:
+    pids = set()
 
     def body() -> None:
-        assert run(forget_transaction, -1) == 1
-        assert run(place_order, -2) == -2
-        assert [order.number for order in Order.objects.filter(number__lt=0)] == [-2]
+        for _ in range(3):
+            pids.add(evaluate("pg_backend_pid()"))
+        with transaction.atomic():
+            pids.add(evaluate("pg_backend_pid()"))
 
-    share_connections(PERMITS, TIMEOUT)
-    Thread(body).finish()
+    share(TIMEOUT)
+    for thread in [Thread(body) for _ in range(10 * PERMITS)]:
+        thread.finish()
+    assert len(pids) <= PERMITS
+
+
+def no_task_sees_the_session_state_of_another() -> None:
+    state = """concat_ws(' ', current_setting('search_path'), current_setting('TimeZone'), to_regclass('scratch'),
+        (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'))"""
+    changes = (
+        lambda: run_sql("SET search_path = public, other; SET TIME ZONE 'Asia/Tokyo'"),
+        lambda: run_sql("CREATE TEMPORARY TABLE scratch ()"),
+        lambda: evaluate("pg_try_advisory_lock(1)"),
+        lambda: (Order.objects.count(), connection.connection.cursor().execute("SET search_path = public")),
+    )
+    share(TIMEOUT)
+    clean = as_task(lambda: evaluate(state))
+    for change in changes:
+        assert as_task(lambda change=change: (change(), evaluate(state)))[1] != clean
+        wait_until(lambda: as_task(lambda: evaluate(state)) == clean)  # a closed session takes a moment to unlock
+
+
+def raw_sql_costs_no_new_session() -> None:
+    share(TIMEOUT)
+    pids = {as_task(lambda: (run_sql("SELECT 1"), evaluate("pg_backend_pid()")))[1] for _ in range(3 * PERMITS)}
+    assert len(pids) <= PERMITS
+
+
+def a_cursor_does_not_outlive_its_task() -> None:
+    share(TIMEOUT)
+    cursor = as_task(lambda: connection.cursor())  # noqa: PLW0108 - the other thread's connection
+    assert cursor.closed
+
+
+def receivers_set_up_each_task_that_gets_a_session() -> None:
+    local = threading.local()
+
+    def as_tenant(name: str) -> Any:
+        local.tenant = name
+        return evaluate("coalesce(current_setting('app.tenant', true), '')")
+
+    share(TIMEOUT)
+    with receiver(lambda: local.tenant and run_sql(f"SET app.tenant = '{local.tenant}'")):
+        assert [as_task(lambda name=name: as_tenant(name)) for name in ("a", "b", "", "a")] == ["a", "b", "", "a"]
+    with receiver(lambda: run_sql("CREATE TEMPORARY TABLE once ()")):
+        assert [as_task(lambda: evaluate("to_regclass('once')::text")) for _ in range(3)] == ["once"] * 3
+
+
+def sessions_that_the_server_has_ended_are_replaced() -> None:
+    share(TIMEOUT)
+    pid = as_task(lambda: evaluate("pg_backend_pid()"))
+    run_sql(f"SELECT pg_terminate_backend({pid}, 10000)")
+    assert as_task(lambda: evaluate("pg_backend_pid()")) != pid
+
+
+@mock.patch.object(database_pool, "MAX_IDLE", 0.0)
+def idle_sessions_are_closed() -> None:
+    share(TIMEOUT)
+    pid = as_task(lambda: evaluate("pg_backend_pid()"))
+    wait_until(lambda: not evaluate(f"SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}"))
+
+
+def a_forked_process_opens_its_own_session() -> None:
+    def body() -> None:
+        pid = evaluate("pg_backend_pid()")
+        if not (child := os.fork()):
+            os._exit(evaluate("pg_backend_pid()") == pid)
+        assert os.waitpid(child, 0)[1] == 0
+        assert evaluate("pg_backend_pid()") == pid
+
+    share(TIMEOUT)
+    as_task(body)
+
+
+def older_tasks_finish_first() -> None:
+    """In FIFO order, every task would make its first query before any made its last."""
+    steps = []
+
+    def body() -> None:
+        for step in range(3):
+            Order.objects.count()
+            steps.append(step)
+
+    share(TIMEOUT)
+    for thread in [Thread(body) for _ in range(20 * PERMITS)]:
+        thread.finish()
+    assert 2 in steps[: 10 * PERMITS]
 
 
 class DatabaseHandler(logging.Handler):
@@ -236,7 +370,6 @@ class DatabaseHandler(logging.Handler):
         self.messages.append(record.getMessage())
 
 
-@mock.patch.object(databases, "STALL_TIMEOUT", REFUSED)
 def a_logging_handler_that_writes_to_the_database() -> None:
     """Tasks in transactions wait for the handler's lock, whose owner queues for a permit behind more such tasks."""
     handler, tasks = DatabaseHandler(), 6 * PERMITS
@@ -252,17 +385,16 @@ def a_logging_handler_that_writes_to_the_database() -> None:
         logging.warning("again")
         logs_in_a_transaction()
 
-    share_connections(PERMITS, TIMEOUT)
+    share(TIMEOUT)
     with mock.patch.object(logging.root, "handlers", [handler]):
         with others(logs_in_a_transaction):
             threads = [Thread(body) for body in (logs_in_a_transaction, logs_first) for _ in range(tasks)]
         for thread in threads:
             thread.finish()
-        wait_until(lambda: any("None of the 2 database connections was released" in each for each in handler.messages))
     assert handler.messages.count("in a transaction") == PERMITS + 2 * tasks
 
 
-@mock.patch.object(databases, "STALL_TIMEOUT", REFUSED / 3)
+@mock.patch.object(database_pool, "STALL_TIMEOUT", REFUSED / 3)
 def the_overflow_is_bounded() -> None:
     """Tasks in transactions wait for threads that they started, which also need connections."""
 
@@ -272,22 +404,35 @@ def the_overflow_is_bounded() -> None:
             if depth > 1:
                 Thread(lambda: nested(depth - 1)).finish()
 
-    share_connections(PERMITS, 5 * REFUSED)
-    Thread(lambda: nested(PERMITS + 1)).finish()
+    share(5 * REFUSED)
+    with mock.patch.object(logging.root, "handlers", [handler := DatabaseHandler()]):
+        Thread(lambda: nested(PERMITS + 1)).finish()
+        wait_until(lambda: any("None of the 2 database connections was released" in each for each in handler.messages))
     with pytest.raises(OperationalError, match="expected a database connection"):
         Thread(lambda: nested(PERMITS + 2)).finish()
 
 
-SCENES = (
-    a_transaction_that_a_task_leaves_open,
-    idle_connections_are_taken_back,
-    connections_in_use_are_not,
+SCENES = [
+    idle_connections_are_returned,
+    sessions_stay_open,
+    no_task_sees_the_session_state_of_another,
+    raw_sql_costs_no_new_session,
+    a_cursor_does_not_outlive_its_task,
+    older_tasks_finish_first,
+    connections_in_use_are_kept,
     two_databases_crosswise,
-    green_threads_that_end_without_closing,
     an_error_within_a_query,
-    a_logging_handler_that_writes_to_the_database,
-    the_overflow_is_bounded,
-)
+    green_threads_that_end_without_closing,
+]
+if not HAS_OWN_POOL:
+    SCENES += [
+        receivers_set_up_each_task_that_gets_a_session,
+        sessions_that_the_server_has_ended_are_replaced,
+        idle_sessions_are_closed,
+        a_forked_process_opens_its_own_session,
+        a_logging_handler_that_writes_to_the_database,
+        the_overflow_is_bounded,
+    ]
 
 
 def play(scene: Callable[[], None]) -> str | None:
@@ -299,4 +444,7 @@ def play(scene: Callable[[], None]) -> str | None:
 
 
 if __name__ == "__main__":
+    Order.objects.create()  # for ``evaluate``
+    if HAS_OWN_POOL:
+        connection.close()
     print(json.dumps({scene.__name__: play(scene) for scene in SCENES}))

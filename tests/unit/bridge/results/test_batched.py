@@ -13,7 +13,6 @@ from celery import Celery
 from celery.result import AsyncResult
 from celery.utils.dispatch import Signal
 
-from greenworker.bridge import databases
 from greenworker.bridge.app import CeleryApp, FlaskTaskContexts
 from greenworker.bridge.plain import may_read_result
 from greenworker.bridge.requests import CeleryRequest
@@ -110,7 +109,6 @@ def test_results_are_stored_first_only_for_receivers_that_may_look_for_them() ->
     assert not may_read_result(signal)
     contexts = FlaskTaskContexts()
     signal.connect(contexts._pop)
-    signal.connect(databases._drop_unfinished, weak=False)
     assert not may_read_result(signal)
     signal.connect(add)
     assert may_read_result(signal)
