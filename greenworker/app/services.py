@@ -211,6 +211,13 @@ def connection_options(settings: Settings) -> ConnectionOptions:
     return options if settings.make_kombu is None else replace(options, make_kombu=settings.make_kombu)
 
 
+def _results_connection_options(settings: Settings) -> ConnectionOptions:
+    prefix = settings.results.global_keyprefix or ""
+    if prefix and prefix[-1] not in ":_-.":  # as in Celery's backends
+        prefix += "_"
+    return replace(connection_options(settings), section="results", global_keyprefix=prefix)
+
+
 def driver_for(settings: Settings) -> Driver:
     """Return the driver for ``[broker] url``."""
     return make_driver(settings.broker.url, connection_options(settings))
@@ -227,7 +234,7 @@ def _servers(settings: Settings) -> Iterator[Driver]:
     yield driver_for(settings)
     results = settings.results.url
     if results and not driver_class_for(results).is_file:
-        yield make_driver((results,), replace(connection_options(settings), section="results"))
+        yield make_driver((results,), _results_connection_options(settings))
 
 
 def open_publisher(settings: Settings) -> Publisher:
@@ -319,7 +326,7 @@ def results_store(settings: Settings, publisher: Callable[[], Publisher], *, cre
         from greenworker.broker.rpc import RpcResults
 
         return RpcResults(broker, publisher, options)
-    return make_driver((url,), replace(connection_options(settings), section="results")).result_store(options)
+    return make_driver((url,), _results_connection_options(settings)).result_store(options)
 
 
 def open_results(settings: Settings, publisher: Callable[[], Publisher]) -> ResultStore:

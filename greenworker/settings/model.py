@@ -208,7 +208,8 @@ class BrokerSettings:
     )
     global_keyprefix: str | None = optional(
         one_word("PREFIX", "a prefix without spaces"),
-        "Redis only: prefix for all keys. Match the global_keyprefix of your Celery clients.",
+        "Redis only: prefix for all keys. Match the global_keyprefix of your Celery clients. A Redis Cluster needs a "
+        "hash tag in it, such as {celery}.",
         default_note="no prefix",
     )
     sep: str | None = optional(
@@ -254,6 +255,12 @@ class ResultsSettings:
         Size(0, 1_024 * units.GIB),
         "Results beyond buffer_limit spill to a file of this size in the state directory, where each counts as at "
         "least 4 KiB. When that is full too, the worker stops accepting tasks.",
+    )
+    global_keyprefix: str | None = optional(
+        one_word("PREFIX", "a prefix without spaces"),
+        "Redis only: prefix for all keys. As in Celery, an underscore is added unless it ends in a colon, underscore, "
+        "hyphen or dot. A Redis Cluster needs a hash tag in it, such as {celery}.",
+        default_note="no prefix",
     )
 
 

@@ -310,6 +310,10 @@ def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
     merged.settings = settings
     if merged.is_unset("results", "url"):
         merged.put("results", "url", servers.results_url(celery), CELERY_DEFAULT)
+    prefix = (celery.conf.result_backend_transport_options or {}).get("global_keyprefix") or ""
+    # Only a hash tag is needed. Other prefixes would move the keys of shared limits away from earlier versions'.
+    if "{" in prefix and merged.is_unset("results", "global_keyprefix"):
+        merged.put("results", "global_keyprefix", prefix, from_project("result_backend_transport_options"))
     for (section, key), names in _SOURCES.items():
         if merged.is_unset(section, key):
             origins = (from_project(name) for name in names if project.get(name) is not None)
@@ -357,6 +361,10 @@ def apply_overrides(settings: Settings, celery: Any) -> None:
         servers.override_tls(settings, celery)
     if settings.origin("results", "url").is_set_by_operator:
         servers.override_results(settings, celery)
+    if settings.origin("results", "global_keyprefix").is_set_by_operator:
+        options = {**(celery.conf.result_backend_transport_options or {})}
+        options["global_keyprefix"] = settings.results.global_keyprefix
+        conf.set_value(celery, "result_backend_transport_options", options)
 
 
 def _update_bound_tasks(celery: Any, names: Container[str]) -> None:

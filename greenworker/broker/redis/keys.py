@@ -47,9 +47,9 @@ class Layout:
 
     @classmethod
     def of(cls, options: ConnectionOptions) -> Layout:
-        """Return the layout for these options. Result stores always use the default."""
+        """Return the layout for these options. Result stores have only a prefix."""
         if options.section != "broker":
-            return DEFAULT_LAYOUT
+            return cls(options.global_keyprefix)
         steps = tuple(sorted(options.priority_steps)) or PRIORITY_STEPS
         return cls(options.global_keyprefix, options.sep or SEPARATOR, steps)
 
