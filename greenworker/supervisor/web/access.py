@@ -6,6 +6,8 @@
   send, never in a cookie, which rules out CSRF.
 * Anyone can point a DNS name at 127.0.0.1 (DNS rebinding), so a request without the token must have a local Host
   header.
+* ``Authorization`` with another scheme than Bearer is meant for a proxy in front, and is ignored. The dashboard sends
+  the token in TOKEN_HEADER, because a browser has only one ``Authorization`` for both.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from greenworker.supervisor.web.server import BadRequestError, HttpRequest
 
 PUBLIC_PATHS = ("/", "/favicon.ico", "/livez", "/readyz")
 BEARER = "bearer "
+TOKEN_HEADER = "x-greenworker-token"
 NEEDS_TOKEN = "expected the header Authorization: Bearer TOKEN with the [http] token"
 
 
@@ -32,11 +35,14 @@ class Access:
 
     def check(self, request: HttpRequest) -> bool:
         """Return whether the request is authenticated. Raise BadRequestError if it is not allowed."""
+        is_read = request.method in ("GET", "HEAD")
+        if is_read and request.path in PUBLIC_PATHS:
+            return False
         token = self._find_token()
         trusted = _has_token(request, token)
-        if request.method not in ("GET", "HEAD"):
+        if not is_read:
             _check_write(request, token, trusted)
-        elif not trusted and request.path not in PUBLIC_PATHS:
+        elif not trusted:
             self._check_anonymous_read(request)
         return trusted
 
@@ -55,9 +61,10 @@ class Access:
 
 def _has_token(request: HttpRequest, expected: str | None) -> bool:
     given = request.headers.get("authorization", "")
-    if not given:
+    bearer = given[len(BEARER) :].strip() if given[: len(BEARER)].lower() == BEARER else None
+    token = request.headers.get(TOKEN_HEADER, bearer)
+    if token is None:
         return False
-    token = given[len(BEARER) :].strip() if given[: len(BEARER)].lower() == BEARER else ""
     if expected is not None and hmac.compare_digest(token.encode(), expected.encode()):
         return True
     raise BadRequestError(

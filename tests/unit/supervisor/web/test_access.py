@@ -11,6 +11,7 @@ from greenworker.supervisor.web.server import BadRequestError, HttpRequest
 TOKEN = "0123456789abcdef"
 LOCAL, PUBLIC, UNIX = SocketAddress("127.0.0.1", 9270), SocketAddress("0.0.0.0", 9270), SocketAddress(path="/run/web")
 WITH_TOKEN = {"authorization": f"Bearer {TOKEN}"}
+BASIC = {"authorization": f"Basic {TOKEN}"}  # meant for a proxy
 JSON = {"content-type": "application/json; charset=utf-8"}
 
 
@@ -32,7 +33,12 @@ def outcome(
         (LOCAL, "/status", WITH_TOKEN, 200),
         (LOCAL, "/status", {"authorization": "bearer  0123456789abcdef"}, 200),
         (LOCAL, "/status", {"authorization": f"Bearer {TOKEN}0"}, 401),
-        (LOCAL, "/status", {"authorization": f"Basic {TOKEN}"}, 401),
+        (LOCAL, "/status", BASIC, 203),
+        (PUBLIC, "/status", BASIC, 401),
+        (PUBLIC, "/status", {**BASIC, "x-greenworker-token": TOKEN}, 200),
+        (LOCAL, "/status", {**BASIC, "x-greenworker-token": f"{TOKEN}0"}, 401),
+        (PUBLIC, "/livez", BASIC, 203),
+        (PUBLIC, "/readyz", {"authorization": "Bearer for-the-proxy"}, 203),
         (LOCAL, "/status", {"authorization": "Bearer \xff"}, 401),
         (LOCAL, "/status", {"host": "localhost:1"}, 203),
         (LOCAL, "/status", {"host": "[::1]:9270"}, 203),
@@ -65,6 +71,7 @@ def test_who_may_see_what(address: SocketAddress, path: str, headers: dict[str, 
         ({**WITH_TOKEN, **JSON, "origin": "null"}, 403),
         ({**WITH_TOKEN, "content-type": "text/plain"}, 415),
         (JSON, 401),
+        ({**BASIC, **JSON}, 401),
     ],
 )
 def test_changes_need_the_token_and_come_from_no_other_site(headers: dict[str, str], expected: int) -> None:
