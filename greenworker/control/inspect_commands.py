@@ -159,13 +159,18 @@ def _held(request: Request, now: float) -> PastTask:
 
 
 @commands.inspect
-def task_failures(node: Node, n: Annotated[int, Argument(COUNT, "number of groups (default: 20)")] = 20) -> Any:
+def task_failures(
+    node: Node,
+    n: Annotated[int, Argument(COUNT, "number of groups (default: 20)")] = 20,
+    tracebacks: bool = True,  # the dashboard polls without them
+) -> Any:
     """List the recent failures and retries, grouped by task and exception.
 
     Each group has its count, its latest traceback and ids, and the time at which the task last succeeded, if the node
     remembers. Celery nodes do not support this command.
     """
-    return node.history.failures()[: min(n, MAX_HISTORY)]
+    groups = node.history.failures()[: min(n, MAX_HISTORY)]
+    return groups if tracebacks else [{**group, "traceback": None} for group in groups]
 
 
 @commands.inspect

@@ -106,6 +106,7 @@ class TaskHistory(Middleware):
             {
                 **{key: getattr(tasks[-1], key) for key in ("name", "state", "exception", "error", "traceback", "at")},
                 "count": len(tasks),
+                "streak": sum(task.at > succeeded_at.get(name, 0.0) for task in tasks),  # since the last success
                 "first_at": tasks[0].at,
                 "ids": list(dict.fromkeys(task.id for task in reversed(tasks)))[:MAX_IDS],
                 "succeeded_at": succeeded_at.get(name),

@@ -60,6 +60,10 @@ class ResultStore(Protocol):
     def waiting(self) -> int:
         """The number of results that are not written yet."""
 
+    @property
+    def fault(self) -> str:
+        """Why results cannot be stored at the moment, or an empty string."""
+
     def start(self) -> None:
         """Open the store and start its writer. Raise StateFolderError or ResultsError if it is unusable."""
 
@@ -117,6 +121,10 @@ class BufferedResults:
     def waiting(self) -> int:
         return self.writer.waiting
 
+    @property
+    def fault(self) -> str:
+        return self.writer.fault
+
     def store(self, meta: ResultMeta, stored: Callable[[], None] | None = None) -> None:
         self.writer.put(make_record(meta, self.options.serializer, stored))
 
@@ -161,6 +169,7 @@ class NullResults:
 
     enabled = full = False
     waiting = 0
+    fault = ""
 
     def start(self) -> None:
         """Nothing to open."""

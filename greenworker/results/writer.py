@@ -60,11 +60,15 @@ class BatchSink(Protocol):
 
 
 class ResultsWriter:
-    """Accepts records from any greenlet or thread. ``full`` is written here and read by the consumer's loop."""
+    """Accepts records from any greenlet or thread. ``full`` is written here and read by the consumer's loop.
+
+    ``fault`` says why the last write failed, and is empty if it did not.
+    """
 
     def __init__(self, sink: BatchSink, location: str, serializer: str, buffer_limit: int, spill: Spill) -> None:
         """``location`` names the store in logs, without secrets. ``buffer_limit`` counts records in memory."""
         self.full = False
+        self.fault = ""
         self._sink = sink
         self._location = location
         self._serializer = serializer
@@ -270,7 +274,7 @@ class ResultsWriter:
             logger.warning(
                 "Storing results in %s works again after %.1f s", self._location, time.monotonic() - self._failing_since
             )
-            self._failing_since = None
+            self._failing_since, self.fault = None, ""
 
     def _replace_rejected(self, record: Record, reason: Exception) -> Record | None:
         replacement = replacement_for(record, reason, self._serializer)
@@ -282,7 +286,7 @@ class ResultsWriter:
         return replacement
 
     def _log_failure(self, records: Sequence[Record], reason: Exception) -> None:
-        first = self._failing_since is None
+        first, self.fault = self._failing_since is None, str(reason) or type(reason).__name__
         self._failing_since = self._failing_since or time.monotonic()
         if self._may_log() or first:
             logger.error(

@@ -42,6 +42,7 @@ def browser(scene: Scene, worker: Worker) -> Iterator[Browser]:
     url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
     with Browser(scene.folder / "browser") as browser:
+        browser.resize(1280, 800)
         browser.open(url[0])
         browser.wait_for("!document.getElementById('data').hidden")
         yield browser
@@ -59,13 +60,28 @@ def click(browser: Browser, text: str, within: str = "body") -> None:
     browser.evaluate(f"{found}.click()")
 
 
+def go(browser: Browser, view: str) -> None:
+    browser.evaluate(f"document.querySelector('nav a[href=\"#{view}\"]').click()")
+    browser.wait_for(f"!document.getElementById('{view}-view').hidden")
+
+
+def wait_for_list(browser: Browser, text: str) -> None:
+    """Refresh the list of tasks until it has this text: on a busy machine, the node may reply too late."""
+    refresh = "document.querySelector('#tasks-view .again').click()"
+    asking = f"{text_of('found-note')}.startsWith('asking')"
+    browser.wait_for(f"!{asking} && ({text_of('tasks-view')}.includes({text!r}) || {refresh})", 40.0)
+
+
 def test_without_the_token_it_shows_numbers_and_names_alone(scene: Scene, browser: Browser) -> None:
     scene.send("add", 1, 2, count=3)
     scene.send("fail", MARKUP)
-    browser.wait_for(f"{text_of('failures')}.includes('ShopError')")
+    go(browser, "errors")
+    browser.wait_for(f"{text_of('failures')}.includes('ShopError') && {text_of('task-names')}.includes('tests.fail')")
+    go(browser, "tasks")
+    wait_for_list(browser, "ShopError")
     shown = browser.evaluate("document.body.textContent")
     assert "onerror" not in shown and "Enter the token to see" in shown
-    names = "[...document.querySelectorAll('#tasks tbody th')].map(each => each.textContent)"
+    names = "[...document.querySelectorAll('#task-names tbody th')].map(each => each.textContent)"
     assert browser.evaluate(names) == ["tests.add", "tests.fail"]
 
 
@@ -78,16 +94,31 @@ def test_the_token_is_typed_in_and_leaves_no_trace_in_the_address(browser: Brows
 
 
 def test_texts_of_messages_stay_texts(browser: Browser) -> None:
+    go(browser, "errors")
     browser.wait_for(f"{text_of('failures')}.includes({MARKUP!r})".replace("\\'", "'").replace('"', "`"))
     assert browser.evaluate("document.images.length") == 0
-    click(browser, "Failures with ShopError")
+    from_nodes = f"{text_of('nodes-note')}.startsWith('asked') && {text_of('failures')}.includes('ShopError')"
+    browser.wait_for(from_nodes, 40.0)
+    click(browser, "ShopError in tests.fail, Failed")
+    browser.wait_for(f"{text_of('details-text')}.includes('Traceback')")
     assert MARKUP in browser.evaluate(text_of("details-text"))
-    browser.press("Escape")
-    assert "taken" not in browser.evaluate("document.title")
+    task_id = browser.evaluate(text_of("details-ids"))
+    click(browser, task_id)  # searches for it
+    wait_for_list(browser, "1 listed")
+    assert MARKUP in browser.evaluate(text_of("found"))
+    assert browser.evaluate("document.images.length") == 0 and "taken" not in browser.evaluate("document.title")
+
+
+def test_it_says_that_nobody_knows_an_id(browser: Browser) -> None:
+    browser.evaluate("document.getElementById('search-text').select()")
+    browser.call("Input.insertText", text="no-such-id")
+    browser.press("Enter")
+    wait_for_list(browser, "No node remembers no-such-id")
 
 
 def test_one_click_shows_where_a_task_is_and_another_ends_it(scene: Scene, browser: Browser) -> None:
     (slow,) = scene.send("work", 60.0)
+    go(browser, "worker")
     click(browser, f"Stack of tests.work, {slow}")
     browser.wait_for(f"{text_of('details-text')}.includes('time.sleep(seconds)')")
     click(browser, "Terminate", "#details")
@@ -97,10 +128,12 @@ def test_one_click_shows_where_a_task_is_and_another_ends_it(scene: Scene, brows
 
 
 def test_queues_are_paused_and_dead_letters_deleted(scene: Scene, browser: Browser) -> None:
+    go(browser, "overview")
     click(browser, "Pause celery")
     browser.wait_for(f"{text_of('faults')}.includes('celery has been paused')")
     scene.send("rejects")
     click(browser, "Resume celery")
+    go(browser, "dead")
     click(browser, "Dead letters of celery")
     browser.wait_for(f"{text_of('letters')}.includes('tests.rejects')")
     browser.evaluate("document.querySelector('#letters tbody input').click()")
@@ -112,6 +145,7 @@ def test_queues_are_paused_and_dead_letters_deleted(scene: Scene, browser: Brows
 def test_it_says_first_which_task_blocks_a_process(scene: Scene, browser: Browser) -> None:
     gate = scene.folder / "gate"
     os.mkfifo(gate)
+    go(browser, "overview")
     scene.send("gated.blocks", str(gate))
     browser.wait_for(f"{text_of('faults')}.startsWith('Blocked')")
     assert "gated.blocks has blocked worker for" in browser.evaluate(text_of("faults"))
@@ -140,45 +174,73 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
         "queues": [{**queue, "name": f"queue-{number}", "depth": 0} for number in range(500)],
     }
     much["processes"][7] |= {"blocked_for": 12.0, "blocked_by": {"id": "1", "name": "tests.task_7"}, "running": 10_000}
+    much["queues"][3] |= {"depth": 500, "consumers": 0}
+    much["broker"] = {"product": "Redis", "alarms": ["memory"], "evicted_keys": 7, "evicted_at": real["time"]}
+    much["results_fault"] = "Connection refused"
+    much["isolation"] = {"busy": 1, "max_children": 2, "waiting": 3, "tasks": [{"name": "a.b", "reason": "it blocks"}]}
+    for each in much["tasks"]:
+        each["lately"] = {"ended": 0, "failed": 0, "retried": 0}
+    storm = {"name": "a.b", "state": "RETRY", "exception": "OSError", "count": 895, "streak": 895, "at": real["time"]}
     running = [{"id": str(number), "name": MARKUP, "process": "worker-7@here", "age": 5.0} for number in range(100)]
-    answers = {"running": {"total": 10_000, "running": running, "silent": []}, "history": {"interval": 5, "points": []}}
-    # In place of the server. In each answer, 10 s have passed, and a queue has 1,000 more messages. The page's own
-    # timers run 100 times as fast.
+    quiet = dict.fromkeys(("waiting", "ended", "failed", "retried"), 0)
+    points = [
+        {"time": real["time"] - ago, **quiet, "depths": {"queue-9": 100 * (100 - ago)}} for ago in range(95, -1, -5)
+    ]
+    answers = {
+        "status": {**much, "dead": [], "failures": []},
+        "fleet": {"measured_at": real["time"], "nodes": [{"name": "other@there"}], "errors": [storm]},
+        "running": {"total": 10_000, "running": running, "silent": []},
+        "history": {"interval": 5, "points": points},
+    }
+    # In place of the server. The page's own timers run 10 times as fast.
     script = f"""
-        const much = {json.dumps(much)}, answers = {json.dumps(answers)}, wait = window.setTimeout;
-        window.setTimeout = (action, time) => wait(action, time / 100);
+        const answers = {json.dumps(answers)}, wait = window.setTimeout;
+        let asked = 0;
+        window.setTimeout = (action, time) => wait(action, time / 10);
         window.fetch = async path => {{
-            if (path === "status") {{
-                much.time += 10;
-                much.queues[9].depth += 1_000;
-            }}
-            return Response.json(path === "status" ? much : answers[path.split("?")[0]]);
+            asked += 1;
+            return Response.json(answers[path.split("?")[0]]);
         }};
     """
     added = browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
-    browser.open(browser.evaluate("location.href"))
+    browser.open(browser.evaluate("location.origin"))
     browser.wait_for(f"{text_of('faults')}.includes('queue-9 is growing by 6,000 a minute')")
     told = browser.evaluate(text_of("faults"))
     assert told.startswith("Blocked") and "9,999 other tasks in it must wait" in told
-    assert "10,000, the oldest 100 are listed" in browser.evaluate(text_of("running-note"))
-    assert browser.evaluate("document.querySelectorAll('tbody tr').length") < 60
+    for text in (
+        "No worker consumes the queue queue-3. 500 tasks are waiting",
+        "a.b retried 895 times with OSError without a success",
+        "Redis is out of memory",
+        "Redis has evicted 7 keys",
+        "Results cannot be stored: Connection refused",
+    ):
+        assert text in told
+    assert browser.evaluate(text_of("headline")) == "6 problems and 1 warning"
+    assert browser.evaluate("document.querySelectorAll('#faults tbody tr').length") == 7
+    assert browser.evaluate("document.querySelectorAll('tbody tr').length") < 200
     click(browser, "Show all 500")
     assert browser.evaluate("document.querySelectorAll('#queues tbody tr').length") == 500
+    go(browser, "worker")
+    browser.wait_for(f"{text_of('running-note')}.includes('10,000, the oldest 100 are listed')")
+    assert "1 of up to 2 busy, 3 tasks waiting" in browser.evaluate(text_of("isolated-box"))
+    assert "it blocks" in browser.evaluate(text_of("isolated"))
 
     browser.evaluate("Object.defineProperty(document, 'hidden', {value: true})")
     browser.evaluate("new Promise(done => wait(done, 100))")  # until what was asked is answered
-    asked = browser.evaluate("much.time")
-    browser.evaluate("new Promise(done => wait(done, 200))")
-    assert browser.evaluate("much.time") == asked, "it asks nothing while nobody sees it"
+    asked = browser.evaluate("asked")
+    browser.evaluate("new Promise(done => wait(done, 500))")
+    assert browser.evaluate("asked") == asked, "it asks nothing while nobody sees it"
 
     browser.call("Page.removeScriptToEvaluateOnNewDocument", identifier=added["identifier"])
-    browser.open(browser.evaluate("location.href"))
+    browser.open(browser.evaluate("location.origin"))
     browser.wait_for("!document.getElementById('data').hidden")
 
 
 def test_it_fits_a_phone(browser: Browser) -> None:
     browser.resize(360, 740)
-    assert browser.evaluate("document.documentElement.scrollWidth") == 360
+    for view in "tasks", "errors", "delayed", "dead", "nodes", "worker", "overview":
+        go(browser, view)
+        assert browser.evaluate("document.documentElement.scrollWidth") == 360, view
     if folder := os.environ.get("PICTURES"):  # for those who change the page
         for width, scheme in itertools.product((360, 1440), ("light", "dark")):
             browser.picture(Path(folder) / f"dashboard-{width}-{scheme}.png", width, scheme)

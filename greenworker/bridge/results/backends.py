@@ -70,6 +70,7 @@ class Outage:
 
     def __init__(self, name: str) -> None:
         """``name`` identifies the backend in the log, and must not contain a password."""
+        self.fault = ""  # the cause of the current outage
         self._name = name
         self._available = threading.Event()
         self._available.set()
@@ -108,6 +109,7 @@ class Outage:
             self._available.clear()
             self._since = self._tried_at = time.monotonic()
             reason = str(exc).partition("\n")[0].rstrip(".")  # databases append hints and the SQL statement
+            self.fault = f"{self._name}: {type(exc).__name__}: {reason}"
             logger.error(
                 "Results cannot be stored in %s: %s: %s. Finished tasks keep their slots until it recovers, for up to "
                 "%g s; then they run again, or lose their results if they were acked early",
@@ -115,6 +117,7 @@ class Outage:
             )
 
     def _end(self) -> None:
+        self.fault = ""
         self._available.set()
         logger.warning("Results are stored in %s again, after %.0f s", self._name, time.monotonic() - self._since)
 

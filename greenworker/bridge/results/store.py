@@ -99,6 +99,11 @@ class CeleryResults:
     def waiting(self) -> int:
         return 0 if self.writer is None else self.writer.store.waiting
 
+    @property
+    def fault(self) -> str:
+        outage = vars(self._celery.backend).get("outage")  # it exists once a result was stored
+        return (self.writer.store.fault if self.writer else "") or (outage.fault if outage else "")
+
     def start(self) -> None:
         """Start the writer, and probe the backend in the background so that an outage is logged immediately."""
         if self.writer is not None:

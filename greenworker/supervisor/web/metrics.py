@@ -101,6 +101,19 @@ def _backlog(key: str) -> Callable[[Overview], Values]:
     ]
 
 
+def _per_queue(key: str) -> Callable[[Overview], Values]:
+    return lambda overview: [((each["name"],), each[key]) for each in overview.queues() if each[key] is not None]
+
+
+def _if_known(read: Callable[[Overview], float | None]) -> Callable[[Overview], Values]:
+    return lambda overview: [] if (value := read(overview)) is None else [((), value)]
+
+
+def _alarms(overview: Overview) -> Values:
+    raised = overview.backlog.get("broker", {}).get("alarms")
+    return [] if raised is None else [((alarm,), alarm in raised) for alarm in sorted({"memory", "disk", *raised})]
+
+
 METRICS = (
     MetricRow(
         "greenworker_info",
@@ -156,16 +169,42 @@ METRICS = (
         lambda overview: [((each["name"],), 1) for each in overview.isolation()["tasks"]],
     ),
     MetricRow("greenworker_results_waiting", "gauge", "Results waiting to be stored.", (), _sum("results_waiting")),
+    MetricRow(
+        "greenworker_results_failing",
+        "gauge",
+        "1 while results cannot be stored, otherwise 0.",
+        (),
+        lambda overview: [((), bool(overview.results_fault))],
+    ),
     MetricRow("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
     MetricRow(
         "greenworker_queue_oldest_seconds",
         "gauge",
-        "Longest time in the queue among recently consumed messages.",
+        "Age of the oldest message, where the broker tells, or else of those consumed recently.",
         ("queue",),
         _backlog("ages"),
     ),
     MetricRow(
         "greenworker_dead_letters", "gauge", "Messages in the queue's dead-letter queue.", ("queue",), _backlog("dead")
+    ),
+    MetricRow("greenworker_queue_consumers", "gauge", "Consumers on all nodes.", ("queue",), _per_queue("consumers")),
+    MetricRow("greenworker_queue_paused", "gauge", "1 if the queue is paused.", ("queue",), _per_queue("paused")),
+    MetricRow(
+        "greenworker_tasks_delayed",
+        "gauge",
+        "Tasks that wait for their ETA, a retry or a rate limit, on the broker and in all nodes.",
+        (),
+        _if_known(lambda overview: overview.fleet.delayed),
+    ),
+    MetricRow(
+        "greenworker_broker_alarm", "gauge", "1 while the broker is out of memory or disk.", ("resource",), _alarms
+    ),
+    MetricRow(
+        "greenworker_broker_evicted_keys_total",
+        "counter",
+        "Keys that Redis has evicted since it started.",
+        (),
+        _if_known(lambda overview: overview.backlog.get("broker", {}).get("evicted_keys")),
     ),
     MetricRow(
         "greenworker_loop_lag_seconds",

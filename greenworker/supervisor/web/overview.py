@@ -7,17 +7,19 @@ so readers need no lock and never see a partial update.
 
 from __future__ import annotations
 
+import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
-from operator import add, sub
+from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any
 
 import greenworker
 from greenworker.base.records import record
 from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, quantile, quantiles, sum_metrics
 from greenworker.service.ipc import REPORT_INTERVAL
+from greenworker.supervisor.web.fleet import Fleet, reason_for
 
 if TYPE_CHECKING:
     from greenworker.supervisor.child import Child
@@ -34,6 +36,8 @@ RECENT_WINDOW = 60.0  # seconds that count as recent
 SNAPSHOT_INTERVAL = 10.0  # seconds between the snapshots from which recent values are computed
 POINT_INTERVAL = 5.0  # seconds between two points of the history
 HISTORY = 15 * 60.0  # seconds
+LONG_POINT_INTERVAL, LONG_HISTORY = 60.0, 6 * 3600.0  # the same for the long history
+MAX_RECORDED_QUEUES = 20  # a point has the depths of the fullest ones
 
 
 @record
@@ -47,31 +51,62 @@ class Failures:
 
 @record
 class Point:
-    """One point of the history: the POINT_INTERVAL that ended at ``time`` (Unix time)."""
+    """One point of the history: the interval that ended at ``time`` (Unix time)."""
 
     time: float
     ended: int
     failed: int
+    retried: int
     run_p95: float | None  # seconds, like the next field; None if no task finished
     wait_p95: float | None
     running: int
-    waiting: int | None  # messages in the queues; None while they are not being polled
+    waiting: int | None  # messages in the queues; None if the broker cannot be asked
+    depths: Mapping[str, int]
+
+
+class History:
+    """A point for each ``interval`` of the last ``span`` seconds, oldest first."""
+
+    def __init__(self, interval: float, span: float) -> None:
+        self.interval = interval
+        self.points: deque[Point] = deque(maxlen=int(span / interval))
+        self._due_at = time.monotonic() + interval
+        self._at_last_point = sum_metrics(())
+
+    def record(self, tasks: Iterable[Sequence[float]], running: int, depths: Mapping[str, int] | None) -> None:
+        """Add a point if one is due. ``tasks`` has the totals of each task."""
+        if time.monotonic() < self._due_at:
+            return
+        self._due_at = time.monotonic() + self.interval
+        now = sum_metrics(tasks)
+        new, self._at_last_point = TaskNumbers(list(map(sub, now, self._at_last_point))), now
+        fullest = heapq.nlargest(MAX_RECORDED_QUEUES, (depths or {}).items(), key=itemgetter(1))
+        point = Point(
+            time=time.time(),
+            ended=int(sum(new.run)),
+            failed=new.outcomes["failed"],
+            retried=new.outcomes["retried"],
+            run_p95=quantile(new.run, 0.95),
+            wait_p95=quantile(new.wait, 0.95),
+            running=running,
+            waiting=sum(depths.values()) if depths else None,
+            depths={name: depth for name, depth in fullest if depth},
+        )
+        self.points.append(point)
 
 
 class Totals:
     """Metrics summed over all workers since the supervisor started, including workers that have exited.
 
     ``tasks`` is described in protocol/metrics. ``failures`` is keyed by exception and task. ``counts`` has the workers'
-    counters, such as ``reconnects``. ``history`` has the latest points, oldest first.
+    counters, such as ``reconnects``.
     """
 
     def __init__(self) -> None:
         self.tasks: dict[str, tuple[float, ...]] = {}
         self.failures: dict[tuple[str, str], Failures] = {}
         self.counts: Counter[str] = Counter()
-        self.history: deque[Point] = deque(maxlen=int(HISTORY / POINT_INTERVAL))
-        self._point_at = time.monotonic() + POINT_INTERVAL
-        self._at_last_point = sum_metrics(())
+        self.minutes, self.hours = History(POINT_INTERVAL, HISTORY), History(LONG_POINT_INTERVAL, LONG_HISTORY)
         self._snapshots: deque[tuple[float, dict[str, tuple[float, ...]]]] = deque([(time.monotonic(), {})])
 
     def add(self, metrics: Mapping[str, Any]) -> None:
@@ -88,23 +123,10 @@ class Totals:
         self.counts.update(metrics["added"])
         self._snapshot()
 
-    def record_point(self, running: int, waiting: int | None = None) -> None:
-        """Add a point to the history if one is due. Call at least every POINT_INTERVAL."""
-        if time.monotonic() < self._point_at:
-            return
-        self._point_at = time.monotonic() + POINT_INTERVAL
-        now = sum_metrics(self.tasks.values())
-        new, self._at_last_point = TaskNumbers(list(map(sub, now, self._at_last_point))), now
-        point = Point(
-            time=time.time(),
-            ended=int(sum(new.run)),
-            failed=new.outcomes["failed"],
-            run_p95=quantile(new.run, 0.95),
-            wait_p95=quantile(new.wait, 0.95),
-            running=running,
-            waiting=waiting,
-        )
-        self.history.append(point)
+    def record_point(self, running: int, depths: Mapping[str, int] | None = None) -> None:
+        """Add a point to each history for which one is due. Call at least every POINT_INTERVAL."""
+        for history in self.minutes, self.hours:
+            history.record(self.tasks.values(), running, depths)
 
     def recent(self) -> dict[str, TaskNumbers]:
         """Return the numbers of the tasks that finished in about the last minute."""
@@ -130,14 +152,17 @@ class Totals:
 class Overview:
     """A read-only view of all workers.
 
-    ``backlog`` has the queue depths that a worker measured last (see WorkerInspector). ``backlog_error`` says why they
-    are unavailable.
+    ``backlog`` has the state of the broker and its queues, as a worker measured it last (see worker/process/survey).
+    ``backlog_error`` says why it is unavailable. The Poller writes both, and ``fleet``.
     """
 
     def __init__(self, supervisor: Supervisor, totals: Totals) -> None:
         self.totals = totals
         self.backlog: Mapping[str, Mapping[str, Any]] = {}
         self.backlog_error = ""
+        self.fleet = Fleet()
+        self._evicted: int | None = None  # keys that the broker has evicted so far
+        self._evicted_at: float | None = None  # when that number last grew
         self._supervisor = supervisor
         self._started_at = time.time()
 
@@ -156,10 +181,18 @@ class Overview:
         return self._supervisor.exits
 
     @property
-    def waiting(self) -> int | None:
-        """The number of messages in all queues, or None if it is unknown."""
-        depths = self.backlog.get("depths")
-        return sum(depths.values()) if depths else None
+    def results_fault(self) -> str:
+        """Why results cannot be stored, or an empty string."""
+        return next(filter(None, (child.metrics.get("results_fault") for child in self.workers)), "")
+
+    def set_backlog(self, backlog: Mapping[str, Mapping[str, Any]], error: str) -> None:
+        """Take in a measurement, or the reason why there is none."""
+        self.backlog, self.backlog_error = backlog, error
+        evicted = backlog.get("broker", {}).get("evicted_keys")
+        if evicted is not None:
+            if self._evicted is not None and evicted > self._evicted:
+                self._evicted_at = time.time()
+            self._evicted = evicted
 
     def liveness_problem(self) -> str:
         """Return why the supervisor itself is unhealthy, or an empty string."""
@@ -216,7 +249,10 @@ class Overview:
                 for (exception, task), found in sorted(self.totals.failures.items(), key=lambda item: -item[1].last_at)
             ],
             "queues": queues[:MAX_QUEUES],
-            "queues_fault": self.backlog_error if detailed or not self.backlog_error else "see the log",
+            "queues_fault": reason_for(detailed, self.backlog_error),
+            "results_fault": reason_for(detailed, self.results_fault),
+            "broker": {**self.backlog.get("broker", {}), "evicted_at": self._evicted_at},
+            "delayed": self.fleet.delayed,
             "dead": [{"queue": queue, "count": count} for queue, count in self.backlog.get("dead", {}).items()],
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }
@@ -231,9 +267,10 @@ class Overview:
             "tasks": [{"name": name, "reason": reason} for name, reason in reasons.items()],
         }
 
-    def history(self) -> dict[str, Any]:
+    def history(self, hours: bool = False) -> dict[str, Any]:
         """Return the body of /history."""
-        return {"interval": POINT_INTERVAL, "points": [asdict(point) for point in list(self.totals.history)]}
+        history = self.totals.hours if hours else self.totals.minutes
+        return {"interval": history.interval, "points": [asdict(point) for point in list(history.points)]}
 
     def _task_stats(self, running: Mapping[str, int]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
         """Return the statistics of each task, with the timings of the last minute, and their totals."""
@@ -248,15 +285,26 @@ class Overview:
         return tasks, {**sums, "run": _quantiles(recent.run), "wait": _quantiles(recent.wait)}
 
     def queues(self) -> list[dict[str, Any]]:
-        """Return the queues of all workers."""
+        """Return all known queues, starting with those of this supervisor's workers.
+
+        A blocked worker does not reply when the nodes are asked, so its own report counts too.
+        """
         paused: dict[str, str | None] = {}
+        consumers: Counter[str] = Counter()
         for child in self.workers:
-            paused.update(child.metrics.get("queues", {}))
-        depths, ages = self.backlog.get("depths", {}), self.backlog.get("ages", {})
-        return [
-            {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "paused_since": since}
-            for name, since in paused.items()
-        ]
+            own = child.metrics.get("queues", {})
+            paused.update(own)
+            consumers.update(name for name, since in own.items() if not since and not child.metrics["idle_because"])
+        depths, ages, dead = (self.backlog.get(key, {}) for key in ("depths", "ages", "dead"))
+        queues = []
+        for name in {**paused, **depths}:
+            seen = self.fleet.queues.get(name, {})
+            queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
+            queue["paused_since"] = paused.get(name)
+            queue["paused"] = bool(paused[name]) if name in paused else seen.get("paused", False)
+            queue["consumers"] = max(consumers[name], seen.get("consumers") or 0) or seen.get("consumers")
+            queues.append({**queue, "delayed": seen.get("delayed")})
+        return queues
 
     def process(self, child: Child) -> dict[str, Any]:
         """Return the status of one worker process."""
@@ -301,7 +349,7 @@ def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -
         "failed": outcomes["failed"],
         "retried": outcomes["retried"],
         "running": running,
-        "lately": {"ended": int(sum(recent.run)), "failed": recent.outcomes["failed"]},
+        "lately": {"ended": int(sum(recent.run)), **{key: recent.outcomes[key] for key in ("failed", "retried")}},
         "run": _quantiles(recent.run),
         "wait": _quantiles(recent.wait),
     }

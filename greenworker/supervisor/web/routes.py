@@ -12,7 +12,6 @@ import hashlib
 import json
 import logging
 import re
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
@@ -24,8 +23,10 @@ from greenworker.settings.model import HttpSettings
 from greenworker.supervisor.child import Child
 from greenworker.supervisor.supervisor import Supervisor
 from greenworker.supervisor.web.access import Access
+from greenworker.supervisor.web.fleet import reason_for, visible
 from greenworker.supervisor.web.metrics import render_metrics
 from greenworker.supervisor.web.overview import Overview, Totals, blocked_for, name_of
+from greenworker.supervisor.web.poller import Poller
 from greenworker.supervisor.web.server import BadRequestError, Certificate, HttpRequest, HttpResponse, HttpServer
 
 logger = logging.getLogger(__name__)
@@ -33,12 +34,10 @@ logger = logging.getLogger(__name__)
 DASHBOARD = Path(__file__).with_name("dashboard.html")
 ANSWER_TIMEOUT = 1.0  # seconds for a request that a worker answers from memory
 BROKER_TIMEOUT = 10.0  # seconds for a request that involves the broker or other nodes
-BACKLOG_INTERVAL = 5.0  # minimum seconds between polls of the queue depths
-BACKLOG_PAUSE_FACTOR = 30  # pause this many times as long as a poll took: a worker may have hundreds of queues
-BACKLOG_IDLE_TIMEOUT = 120.0  # seconds after the last client request at which polling stops
 MIN_TOKEN_LENGTH = 16
 MAX_RUNNING = 1_000
 MAX_DEAD_LETTERS = 500
+MAX_TASKS = 100  # from the nodes' history
 SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -70,11 +69,13 @@ def open_server(http: HttpSettings, supervisor: Supervisor, environ: Mapping[str
 
     def on_metrics(metrics: Mapping[str, Any]) -> None:
         totals.add(metrics)
-        totals.record_point(sum(child.report.running for child in supervisor.workers), overview.waiting)
+        totals.record_point(sum(child.report.running for child in supervisor.workers), overview.backlog.get("depths"))
 
     supervisor.on_metrics = on_metrics
     routes = HttpRoutes(overview, Access(http.listen, find_token), supervisor.request_reload)
-    return HttpServer(http.listen, routes.answer, None if certificate is None else certificate.context)
+    return HttpServer(
+        http.listen, routes.answer, None if certificate is None else certificate.context, routes.poller.run
+    )
 
 
 class HttpRoutes:
@@ -84,14 +85,17 @@ class HttpRoutes:
         self._overview = overview
         self._access = access
         self._request_reload = request_reload
-        self._backlog_poller: asyncio.Task[None] | None = None
-        self._wanted_at = 0.0  # monotonic; when a client last needed the queue depths
+        self.poller = Poller(overview, self._ask_one)
         html = DASHBOARD.read_bytes()
         headers = {**SECURITY_HEADERS, "Content-Security-Policy": content_security_policy(html)}
         self._dashboard = HttpResponse(html, "text/html; charset=utf-8", headers=headers)
         self._reads: Mapping[str, RouteHandler] = {
             "/status": self._status,
             "/history": self._history,
+            "/fleet": self._fleet,
+            "/tasks": self._tasks,
+            "/delayed": self._delayed,
+            "/traceback": self._traceback,
             "/running": self._running,
             "/stack": self._stack,
             "/dead": self._dead,
@@ -132,18 +136,44 @@ class HttpRoutes:
         return _health(self._overview.readiness_problem())
 
     def _metrics(self, request: HttpRequest) -> HttpResponse:
-        self._want_backlog()
+        self.poller.note("metrics")
         text, content_type = render_metrics(self._overview, request.headers.get("accept", ""))
         return HttpResponse(text, content_type, headers=SECURITY_HEADERS)
 
     # --- the dashboard's data ---------------------------------------------------------------------------------------
 
     async def _status(self, request: HttpRequest, trusted: bool) -> Any:
-        self._want_backlog()
+        self.poller.note("status")
         return self._overview.status(trusted)
 
     async def _history(self, request: HttpRequest, trusted: bool) -> Any:
-        return self._overview.history()
+        return self._overview.history(request.query.get("span") == "hours")
+
+    async def _fleet(self, request: HttpRequest, trusted: bool) -> Any:
+        self.poller.note("dashboard")
+        return self._overview.fleet.body(trusted)
+
+    async def _tasks(self, request: HttpRequest, trusted: bool) -> Any:
+        search, state = request.query.get("search", ""), request.query.get("state")
+        return await self._list_tasks(trusted, "tasks", search=search, state=state)
+
+    async def _delayed(self, request: HttpRequest, trusted: bool) -> Any:
+        return await self._list_tasks(trusted, "delayed")
+
+    async def _list_tasks(self, trusted: bool, command: str, **arguments: Any) -> Any:
+        try:
+            answer = await self._ask_one(command, limit=MAX_TASKS, **arguments)
+        except BadRequestError as exc:
+            raise BadRequestError(exc.status, f"the nodes cannot be asked: {reason_for(trusted, str(exc))}") from None
+        return {"tasks": visible(answer["tasks"], trusted)}
+
+    async def _traceback(self, request: HttpRequest, trusted: bool) -> Any:
+        self._require_token(trusted)
+        groups = await self._ask_one("node", node=request.query.get("node", ""), command="task_failures", arguments={})
+        for group in groups:
+            if all(group[key] == request.query.get(key) for key in ("name", "state", "exception")):
+                return {"traceback": group["traceback"]}
+        raise BadRequestError(HTTPStatus.NOT_FOUND, "the node no longer remembers this error")
 
     async def _running(self, request: HttpRequest, trusted: bool) -> Any:
         limit = _number(request.query.get("limit", "100"), MAX_RUNNING)
@@ -173,6 +203,9 @@ class HttpRoutes:
                 return {**child.blocked, "process": name_of(child)}
         answers = await self._ask_each(self._overview.workers, "stack", id=task_id)
         found = next(({**answer, "process": name_of(child)} for child, answer in answers if answer), None)
+        if found is None and (node := request.query.get("node")):
+            stacks = await self._ask_one("node", node=node, command="stacks", arguments={"ids": [task_id]})
+            found = {**stacks[task_id], "process": node} if task_id in stacks else None
         if found is None:
             silent = self._silent(self._overview.workers, [child for child, _ in answers])
             unknown = f", or runs in an unresponsive worker: {'; '.join(silent)}" if silent else ""
@@ -250,26 +283,6 @@ class HttpRoutes:
             for child in workers
             if child not in answered
         ]
-
-    def _want_backlog(self) -> None:
-        self._wanted_at = time.monotonic()
-        if self._backlog_poller is None or self._backlog_poller.done():
-            self._backlog_poller = asyncio.create_task(self._poll_backlog())
-
-    async def _poll_backlog(self) -> None:
-        """Poll the queue depths through one worker for as long as clients ask for them."""
-        overview = self._overview
-        while (began := time.monotonic()) - self._wanted_at < BACKLOG_IDLE_TIMEOUT:
-            pause = BACKLOG_INTERVAL
-            try:
-                overview.backlog, overview.backlog_error = await self._ask_one("backlog"), ""
-                pause = max(pause, BACKLOG_PAUSE_FACTOR * (time.monotonic() - began))
-            except BadRequestError as exc:
-                if not overview.backlog_error:
-                    logger.info("Queue depths are unavailable: %s", exc)
-                overview.backlog, overview.backlog_error = {}, str(exc)
-            await asyncio.sleep(pause)
-        overview.backlog, overview.backlog_error = {}, ""  # it would be stale by the next request
 
     # --- arguments --------------------------------------------------------------------------------------------------
 

@@ -119,7 +119,8 @@ class Certificate:
 class HttpServer:
     """The server. ``answer`` runs in its thread and must not block.
 
-    ``url`` is empty until it is listening. ``tls`` returns the SSL context for each new connection.
+    ``url`` is empty until it is listening. ``tls`` returns the SSL context for each new connection. ``background``
+    runs in its thread for as long as it listens.
     """
 
     def __init__(
@@ -127,11 +128,13 @@ class HttpServer:
         address: SocketAddress,
         answer: Callable[[HttpRequest], Awaitable[HttpResponse]],
         tls: Callable[[], ssl.SSLContext] | None = None,
+        background: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> None:
         self.url = ""
         self._address = address
         self._answer = answer
         self._tls = tls
+        self._background = background
         self._connections: dict[asyncio.Task[None], None] = {}  # least recently active first
         self._serving: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="http", daemon=True)
@@ -166,7 +169,7 @@ class HttpServer:
             self.url = f"{scheme}://{self._address.path or SocketAddress(*listener.getsockname()[:2])}"
             logger.info("Serving HTTP at %s", self.url)
             try:
-                await self._accept(listener)
+                await asyncio.gather(self._accept(listener), self._background())
             finally:
                 if self._address.path and Path(self._address.path).is_socket():
                     Path(self._address.path).unlink(missing_ok=True)

@@ -1,7 +1,8 @@
 """The data that a worker provides to a supervisor that serves HTTP: metrics every second, and answers to queries.
 
 Queries about this worker alone are answered from its own state. Cluster-wide actions (pausing a queue, revoking a task)
-are broadcast to every node through the broker, as ``greenworker control`` does.
+are broadcast to every node through the broker, as ``greenworker control`` does. Queries about other nodes and the
+queues are in worker/process/survey.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,12 +18,9 @@ from typing import TYPE_CHECKING, Any
 from greenworker.app.remote.dead_letters import (
     CHUNK,
     FoundDeadLetter,
-    dead_name,
     find_dead_letters,
     requeue_dead_letters,
 )
-from greenworker.broker.connection import queue_depth
-from greenworker.consumer.backlog import Backlog
 from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
@@ -32,15 +29,14 @@ from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.watchdog.preemption import find_request
+from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
 
 if TYPE_CHECKING:
-    from greenworker.consumer.consumer import Consumer
     from greenworker.middleware.metrics import TaskMetrics
     from greenworker.worker.controller import WorkController
 
 MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
-REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
 MAX_QUEUES = 500
 
 
@@ -52,7 +48,7 @@ class WorkerInspector:
         self._measures = measures
         # Counter values as last reported. A worker that restarted in the same process has already used CPU time.
         self._counted: Counter[str] = Counter({"cpu_seconds": time.process_time()})
-        self._backlog = _BacklogProbe(worker.consumer)
+        self._surveyor = Surveyor(worker.consumer)
 
     # --- metrics ----------------------------------------------------------------------------------------------------
 
@@ -68,6 +64,7 @@ class WorkerInspector:
             "slots": worker.pool.size,
             "prefetched": len(worker.ledger) - len(running),
             "results_waiting": worker.consumer.parts.results.waiting,
+            "results_fault": bounded_text(worker.consumer.parts.results.fault, MAX_ARGUMENT_CHARS),
             "lag": max(worker.loop_watch.lag.delays(), default=0.0),
             "running": dict(by_task.most_common(MAX_SERIES)),
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
@@ -115,7 +112,11 @@ class WorkerInspector:
         answers: Mapping[str, Callable[..., Any]] = {
             "running": self._running,
             "stack": self._stack,
-            "backlog": self._backlog.measure,
+            "backlog": self._surveyor.backlog,
+            "fleet": self._surveyor.fleet,
+            "tasks": self._surveyor.tasks,
+            "delayed": self._surveyor.delayed,
+            "node": self._surveyor.node,
             "dead": self._dead,
             "dead_retry": self._retry,
             "dead_drop": self._drop,
@@ -211,23 +212,3 @@ def _describe(request: Request, now: float, detailed: bool) -> dict[str, Any]:
         kwargs = message.kwargsrepr or bounded_repr(message.kwargs)
         details["args"] = bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS)
     return details
-
-
-class _BacklogProbe(Backlog):
-    """Measures the queue backlog. The supervisor asks one of its workers for it every few seconds."""
-
-    def __init__(self, consumer: Consumer) -> None:
-        super().__init__(consumer)
-        self._lock = threading.Lock()
-
-    def measure(self) -> dict[str, Any]:
-        """Return each queue's depth, age and number of dead letters."""
-        if not self._lock.acquire(blocking=False):
-            raise GreenworkerError("the previous backlog query is still waiting for the broker")
-        try:
-            self.act()
-            assert self.gauges is not None
-            dead = {name: queue_depth(self._connection, dead_name(name)) or 0 for name in self.gauges.depths}
-            return {"depths": dict(self.gauges.depths), "ages": dict(self.gauges.ages), "dead": dead}
-        finally:
-            self._lock.release()

@@ -156,7 +156,7 @@ def test_times_of_the_last_minute(totals: Totals, monkeypatch: pytest.MonkeyPatc
     worker.tell()
     shown = overview(totals).status(False)
     assert shown["tasks"][0]["run"]["p50"] == shown["totals"]["run"]["p50"] == pytest.approx(3.5)
-    assert shown["tasks"][0]["lately"] == {"ended": 1, "failed": 0}
+    assert shown["tasks"][0]["lately"] == {"ended": 1, "failed": 0, "retried": 0}
 
 
 def test_the_history_has_what_happened_in_each_interval(totals: Totals, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,11 +170,13 @@ def test_the_history_has_what_happened_in_each_interval(totals: Totals, monkeypa
         worker.tell()
         totals.record_point(number)
         now += POINT_INTERVAL
-        totals.record_point(number, waiting=7)
+        totals.record_point(number, {"mail": 7, "idle": 0})
     points = overview(totals).history()["points"]
     assert len(points) == HISTORY / POINT_INTERVAL
     assert [point["ended"] for point in points] == list(range(121, 301))
     assert {point["failed"] for point in points} == {1} and (points[-1]["running"], points[-1]["waiting"]) == (299, 7)
+    hours = overview(totals).history(hours=True)["points"]
+    assert len(hours) == 25 and (hours[-1]["failed"], hours[-1]["depths"]) == (12, {"mail": 7})
 
 
 def test_quantiles() -> None:

@@ -1,0 +1,94 @@
+"""Asks one worker, again and again, about the queues and about the other nodes.
+
+Rule: every node answers every supervisor that asks, so the nodes are asked often only for an open dashboard, rarely for
+Prometheus, and otherwise never. The queues are always measured, for the history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, NoReturn
+
+from greenworker.supervisor.web.overview import Overview
+from greenworker.supervisor.web.server import BadRequestError
+
+logger = logging.getLogger(__name__)
+
+TICK = 0.5  # seconds between checks whether a poll is due
+# For each kind of client: the seconds that it counts as present after a request, and the least seconds between two
+# polls of the queues, and of the nodes.
+CLIENTS = {"dashboard": (15.0, 5.0, 4.0), "status": (120.0, 5.0, 60.0), "metrics": (120.0, 15.0, 60.0)}
+IDLE_INTERVAL = 60.0  # seconds between polls of the queues without a client
+# Seconds added to the interval for each queue, waiting message (the embedded broker counts rows) and node. A poll then
+# takes about 1 % of a worker's time. Timing the poll would not do: it mostly waits, longest in a busy worker.
+PER_QUEUE, PER_MESSAGE, PER_NODE = 0.05, 5e-6, 0.25
+
+
+class Poller:
+    """Keeps ``overview.backlog`` and ``overview.fleet`` up to date. ``ask`` sends a query to any responsive worker."""
+
+    def __init__(self, overview: Overview, ask: Callable[[str], Awaitable[Any]]) -> None:
+        self._overview = overview
+        self._ask = ask
+        self._seen_at = dict.fromkeys(CLIENTS, -math.inf)  # monotonic, like the next two
+        self._queues_at = self._nodes_at = -math.inf
+
+    def note(self, client: str) -> None:
+        """Record a request from one of CLIENTS."""
+        self._seen_at[client] = time.monotonic()
+
+    async def run(self) -> NoReturn:
+        """Poll whatever is due, until cancelled."""
+        while True:
+            await asyncio.sleep(TICK)
+            try:
+                await self._poll()
+            except Exception:  # our bug, or an answer from another version; the next poll may work
+                logger.exception("Failed to poll the queues and nodes")
+
+    async def _poll(self) -> None:
+        overview, now = self._overview, time.monotonic()
+        if not overview.backlog and not any(child.report.ready for child in overview.workers):
+            return  # the workers are starting
+        present = [row for client, row in CLIENTS.items() if now - self._seen_at[client] < row[0]]
+        depths = overview.backlog.get("depths", {})
+        pause = min(PER_QUEUE * len(depths) + PER_MESSAGE * sum(depths.values()), IDLE_INTERVAL)
+        queue_interval = pause + min((row[1] for row in present), default=IDLE_INTERVAL)
+        node_interval = pause + min((row[2] for row in present), default=math.inf)
+        if not present:
+            overview.fleet.forget()  # it would be stale by the next request
+        elif now - self._nodes_at >= node_interval + PER_NODE * len(overview.fleet.nodes):
+            self._nodes_at = now
+            if await self._poll_nodes():
+                return
+        if now - self._queues_at >= queue_interval:
+            await self._poll_queues()
+
+    async def _poll_nodes(self) -> bool:
+        """Poll the nodes and, with them, the queues. Return whether that has worked."""
+        try:
+            answer = await self._ask("fleet")
+        except BadRequestError as exc:
+            self._overview.fleet.forget(str(exc))
+            return False
+        self._overview.fleet.update(answer)
+        self._store(answer["backlog"])
+        return True
+
+    async def _poll_queues(self) -> None:
+        try:
+            backlog = await self._ask("backlog")
+        except BadRequestError as exc:
+            if not self._overview.backlog_error:
+                logger.info("Queue depths are unavailable: %s", exc)
+            self._store({}, str(exc))
+        else:
+            self._store(backlog)
+
+    def _store(self, backlog: Any, error: str = "") -> None:
+        self._queues_at = time.monotonic()
+        self._overview.set_backlog(backlog, error)

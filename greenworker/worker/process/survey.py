@@ -1,0 +1,114 @@
+"""Answers the supervisor's queries about the whole deployment, which it cannot ask itself: it has no broker client."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from greenworker.app.remote.history import find_tasks
+from greenworker.app.remote.survey import NodeReport, Survey, ask_nodes, ask_some, survey
+from greenworker.app.services import driver_for, publisher_options
+from greenworker.consumer.backlog import Backlog
+from greenworker.errors import GreenworkerError, MalformedMessage
+from greenworker.middleware.history import SCHEDULED
+from greenworker.protocol.message import Limits, decode_task
+
+if TYPE_CHECKING:
+    from greenworker.consumer.consumer import Consumer
+
+REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
+KNOWN_NODE_TIMEOUT = 3.0  # the same for nodes that are asked by name, where the wait ends with the last reply
+NODES_MAX_AGE = 15.0  # seconds for which a search relies on the last list of nodes
+NODE_FIELDS = ("kind", "queues", "slots", "running", "total", "uptime", "memory_bytes")
+
+
+class Surveyor(Backlog):
+    """Each public method answers one query. Backlog estimates the age of a queue where the broker does not tell it."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        super().__init__(consumer)
+        self._app = consumer.parts.app
+        self._lock = threading.Lock()
+        self._last_nodes: tuple[float, Mapping[str, NodeReport]] = (0.0, {})  # with the monotonic time of the survey
+
+    def backlog(self) -> dict[str, Any]:
+        """Return the state of the broker and its queues, without asking any node."""
+        with self._one_at_a_time():
+            return self._backlog(survey(self._app, self._queues(), nodes=False))
+
+    def fleet(self) -> dict[str, Any]:
+        """Return the nodes, their errors, and the queues as they see them."""
+        with self._one_at_a_time():
+            asks = self._app.settings.cluster.control
+            found = survey(self._app, self.consumer.queues.names, nodes=asks, timeout=REPLY_TIMEOUT)
+            self._last_nodes = time.monotonic(), found.nodes
+            ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
+            replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
+        return {
+            "backlog": self._backlog(found),
+            "nodes": {name: {key: getattr(node, key) for key in NODE_FIELDS} for name, node in found.nodes.items()},
+            "queues": [asdict(queue) for queue in found.queues],
+            "errors": [
+                {**each, "node": node} for node, own in replies.items() if isinstance(own, list) for each in own
+            ],
+            "delayed": found.delayed,
+        }
+
+    def tasks(self, search: str, state: str | None, limit: int) -> dict[str, Any]:
+        """Return the latest tasks of all nodes that have this id, or this text in their name."""
+        with self._app.control.connected() as control:
+            asked_at, nodes = self._last_nodes
+            if not nodes or time.monotonic() - asked_at > NODES_MAX_AGE:
+                nodes = ask_nodes(control, REPLY_TIMEOUT)
+            if not nodes:
+                raise GreenworkerError("none has replied, not even this one: is [cluster] control off?")
+            return {"tasks": find_tasks(control, nodes, search, n=limit, state=state, timeout=KNOWN_NODE_TIMEOUT)}
+
+    def delayed(self, limit: int) -> dict[str, Any]:
+        """Return tasks that wait for their ETA, in nodes or on the broker, soonest first."""
+        found = {task["id"]: task for task in self.tasks("", SCHEDULED, limit)["tasks"]}
+        settings = self._app.settings
+        with contextlib.closing(
+            driver_for(settings).read_parked(self._queues(), publisher_options(settings))
+        ) as parked:
+            for queue, envelope in itertools.islice(parked, limit):
+                with contextlib.suppress(MalformedMessage):  # it is reported and dead-lettered when it is due
+                    task = decode_task(envelope, settings.broker.accept, Limits.of(settings.worker))
+                    due = task.eta and task.eta.timestamp()  # None if it waits for a rate limit
+                    found[task.id] = {"id": task.id, "name": task.task, "queue": queue, "state": SCHEDULED, "due": due}
+        return {"tasks": sorted(found.values(), key=lambda task: task["due"] or 0.0)[:limit]}
+
+    def node(self, node: str, command: str, arguments: Mapping[str, Any]) -> Any:
+        """Return one node's reply to a remote-control command."""
+        replies = ask_some(self._app.control, command, arguments, [node], KNOWN_NODE_TIMEOUT)
+        if node not in replies:
+            raise GreenworkerError(f"{node:.100} has not replied within {KNOWN_NODE_TIMEOUT:g} s")
+        return replies[node]
+
+    def _queues(self) -> list[str]:
+        """Return the queues of this worker, and those that the nodes named when they were last asked."""
+        theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))
+        return sorted({*self.consumer.queues.names, *theirs})
+
+    def _backlog(self, found: Survey) -> dict[str, Any]:
+        here = self._ages([queue.name for queue in found.queues])
+        return {
+            "depths": {queue.name: queue.depth or 0 for queue in found.queues},
+            "ages": {each.name: max(each.oldest or 0.0, here[each.name] or 0.0) or None for each in found.queues},
+            "dead": {queue.name: queue.dead for queue in found.queues},
+            "broker": asdict(found.broker),
+        }
+
+    @contextlib.contextmanager
+    def _one_at_a_time(self) -> Iterator[None]:
+        if not self._lock.acquire(blocking=False):
+            raise GreenworkerError("the previous query is still waiting for the broker")
+        try:
+            yield
+        finally:
+            self._lock.release()
