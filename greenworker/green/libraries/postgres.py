@@ -1,6 +1,6 @@
 """Makes psycopg2 cooperative, by running its blocking calls in native threads.
 
-Its wait callback takes about 0.1 ms less CPU time per query. But it rules out COPY, large objects and
+Its wait callback takes 0.1 to 0.2 ms less CPU time per query. But it rules out COPY, large objects and
 ``connect_timeout``, and deadlocks the process if two greenlets share a connection. If the project sets one, as
 psycogreen does, that is used in place of threads.
 """
