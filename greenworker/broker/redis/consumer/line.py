@@ -40,7 +40,7 @@ class WaitingLine:
         self._queues: Sequence[str] = ()  # those in whose lines this consumer may be
         self._watched: frozenset[bytes] = frozenset()  # the lists of the queues for which it is first
         self._ahead = 0  # consumers ahead of it, in the shortest line in which it is not first
-        self._outdated = True  # whether it has to join again, to learn its place and to be told of the next change
+        self.outdated = True  # whether it has to join again, to learn its place and to be told of the next change
         self._check_at = math.inf  # monotonic
 
     @property
@@ -50,19 +50,19 @@ class WaitingLine:
 
     def due_in(self, queues: Sequence[str]) -> float:
         """Return the seconds until ``steps`` has something to send for ``queues``."""
-        if queues != self._queues or (queues and self._outdated):
+        if queues != self._queues or (queues and self.outdated):
             return 0.0
         return max(0.0, self._check_at - time.monotonic()) if queues else math.inf
 
     def rejoin(self) -> None:
         """Join again before the next wait, because Redis may have forgotten this consumer's place."""
-        self._outdated = True
+        self.outdated = True
 
     def notice(self, keys: Sequence[bytes]) -> bool:
         """Act on the ``keys`` that wakeups have named. Return whether to take messages now."""
         changed = not self._watched.isdisjoint(keys)
         if changed or self._connection.channel in keys:
-            self._outdated = True
+            self.outdated = True
         return changed
 
     def steps(self, queues: Sequence[str]) -> list[PipelineStep]:
@@ -72,8 +72,8 @@ class WaitingLine:
         steps: list[PipelineStep] = []
         if self._connection.has_wakeups and (others := [queue for queue in self._queues if queue not in queues]):
             steps.append((self._session.leave(others), None))
-        joining = self._outdated or queues != self._queues
-        self._queues, self._outdated = queues, False
+        joining = self.outdated or queues != self._queues
+        self._queues, self.outdated = queues, False
         if not queues:
             self._watched, self._ahead = frozenset(), 0
             return steps
@@ -86,7 +86,7 @@ class WaitingLine:
 
     def steps_after(self, take: TakeCall) -> list[PipelineStep]:
         """Return the commands that follow ``take`` in its round trip: leaving the lines if it finds a message."""
-        self._outdated = True
+        self.outdated = True
         if not (self._queues and self._connection.has_wakeups):
             return []
         return [(self._session.leave(self._queues, after=take), self._on_left)]
@@ -101,7 +101,7 @@ class WaitingLine:
 
     def _on_left(self, left: int) -> None:
         if left:
-            self._queues, self._watched = (), frozenset()
+            self._queues, self._watched, self._ahead = (), frozenset(), 0
 
     def _on_checked(self, lists: int) -> None:
         if not self._connection.has_wakeups:

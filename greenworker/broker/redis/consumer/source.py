@@ -250,6 +250,8 @@ class RedisSource:
     # --- the loop
 
     def pump(self, timeout: float) -> None:
+        if not self._prefetcher.more and self._line.outdated:
+            time.sleep(0)  # let tasks start first: joining the line would delay them, and one of them may block us
         with self._handling_errors():
             if self._lease.overdue:  # others may have our messages by now, so check with Redis before dispatching
                 self._run_once()
