@@ -38,6 +38,7 @@ from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
 from greenworker.protocol.signing import sign
 from greenworker.results.store import ResultStore
+from greenworker.settings.fallback import fallback_warning
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
 from greenworker.settings.urls import is_rpc
@@ -84,7 +85,14 @@ class Client(ABC):
             self._resources.use_settings(settings)
 
     def _load(self) -> Settings:
-        return with_code_values(load_app_settings(self._config, self._broker), self._broker, self._results_url)
+        return self._completed(load_app_settings(self._config, self._broker))
+
+    def _completed(self, settings: Settings) -> Settings:
+        """Fill in the URLs from the code, and warn if the embedded broker seems to be used by mistake."""
+        settings = with_code_values(settings, self._broker, self._results_url)
+        if not settings.task.always_eager and (warning := fallback_warning(settings)):
+            logger.warning("%s", warning)
+        return settings
 
     @property
     def settings(self) -> Settings:
@@ -123,7 +131,7 @@ class Client(ABC):
                 str(self._config),
                 self._config,
             )
-        self._resources.use_settings(with_code_values(settings, self._broker, self._results_url))
+        self._resources.use_settings(self._completed(settings))
         return self.settings
 
     @contextmanager

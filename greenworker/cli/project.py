@@ -131,6 +131,15 @@ def send_beat_init(app: App) -> None:
         schedulers.send_beat_init(cast(Any, app))
 
 
+def chord_progress(app: App, group: str) -> tuple[int, int] | None:
+    """Return the missing and total parts of a Celery project's chord, if its backend tells."""
+    if _celery(app) is None:
+        return None
+    from greenworker.bridge.results import chords
+
+    return chords.chord_progress(_celery(app), group)
+
+
 def _celery(app: App) -> Any:
     """Return the ``celery.Celery`` that ``app`` wraps, or None for a native App."""
     return getattr(app, "celery", None)
@@ -149,22 +158,25 @@ def with_app_config_file(settings: Settings, app: App, namespace: argparse.Names
     return settings if file is None else settings_from(namespace, {**os.environ, CONFIG_VARIABLE: file})
 
 
-def client_app(command: str, namespace: argparse.Namespace) -> App:
+def client_app(command: str, namespace: argparse.Namespace, *, always_import: bool = False) -> App:
     """Return an App with the settings of ``greenworker COMMAND``.
 
-    The user's app is imported only if no setting specifies the broker, because its code may do so. Raise SettingsError
-    for invalid settings, and AppError if an app given with ``-A`` cannot be imported.
+    The user's app is imported if no setting specifies the broker, because its code may do so, or with
+    ``always_import``. Raise SettingsError for invalid settings, and AppError if an app given with ``-A`` cannot be
+    imported.
     """
     settings = settings_from(namespace)
     warn_about_settings(command, settings)
     app = App(f"greenworker {command}", set_as_current=False)
-    if settings.worker.app is not None and settings.origin("broker", "url").is_default:
+    needs_broker = settings.origin("broker", "url").is_default
+    if settings.worker.app is not None and (needs_broker or always_import):
         try:
             app = load_project(settings.worker.app)
             settings = with_app_config_file(settings, app, namespace)
         except AppError as exc:
             if settings.origin("worker", "app").kind == "override":
                 raise
-            warn(command, f"{exc}\nCannot determine the app's broker, so the embedded broker is used.")
+            lacking = "broker, so the embedded broker is used" if needs_broker else "queues and result backend"
+            warn(command, f"{exc}\nCannot determine the app's {lacking}.")
     app.use_settings(settings)
     return app

@@ -23,6 +23,7 @@ from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, UsageError
 from greenworker.settings.command_line import WORDS, add_arguments
+from greenworker.settings.secrets import mask
 
 EXIT_CODES = """\
 exit codes:
@@ -121,7 +122,7 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         with closing(driver_for(app.settings).purger(publisher_options(app.settings))) as purger:
             if delayed := purger.count_delayed():
                 print(f"{delayed} delayed task(s) wait on the broker, in all queues together")
-    code = exit_code(group, name, replies, namespace.destination, timeout)
+    code = exit_code(group, name, replies, namespace.destination, timeout, broker=mask(app.settings.broker.url))
     if not (replies or namespace.destination) and revoked_by(name, arguments) is not None:
         warn(
             group, "the revocation is stored on the broker anyway: greenworker nodes that start later skip these tasks"
@@ -141,14 +142,16 @@ def _send(
     return {node: {"ok": "told"} for node in alive}
 
 
-def exit_code(command: str, sent: str, replies: Mapping[str, Any], nodes: Sequence[str] | None, timeout: float) -> int:
+def exit_code(
+    command: str, sent: str, replies: Mapping[str, Any], nodes: Sequence[str] | None, timeout: float, *, broker: str
+) -> int:
     """Return the exit code for the replies to the remote command ``sent``, and report missing replies on stderr."""
     missing = [node for node in nodes or () if node not in replies]
     if missing or not replies:
         who = ", ".join(missing) or "any node"
         print_stderr(
             f"greenworker {command}: no reply from {who} within {units.format_duration(timeout)}. "
-            "Check that workers are running on this broker, or raise --timeout if they are busy."
+            f"Check that workers are running on {broker}, or raise --timeout if they are busy."
         )
     unsupported = [node for node, reply in replies.items() if is_unknown(sent, reply)]
     if unsupported:

@@ -32,10 +32,11 @@ from greenworker.base.resources import resident_bytes
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
+from greenworker.control import checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.request import Request, Stage
-from greenworker.middleware.history import SCHEDULED, PastTask
+from greenworker.middleware.history import SCHEDULED, PastTask, chord_body
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.settings.model import BrokerSettings
@@ -134,6 +135,7 @@ def task_history(
     search: Annotated[str, Argument(NAME, "a task id, or part of a task's name")] = "",
     n: Annotated[int, Argument(COUNT, "number of entries (default: 20)")] = 20,
     state: Annotated[str | None, Argument(NAME, "only this state, such as FAILURE")] = None,
+    exact: bool = False,  # ``search`` is an id, perhaps of a chord's body
 ) -> Any:
     """List the tasks that are here now or ended recently, latest first.
 
@@ -147,6 +149,10 @@ def task_history(
         for task in itertools.chain(held, node.history.find(search))
         if state in (None, task.state) and (task.state != SCHEDULED or task.id == search or (task.due or now) >= now)
     )
+    if exact:
+        bodies = [chord_body(each) for each in node.ledger.at(*HELD_STAGES) if each.message.chord]
+        candidates = (*found, *node.history.chord_bodies(search), *bodies)
+        found = (task for task in dict.fromkeys(candidates) if task and task.id == search)
     return [task.as_json() for task in heapq.nlargest(min(n, MAX_HISTORY), found, key=lambda task: task.at)]
 
 
@@ -412,6 +418,12 @@ def isolation(node: Node) -> Any:
     Celery nodes do not support this command.
     """
     return node.worker.info()["pool"]["isolation"]
+
+
+@commands.command("inspect", internal=True)
+def deployment_facts(node: Node) -> Any:
+    """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
+    return checkup.facts(node)
 
 
 @commands.inspect

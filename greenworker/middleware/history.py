@@ -22,6 +22,7 @@ from greenworker.protocol.display import bounded_text, safe_str, shorten
 from greenworker.protocol.results import FAILURE, RETRY, SUCCESS
 
 SCHEDULED = "SCHEDULED"  # the state of a task that waits for its ETA
+WAITING = "WAITING"  # the state of a chord's body, once a part has been seen
 MAX_SUCCESSES = 5_000  # about 1.5 MB
 MAX_OTHERS = 1_000  # for each other state, so that a retry storm does not displace the failures
 MAX_RESULT_CHARS, MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS = 200, 500, 4_000
@@ -48,6 +49,7 @@ class PastTask(NamedTuple):
     exception: str | None = None
     error: str | None = None
     traceback: str | None = None
+    group: str | None = None  # the id of the chord whose body this is
 
     def as_json(self) -> dict[str, Any]:
         result = f"<{self.result.__name__}>" if isinstance(self.result, type) else repr(self.result)
@@ -60,9 +62,14 @@ class TaskHistory(Middleware):
     def __init__(self) -> None:
         self._successes: deque[tuple[Any, ...]] = deque(maxlen=MAX_SUCCESSES)  # the first fields of PastTask
         self._others: dict[str, deque[PastTask]] = {}
+        self._bodies: deque[PastTask] = deque(maxlen=MAX_OTHERS)
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         message = request.message
+        if message.chord is not None:
+            body = chord_body(request)
+            if body is not None and not (self._bodies and self._bodies[-1] == body):
+                self._bodies.append(body)
         if type(outcome) is not Succeeded:
             self._add(_unsuccessful(request, outcome))
             return
@@ -95,6 +102,17 @@ class TaskHistory(Middleware):
         for rows in states:
             yield from (PastTask(*row) for row in rows.copy() if row[0] == search or search in row[1])
 
+    def chord_bodies(self, task_id: str) -> list[PastTask]:
+        """Return the entries for a chord's body, if parts of the chord have ended here."""
+        return [body for body in self._bodies.copy() if body.id == task_id]
+
+    def mean_runtimes(self) -> dict[str, float]:
+        """Return the mean run time of the recent successes, by task name."""
+        runtimes: dict[str, list[float]] = {}
+        for row in self._successes.copy():
+            runtimes.setdefault(row[1], []).append(row[6])
+        return {name: sum(times) / len(times) for name, times in runtimes.items()}
+
     def failures(self) -> list[dict[str, Any]]:
         """Return the failures and retries grouped by task and exception, latest first. See ``task_failures``."""
         groups: dict[tuple[str, str, str | None], list[PastTask]] = {}
@@ -114,6 +132,16 @@ class TaskHistory(Middleware):
             for (name, _, _), tasks in groups.items()
         ]
         return sorted(described, key=lambda group: -group["at"])
+
+
+def chord_body(part: Request) -> PastTask | None:
+    """Return an entry for the body of the chord that ``part`` belongs to. It is older than any other of that task."""
+    chord = part.message.chord or {}
+    options = chord.get("options")
+    task_id, name = options.get("task_id") if isinstance(options, dict) else None, chord.get("task")
+    if not (isinstance(task_id, str) and isinstance(name, str)):
+        return None
+    return PastTask(task_id, name, "", WAITING, 1, 0.0, group=part.message.group)
 
 
 def _unsuccessful(request: Request, outcome: Outcome) -> PastTask:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+import subprocess
 import time
 from typing import Any
 
@@ -69,3 +72,61 @@ def test_the_history_has_results_errors_and_due_times(shop: Shop) -> None:
     assert (groups["ValueError"]["ids"][0], groups["ConnectionError"]["state"]) == (failed["id"], "RETRY")
     [found] = find_tasks(control, surveyed(shop).nodes, "p.fai", n=1, timeout=20.0)
     assert found == {**failed, "node": NODE}
+
+
+def test_queues_shows_the_queue_that_nobody_consumes(shop: Shop) -> None:
+    done = shop.run("queues")
+    assert done.returncode == 0, done.stderr
+    assert re.search(r"^mail +3 .* 0 +no consumer", done.stdout, re.MULTILINE), done.stdout
+
+
+def test_task_shows_the_last_error_without_a_backend(shop: Shop) -> None:
+    task_id = shop.send("fail", "out of \x1b[31mstock")
+    shop.wait_for(task_id, "FAILURE")
+    done = shop.run_with_workers("task", task_id)
+    assert done.returncode == 0
+    assert re.search(rf"FAILURE: .* ago on {NODE}", done.stdout), done.stdout
+    assert "ValueError: out of \\x1b[31mstock" in done.stdout
+    assert "raise ValueError(text)" in done.stdout
+
+
+def test_doctor_names_the_fix_for_an_unconsumed_queue(shop: Shop) -> None:
+    done = shop.run_with_workers("doctor", "--json")
+    report = json.loads(done.stdout)
+    [problem] = [each for each in report["findings"] if each["level"] == "problem"]
+    assert (done.returncode, problem["text"]) == (1, "No worker consumes mail; 3 task(s) wait")
+    assert "-Q mail" in problem["fix"]
+    acks = [each["level"] for each in report["findings"] if each["check"] == "acks"]
+    assert acks == ["warning" if shop.environ["KIND"] == "celery" else "ok"]
+
+
+@pytest.mark.full
+def test_task_finds_unknown_delayed_and_dead_tasks(shop: Shop) -> None:
+    def look(task_id: str) -> Any:
+        return json.loads(shop.run_with_workers("task", task_id, "--json").stdout)
+
+    unknown = shop.run("task", "shop")  # part of the tasks' names, but no id
+    assert unknown.returncode == 1
+    assert re.search(r"UNKNOWN.*one of these queues.*mail +3", unknown.stdout, re.DOTALL), unknown.stdout
+    [delayed] = shop.scene.fill("shop.echo", 1, countdown=7200)  # a worker parks it
+    shop.wait_for(delayed, "SCHEDULED")
+    assert look(delayed)["due"] == pytest.approx(time.time() + 7200, abs=60)
+    if not shop.scene.url.startswith("amqp"):  # the sender parks it, and no worker sees it
+        assert look(shop.send("echo", 1, countdown=7200))["state"] == "SCHEDULED"
+    rejected = shop.send("reject")
+    dead = wait_for_value(lambda: look(rejected)["dead_letter"])
+    assert (dead["kind"], dead["reason"]) == ("rejected", "not for us")
+
+
+@pytest.mark.full
+def test_follow_ends_with_the_task(shop: Shop) -> None:
+    gate = shop.scene.folder / "gate"
+    command = shop.command("task", shop.send("hold", str(gate)), "--follow")
+    with subprocess.Popen(command, stdout=subprocess.PIPE, **shop.process_options) as following:
+        try:
+            assert any(f"STARTED: running on {NODE}" in line for line in following.stdout)
+            gate.touch()
+            assert re.search(r"Result +'released'", following.stdout.read())
+            assert following.wait(30) == 0
+        finally:
+            following.kill()

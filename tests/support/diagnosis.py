@@ -57,7 +57,21 @@ class Shop:
             self.command(*arguments), capture_output=True, timeout=60, check=False, **self.process_options
         )
 
-    def json(self, *arguments: str) -> Any:
-        done = self.run(*arguments, "--json")
+    def run_with_workers(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Like ``run``, but again if a busy machine has kept the worker from replying in time."""
+
+        def attempt() -> subprocess.CompletedProcess[str] | None:
+            done = self.run(*arguments)
+            return None if "No worker replied" in done.stdout + done.stderr else done
+
+        return wait_for_value(attempt)
+
+    def findings(self, level: str, *, workers: bool = True) -> dict[str, str]:
+        """Return the texts and fixes of doctor's findings at ``level``, by check."""
+        done = (self.run_with_workers if workers else self.run)("doctor", "--json")
         assert done.stdout, done.stderr
-        return json.loads(done.stdout)
+        found: dict[str, str] = {}
+        for each in json.loads(done.stdout)["findings"]:
+            if each["level"] == level:
+                found[each["check"]] = found.get(each["check"], "") + f"{each['text']}: {each['fix']}\n"
+        return found

@@ -144,6 +144,10 @@ class InspectMethods:
         """
         return self.ask("isolation")
 
+    def deployment_facts(self) -> Any:
+        """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
+        return self.ask("deployment_facts")
+
     def memsample(self) -> Any:
         """Sample the memory usage, and record it for memdump."""
         return self.ask("memsample")
@@ -349,7 +353,7 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
-queue_overview registered conf report clock hub isolation memsample memdump objgraph hello revoke
+queue_overview registered conf report clock hub isolation deployment_facts memsample memdump objgraph hello revoke
 revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer cancel_consumer drop_waiting pause
 resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
 """

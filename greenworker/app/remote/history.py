@@ -11,7 +11,7 @@ from greenworker.app.remote.control import Control
 from greenworker.app.remote.survey import NodeReport, ask_some
 
 _CELERY_STATES = {"active": "STARTED", "reserved": "RECEIVED", "scheduled": "SCHEDULED"}
-_UNKNOWN = dict.fromkeys(("attempt", "runtime", "result", "due", "exception", "error", "traceback"))
+_UNKNOWN = dict.fromkeys(("attempt", "runtime", "result", "due", "exception", "error", "traceback", "group"))
 
 
 def find_tasks(
@@ -19,16 +19,20 @@ def find_tasks(
     nodes: Mapping[str, NodeReport],
     search: str,
     *,
+    exact: bool = False,
     n: int = 20,
     state: str | None = None,
     timeout: float = DEFAULT_TIMEOUT,
 ) -> list[dict[str, Any]]:
     """Return the latest ``n`` entries of the nodes' ``task_history``, each with its ``node``, latest first.
 
-    Celery's nodes and older versions have no history. They report only a task that they hold, if ``search`` is its id.
+    With ``exact``, ``search`` must be the id. Celery's nodes and older versions have no history: they report only a
+    task that they hold, and only by its id.
     """
     ours = [name for name, node in nodes.items() if node.clock_offset is not None]
-    replies = ask_some(control, "task_history", {"search": search, "n": n, "state": state}, ours, timeout)
+    replies = ask_some(
+        control, "task_history", {"search": search, "n": n, "state": state, "exact": exact}, ours, timeout
+    )
     found = [{**entry, "node": node} for node, reply in replies.items() if isinstance(reply, list) for entry in reply]
     others = [name for name in nodes if name not in ours] if search else []
     for node, reply in ask_some(control, "query_task", {"ids": [search]}, others, timeout).items():

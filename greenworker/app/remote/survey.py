@@ -6,6 +6,7 @@ Rule: a survey changes nothing, and its cost does not grow with the number of qu
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any, Protocol
@@ -14,12 +15,13 @@ from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import REPLY_TIMEOUT, Control, HasQueues
 from greenworker.app.remote.dead_letters import SUFFIX, dead_name
-from greenworker.app.services import connection_options
+from greenworker.app.services import connection_options, limit_store
 from greenworker.base.records import record
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import BrokerCounts, ServerHealth
-from greenworker.errors import BrokerError
+from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
+from greenworker.limits.store import ANY_AGE, SideQueue
 from greenworker.settings.model import Settings
 
 GREENWORKER, CELERY = "greenworker", "celery"
@@ -54,7 +56,7 @@ class NodeReport:
 
 @record
 class QueueReport:
-    """A queue. See QueueCounts; here ``delayed`` includes the tasks that wait in ``nodes``, which have the queue."""
+    """A queue. See QueueCounts; here ``delayed`` includes the tasks in side queues and in its ``nodes``."""
 
     name: str
     depth: int | None
@@ -106,13 +108,30 @@ def survey(
     for node in found.values():
         known.update(node.queues, node.known_queues, node.delayed)
     names = sorted(known or app.settings.worker.consumed_queues)
-    counts = driver.count_queues(list(dict.fromkeys([*names, *map(dead_name, names)])))
+    sides = [side for side in _side_queues(app.settings) if side.origin in names]
+    counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in sides)}))
+    held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
+    for side in sides:
+        held[side.origin] += counts.queues[side.name].depth or 0
     return Survey(
         health,
         found,
-        [_queue_report(name, counts, found, asked) for name in names],
-        counts.delayed + sum(sum(node.delayed.values()) for node in found.values()),
+        [_queue_report(name, counts, held[name], found, asked) for name in names],
+        counts.delayed + held.total(),
     )
+
+
+def _side_queues(settings: Settings) -> list[SideQueue]:
+    """Return the first page of the queues in which tasks wait for a ``max_running`` permit."""
+    store = limit_store(settings)
+    if store is None:
+        return []
+    try:
+        return store.side_queues(ANY_AGE)
+    except (LimitStoreError, StateFolderError):
+        return []  # no task has limits, so the file is missing; or the result store is down, which its users report
+    finally:
+        store.close()
 
 
 def impatient_driver(settings: Settings) -> Driver:
@@ -120,11 +139,12 @@ def impatient_driver(settings: Settings) -> Driver:
     return make_driver(settings.broker.url, replace(connection_options(settings), reply_timeout=REPLY_TIMEOUT))
 
 
-def _queue_report(name: str, counts: BrokerCounts, nodes: Mapping[str, NodeReport], asked: bool) -> QueueReport:
+def _queue_report(
+    name: str, counts: BrokerCounts, held: int, nodes: Mapping[str, NodeReport], asked: bool
+) -> QueueReport:
     own = counts.queues[name]
     having = sorted(node for node, report in nodes.items() if name in report.queues)
     consuming = [node for node in having if name not in nodes[node].paused]
-    held = sum(node.delayed.get(name, 0) for node in nodes.values())
     return QueueReport(
         name,
         own.depth,
@@ -149,11 +169,16 @@ def ask_nodes(control: Control, timeout: float = DEFAULT_TIMEOUT) -> dict[str, N
             offset = overview["time"] - min(max(overview["time"], asked_at), time.time())
             overviews[name] = {**overview, "clock_offset": offset}
 
-    asked_at = time.time()
+    asked_at, timeout = time.time(), patience(timeout)
     if ours:  # not to Celery's nodes, which log a traceback for each unknown command
         control.broadcast("queue_overview", {}, ours, reply=True, timeout=timeout, callback=note_clock)
     queues = ask_some(control, "active_queues", {}, [name for name in stats if name not in ours], timeout)
     return {name: _node_report(stats[name], overviews.get(name, {}), queues.get(name)) for name in sorted(stats)}
+
+
+def patience(timeout: float) -> float:
+    """Return the timeout for nodes that have just replied. It is only used up if one of them has stopped since."""
+    return max(timeout, REPLY_TIMEOUT)
 
 
 def ask_some(

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from amqp import Message
+from amqp import Message, spec
 from amqp.exceptions import AccessRefused, AMQPError, NotFound, ResourceLocked
 from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
@@ -34,7 +34,14 @@ def _alarms(connection: Any) -> list[str] | None:
     """Publish a message that no queue receives, because RabbitMQ tells only publishers about alarms."""
     reasons: list[str] = []
     confirmed: list[bool] = []
-    connection.on_blocked = reasons.append
+    dispatch = connection.dispatch_method
+
+    def note_reason(method: tuple[int, int], payload: bytes, content: Any) -> None:
+        if method == spec.Connection.Blocked:  # py-amqp's on_blocked is not told the reason
+            reasons.append(bytes(payload[5:]).decode(errors="replace"))
+        dispatch(method, payload, content)
+
+    connection.dispatch_method = note_reason
     channel = connection.channel()
     channel.events["basic_ack"].add(lambda *_: confirmed.append(True))
     channel.confirm_select()

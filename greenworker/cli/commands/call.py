@@ -122,7 +122,7 @@ def run(namespace: argparse.Namespace) -> int:
         if not namespace.wait:
             print(result.id)
             return EXIT_OK
-        return _print_result(result, name, namespace.timeout)
+        return _print_result(result, name, namespace.timeout, app.settings)
 
 
 def _app(namespace: argparse.Namespace, settings: Settings, task: str) -> App:
@@ -188,14 +188,14 @@ def _send(app: App, name: str, arguments: list[Any], namespace: argparse.Namespa
         raise UsageError(str(exc)) from exc
 
 
-def _print_result(result: AsyncResult, name: str, timeout: float) -> int:
+def _print_result(result: AsyncResult, name: str, timeout: float, settings: Settings) -> int:
     try:
         value = result.get(timeout=timeout, propagate=False)
     except ResultTimeoutError:
         print(
             f"greenworker call: task {result.id} was sent, but there is no result after "
-            f"{units.format_duration(timeout)}. Check that a worker is consuming its queue and uses the same "
-            "results store.",
+            f"{units.format_duration(timeout)}. Check that a worker is consuming its queue on "
+            f"{mask(settings.broker.url)} and uses the same results store, {mask(settings.results.url)}.",
             file=sys.stderr,
         )
         return EXIT_UNAVAILABLE

@@ -18,6 +18,7 @@ from greenworker.cli.project import SHOWN, client_app
 from greenworker.cli.replies import error_of, format_elapsed, make_console, make_table
 from greenworker.control.inspect_commands import MAX_LISTED_TASKS
 from greenworker.settings.command_line import add_arguments
+from greenworker.settings.secrets import mask
 
 SUMMARY = "List the running workers and their activity."
 STATS = "stats"
@@ -45,14 +46,17 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Query all nodes and print a row for each."""
     timeout = DEFAULT_TIMEOUT if namespace.timeout is None else namespace.timeout
-    with client_app("status", namespace).control.connected() as control:
+    app = client_app("status", namespace)
+    with app.control.connected() as control:
         nodes = _query(control, namespace.destination, timeout)
     if namespace.json:
         remote.print_json(nodes)
     elif nodes:
         make_console().print(_table(escape_control_chars(nodes)))
     stats = {name: node[STATS] for name, node in nodes.items()}
-    return remote.exit_code("status", STATS, stats, namespace.destination, timeout)
+    return remote.exit_code(
+        "status", STATS, stats, namespace.destination, timeout, broker=mask(app.settings.broker.url)
+    )
 
 
 def _query(control: Control, destination: list[str] | None, timeout: float) -> dict[str, dict[str, Any]]:

@@ -22,6 +22,9 @@ SHOWN = {
         ("status", "inspect", "control", "events", "unpark"), BROKER | {STATE, "--worker-app", "--broker-accept"}
     ),
     **dict.fromkeys(("dead", "purge"), BROKER | {STATE, "--worker-app", "--worker-queues", "--worker-exclude-queues"}),
+    **dict.fromkeys(
+        ("queues", "task", "doctor"), BROKER | {STATE, "--worker-app", "--broker-accept", "--worker-queues"}
+    ),
     "beat": BROKER
     | {STATE, "--worker-app", "--beat-timezone", "--beat-lease-timeout", "--log-level", "--log-format"}
     | {"--beat-scheduler", "--beat-schedule-file", "--beat-max-interval"},

@@ -63,7 +63,7 @@ def test_short_answers_are_one_table() -> None:
 def test_nodes_that_do_not_know_a_command_are_no_error_beside_one_that_does(
     answers: dict[str, Any], named: list[str] | None, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert exit_code("inspect", "slow", answers, named, 1.0) == code
+    assert exit_code("inspect", "slow", answers, named, 1.0, broker="redis://localhost") == code
     assert ("'slow' is not supported by celery@h" in capsys.readouterr().err) == ("celery@h" in answers)
 
 

@@ -1,0 +1,143 @@
+"""``greenworker doctor``: checks a deployment, and names the fix for each finding."""
+
+from __future__ import annotations
+
+import argparse
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any
+
+from rich.table import Table
+from rich.text import Text
+
+from greenworker.app.app import App
+from greenworker.app.remote.survey import Survey, ask_some, patience
+from greenworker.app.services import connection_options
+from greenworker.broker.drivers import make_driver
+from greenworker.broker.health import ServerHealth
+from greenworker.cli import deployment, findings
+from greenworker.cli.findings import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Facts, Finding
+from greenworker.cli.output import escape_control_chars
+from greenworker.cli.project import client_app
+from greenworker.cli.remote import print_json
+from greenworker.cli.replies import make_console, make_table
+from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError
+from greenworker.settings.secrets import mask, mask_url
+from greenworker.settings.urls import broker_of
+
+SUMMARY = "Check the broker, the result backend and the workers, and suggest fixes."
+EXIT_PROBLEM = 1
+PROBE_ID = "greenworker-doctor"  # a task id that has no result
+MAX_TASKS = 30  # rows
+STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
+
+_DESCRIPTION = """\
+Check the broker, the result backend, the queues and the running workers, and name the fix for each finding. Also list
+which tasks mostly wait and which block, and the isolation that suits each. This changes nothing."""
+
+_EPILOG = """\
+exit codes:
+   0  no problems, though there may be warnings
+   1  at least one problem
+  64  usage error
+  69  broker unavailable
+  78  invalid settings
+
+examples:
+  greenworker doctor -A shop.tasks
+  greenworker doctor -C shop.ini --json
+"""
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    parser.description = _DESCRIPTION
+    parser.epilog = _EPILOG
+    deployment.add_flags(parser)
+
+
+def run(namespace: argparse.Namespace) -> int:
+    """Run the checks, and print the findings with the worst last, where a terminal shows them."""
+    app = client_app("doctor", namespace, always_import=True)
+    facts: Facts = {}
+    try:
+        found = deployment.take_survey(app, namespace)
+        facts = _ask_workers(app, found, namespace.timeout)
+        results, code = list(_check_deployment(app, found, facts, namespace.timeout)), None
+    except (BrokerError, StateFolderError) as exc:
+        fix = "start the broker, or name the right one with -A, -C or -b"
+        results, code = [Finding(PROBLEM, "broker", str(exc), fix)], EXIT_UNAVAILABLE
+    results += _check_backend(app, namespace.timeout)
+    results.sort(key=lambda finding: LEVELS.index(finding.level))
+    tasks = findings.task_profiles(facts)
+    if namespace.json:
+        print_json({"findings": [asdict(finding) for finding in results], "tasks": tasks})
+    else:
+        _print(results, tasks)
+    return code or (EXIT_PROBLEM if results[-1].level == PROBLEM else EXIT_OK)
+
+
+def _ask_workers(app: App, found: Survey, timeout: float) -> Facts:
+    ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
+    replies = ask_some(app.control, "deployment_facts", {}, ours, patience(timeout))
+    return {name: reply for name, reply in replies.items() if "error" not in reply}
+
+
+def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> Iterator[Finding]:
+    yield from findings.check_server("broker", mask(app.settings.broker.url), found.broker)
+    if found.nodes:
+        yield Finding(OK, "workers", f"{len(found.nodes)} replied: {findings.listing(found.nodes)}")
+    elif found.broker.alarms:
+        yield Finding(UNKNOWN, "workers", deployment.no_workers(app, found, timeout))
+    else:
+        fix = "start a worker, or raise --timeout if the workers are busy"
+        yield Finding(PROBLEM, "workers", deployment.no_workers(app, found, timeout), fix)
+    if others := [name for name in found.nodes if name not in facts]:
+        text = f"Not checked, being Celery workers, older versions or too busy: {findings.listing(others)}"
+        yield Finding(UNKNOWN, "workers", text)
+    yield from findings.check_queues(found)
+    yield from findings.check_clocks(found)
+    yield from findings.check_workers(facts, found.broker)
+
+
+def _probe_backend(app: App) -> ServerHealth | None:
+    """Read from the backend, and return its health if it is a Redis other than the broker."""
+    url = str(app.settings.results.url)
+    app.results.get(PROBE_ID)
+    if broker_of(url).driver != "redis" or url in app.settings.broker.url:
+        return None
+    try:
+        return make_driver((url,), replace(connection_options(app.settings), section="results")).health()
+    except BrokerError:  # a Celery project may have its login or TLS options outside the URL
+        return ServerHealth("Redis")
+
+
+def _check_backend(app: App, timeout: float) -> list[Finding]:
+    if not deployment.has_backend(app):
+        return [Finding(OK, "backend", "No result backend is set that keeps results")]
+    url = mask_url(str(app.settings.results.url))
+    try:
+        health = deployment.call_backend(lambda: _probe_backend(app), timeout)
+    except ResultsError as exc:
+        fix = "start it, or correct [results] url (result_backend in a Celery project)"
+        return [Finding(PROBLEM, "backend", f"{url} cannot be read: {exc}", fix)]
+    return list(findings.check_server("backend", url, health)) if health else [Finding(OK, "backend", f"{url} answers")]
+
+
+def _print(results: Sequence[Finding], tasks: Mapping[str, Mapping[str, Any]]) -> None:
+    console = make_console()
+    if tasks:
+        table = make_table("Task", "Runs", "Average", "Behavior", "Isolation", "Suits")
+        table.columns[1].justify = table.columns[2].justify = "right"
+        for name, task in list(escape_control_chars(tasks).items())[:MAX_TASKS]:
+            average = "" if task["runtime"] is None else f"{task['runtime']:.3f}s"
+            table.add_row(name, f"{task['runs']:,}", average, task["behavior"], task["isolation"], task["suits"])
+        console.print(table, *([f"and {len(tasks) - MAX_TASKS} more (--json)"] if len(tasks) > MAX_TASKS else []), "")
+    grid = Table.grid(padding=(0, 2))
+    for no_wrap in (True, True, False):
+        grid.add_column(no_wrap=no_wrap, overflow="fold")
+    for each in results:
+        text = escape_control_chars(each.text + (f"\nFix: {each.fix}" if each.fix else ""))
+        grid.add_row(Text(each.level, STYLES[each.level]), each.check, text)
+    counts = Counter(each.level for each in results)
+    console.print(grid, f"\n{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")

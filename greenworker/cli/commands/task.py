@@ -1,0 +1,253 @@
+"""``greenworker task``: says where a task is, or how it ended."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
+from datetime import datetime
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.app.remote.dead_letters import find_dead_letters
+from greenworker.app.remote.history import find_tasks
+from greenworker.app.remote.survey import Survey, patience
+from greenworker.app.services import driver_for, publisher_options
+from greenworker.cli import deployment
+from greenworker.cli.commands.queues import queue_table
+from greenworker.cli.output import escape_control_chars, warn
+from greenworker.cli.project import chord_progress, client_app
+from greenworker.cli.remote import print_json
+from greenworker.cli.replies import format_elapsed, make_console
+from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, ResultsError, UsageError
+from greenworker.middleware.history import SCHEDULED, WAITING
+from greenworker.protocol.display import bounded_repr, safe_str, shorten
+from greenworker.protocol.results import IGNORED, READY_STATES, RECEIVED, REJECTED, RETRY, STARTED, SUCCESS, ResultMeta
+from greenworker.settings.command_line import WORDS
+
+SUMMARY = "Show where a task is, or how it ended."
+EXIT_NOT_FOUND = 1
+UNKNOWN = "UNKNOWN"
+MAX_SCANNED = 2_000  # dead letters, and messages that are delayed on the broker
+FOLLOW_INTERVAL = 0.5  # seconds between two looks, which take another second each
+FIELDS = ("name", "queue", "node", "attempt", "at", "runtime", "due", "result", "exception", "error", "traceback")
+
+_DESCRIPTION = """\
+Show a task's state, worker, attempts, last error and result. This asks the workers, which remember their recent tasks,
+and the result backend, and looks at the first 2,000 delayed messages and dead letters. It does not search the queues,
+so a task that no worker has received yet is UNKNOWN."""
+
+_EPILOG = """\
+exit codes:
+   0  the task was found (with --follow: and succeeded)
+   1  the task is unknown (with --follow: did not succeed)
+  64  usage error
+  69  broker unavailable
+  78  invalid settings
+
+examples:
+  greenworker task -A shop.tasks 1f0c4b5e-7d0e-4d0a-9b0e-0c8f5a3e2d11
+  greenworker task -C shop.ini 1f0c4b5e-7d0e-4d0a-9b0e-0c8f5a3e2d11 --follow
+"""
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    parser.description = _DESCRIPTION
+    parser.epilog = _EPILOG
+    parser.usage = "%(prog)s [OPTIONS] ID"
+    parser.add_argument(WORDS, metavar="ID", nargs="*", help="the task's id")
+    parser.add_argument("-f", "--follow", action="store_true", help="print each change until the task ends")
+    deployment.add_flags(parser)
+
+
+def run(namespace: argparse.Namespace) -> int:
+    """Print the task once, or with --follow whenever it changes."""
+    app = client_app("task", namespace, always_import=True)
+    if len(namespace.words) != 1:
+        raise UsageError(f"expected one task id, got {len(namespace.words)}; see --help")
+    search = TaskSearch(app, namespace)
+    shown = None
+    try:
+        while True:
+            task, found = search.look()
+            is_last = not namespace.follow or task["ended"]
+            progress = [task[key] for key in ("state", "attempt", "node", "chord", "ended")]
+            if progress != shown:
+                _print(task, found, namespace, in_full=is_last)
+            if is_last:
+                is_good = task["state"] == SUCCESS if namespace.follow else task["state"] != UNKNOWN
+                return EXIT_OK if is_good else EXIT_NOT_FOUND
+            shown = progress
+            time.sleep(FOLLOW_INTERVAL)
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
+
+
+class TaskSearch:
+    """Combines what the workers, the result backend and the broker know about one task."""
+
+    def __init__(self, app: App, namespace: argparse.Namespace) -> None:
+        self._app = app
+        self._namespace = namespace
+        self._id: str = namespace.words[0]
+        self._warned: set[str] = set()
+        self._dead_counts: Mapping[str, int] = {}  # when the dead letters were last read
+
+    def look(self) -> tuple[dict[str, Any], Survey]:
+        """Return the task as ``--json`` prints it, and the survey that was taken on the way."""
+        app, timeout = self._app, self._namespace.timeout
+        found = deployment.take_survey(app, self._namespace)
+        history = []
+        if found.nodes:
+            with app.control.connected() as control:
+                history = find_tasks(control, found.nodes, self._id, exact=True, timeout=patience(timeout))
+        else:
+            self._warn(deployment.no_workers(app, found, timeout))
+        task: dict[str, Any] = {
+            "id": self._id,
+            "state": UNKNOWN,
+            "dead_letter": None,
+            "chord": None,
+            **dict.fromkeys(FIELDS),
+        }
+        task |= _from_history(history)
+        task |= _from_backend(self._read(lambda: app.results.get(self._id)), task["state"])
+        if task["state"] in {UNKNOWN, RETRY}:
+            task |= self._parked(found)
+        if task["state"] not in {SUCCESS, STARTED, RECEIVED}:
+            task |= self._dead_letter(found, task["state"])
+        if task["state"] == WAITING:
+            group = history[0]["group"]
+            missing, parts = self._read(lambda: chord_progress(app, group)) or (None, None)
+            task["chord"] = {"group": group, "parts": parts, "missing": missing}
+        task["ended"] = task["state"] in {*READY_STATES, IGNORED} or task["dead_letter"] is not None
+        task["backlog"] = {queue.name: queue.depth for queue in found.queues if queue.depth}
+        return {**task, "history": history}, found
+
+    def _read(self, call: Callable[[], Any]) -> Any:
+        try:
+            return deployment.call_backend(call, self._namespace.timeout) if deployment.has_backend(self._app) else None
+        except ResultsError as exc:
+            self._warn(f"The result backend cannot be read: {exc}")
+            return None
+
+    def _parked(self, found: Survey) -> dict[str, Any]:
+        settings = self._app.settings
+        names = [queue.name for queue in found.queues if queue.delayed != 0]
+        with contextlib.closing(driver_for(settings).read_parked(names, publisher_options(settings))) as parked:
+            for queue, envelope in itertools.islice(parked, MAX_SCANNED) if names else ():
+                if envelope.headers.get("id") == self._id:
+                    due = None
+                    with contextlib.suppress(TypeError, ValueError):  # without an ETA, it waits for a rate limit
+                        due = datetime.fromisoformat(envelope.headers.get("eta", "")).timestamp()
+                    name, retries = envelope.headers.get("task"), envelope.headers.get("retries")
+                    attempt = retries + 1 if isinstance(retries, int) else None
+                    return {"state": SCHEDULED, "name": name, "queue": queue, "attempt": attempt, "due": due}
+        return {}
+
+    def _dead_letter(self, found: Survey, state: str) -> dict[str, Any]:
+        counts = {queue.name: queue.dead for queue in found.queues if queue.dead}
+        if counts == self._dead_counts:
+            return {}
+        self._dead_counts = counts
+        with contextlib.ExitStack() as cleanup:
+            for each in itertools.islice(find_dead_letters(self._app, list(counts), cleanup), MAX_SCANNED):
+                if each.content.id == self._id:
+                    death = each.content.last_death
+                    state = state if state in READY_STATES else REJECTED
+                    return {
+                        "state": state,
+                        "name": each.content.task,
+                        "queue": death.queue,
+                        "dead_letter": asdict(death),
+                    }
+        if sum(counts.values()) > MAX_SCANNED:
+            self._warn(f"Only {MAX_SCANNED:,} dead letters were searched; greenworker dead show searches all")
+        return {}
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            warn("task", text)
+
+
+def _from_history(history: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the latest entry, with the latest error of any attempt."""
+    if not history:
+        return {}
+    failed = next((entry for entry in history if entry["exception"]), history[0])
+    latest = {**history[0], **{key: failed[key] for key in ("exception", "error", "traceback")}}
+    return {key: latest[key] for key in ("state", *FIELDS)}
+
+
+def _from_backend(stored: ResultMeta | None, state: str) -> dict[str, Any]:
+    """Return what the stored result adds to a task that the workers know in ``state``."""
+    if stored is None or state in {STARTED, RECEIVED}:
+        return {}
+    if state not in {UNKNOWN, stored.status} and stored.status not in READY_STATES:
+        return {}
+    # If the states differ, a worker that did not reply has run it since.
+    task: dict[str, Any] = (
+        {} if state in {stored.status, REJECTED} else dict.fromkeys(("node", "attempt", "at", "runtime", "due"))
+    )
+    if isinstance(stored.result, BaseException):
+        task |= {"exception": type(stored.result).__name__, "error": shorten(safe_str(stored.result))}
+        task |= {"traceback": stored.traceback} if stored.traceback else {}
+    else:
+        task["result"] = bounded_repr(stored.result)
+    return {**task, "state": stored.status}
+
+
+# --- printing ---------------------------------------------------------------------------------------------------------
+
+
+def _print(task: Mapping[str, Any], found: Survey, namespace: argparse.Namespace, *, in_full: bool) -> None:
+    if namespace.json:
+        print_json(task)
+    elif not in_full:
+        print(escape_control_chars(f"{datetime.now():%H:%M:%S}  {_summary(task)}"))
+    else:
+        for label, text in _rows(task):
+            if text is not None:
+                print(escape_control_chars(f"{label:<12} {text}".rstrip().replace("\n", "\n" + " " * 13)))
+        backlog = [queue for queue in found.queues if queue.depth or queue.delayed]
+        if task["state"] == UNKNOWN and (backlog or found.delayed):
+            print("\nIt may be waiting in one of these queues:")
+            make_console().print(queue_table(backlog or found.queues))
+        elif task["state"] == UNKNOWN:
+            print("\nThe queues are empty. It may have ended long ago, or have been sent to another queue or broker.")
+    print(end="", flush=True)
+
+
+def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    yield from (("Task", task["name"]), ("Id", task["id"]), ("State", _summary(task)), ("Queue", task["queue"]))
+    yield "Attempt", None if task["chord"] else task["attempt"]
+    yield "Result", task["result"]
+    if death := task["dead_letter"]:
+        yield "Dead letter", f"{death['kind']}: {death['reason']}"
+        yield "", f"To send it again: greenworker dead retry -Q {death['queue']} {task['id']}"
+    yield "Last error", task["exception"] and f"{task['exception']}: {task['error']}"
+    yield "", task["traceback"]
+
+
+def _summary(task: Mapping[str, Any]) -> str:
+    state, now = task["state"], time.time()
+    if state == UNKNOWN:
+        return f"{state}: no worker remembers it, and no result is stored"
+    if chord := task["chord"]:
+        missing = "" if chord["parts"] is None else f"; {chord['missing']} of {chord['parts']} parts are missing"
+        return f"{state}: it is the body of chord {chord['group']}{missing}"
+    if (due := task["due"]) is not None:
+        when = f"in {format_elapsed(due - now)}" if due > now else f"{format_elapsed(now - due)} ago"
+        return f"{state}: due {when}, at {datetime.fromtimestamp(due).astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    if task["at"] is None:
+        return str(state)
+    age = format_elapsed(now - task["at"])
+    if state in {STARTED, RECEIVED, SCHEDULED}:
+        doing = {STARTED: "running", RECEIVED: "waiting for a slot or a limit", SCHEDULED: "waiting for its ETA"}[state]
+        return f"{state}: {doing} on {task['node']}" + (f" for {age}" if state == STARTED or task["attempt"] else "")
+    took = "" if task["runtime"] is None else f", after running for {task['runtime']:,.3f}s"
+    return f"{state}: {age} ago on {task['node']}{took}"

@@ -1,0 +1,230 @@
+"""The checks of ``greenworker doctor``. Each turns facts into findings, and does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from greenworker.app.remote.survey import Survey
+from greenworker.base.records import record
+from greenworker.base.units import MINUTE, format_duration
+from greenworker.broker.health import DISK, MEMORY, ServerHealth
+from greenworker.protocol.results import RETRY
+from greenworker.settings.named import AUTO, GREEN, PROCESS
+
+OK, UNKNOWN, WARNING, PROBLEM = LEVELS = "ok", "unknown", "warning", "problem"
+
+Facts = Mapping[str, Mapping[str, Any]]  # node -> its reply to ``checkup``
+
+MAX_SKEW = 2.0  # seconds
+CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own
+MAX_CONNECTIONS = 100  # PostgreSQL's default; MySQL's is 151
+FILES_PER_SLOT = 2
+RETRY_STORM = 50  # retries without a success
+LONG_BLOCK, SHORT_RUN = 0.1, 0.01  # seconds
+MAX_NAMES = 3
+
+_ALARM_FIXES = {
+    ("RabbitMQ", MEMORY): "consume or purge the longest queues, or raise vm_memory_high_watermark",
+    ("Redis", MEMORY): "consume or purge the longest queues, let results expire sooner, or raise maxmemory",
+    ("Redis", DISK): "free disk space on its machine; its log says why it cannot save",
+}
+# Part of an error message -> the fix
+_EXHAUSTED = {
+    "queuepool limit": "raise SQLAlchemy's pool_size or pool_timeout",
+    "couldn't get a connection": "raise the pool's max_size or timeout",
+    "connection pool exhausted": "enlarge the pool",
+    "too many clients": "lower [worker] database_connections or the pool's size",
+    "too many connections": "lower [worker] database_connections, or use a pool that waits for a free connection",
+    "too many open files": "raise the open file limit",
+}
+
+
+@record
+class Finding:
+    """The result of one check. ``fix`` says what to do about a warning or a problem."""
+
+    level: str
+    check: str
+    text: str
+    fix: str = ""
+
+
+def listing(names: Iterable[str]) -> str:
+    """Join the first few names."""
+    unique = sorted(set(names))
+    return ", ".join(unique[:MAX_NAMES]) + (f" and {len(unique) - MAX_NAMES} more" if unique[MAX_NAMES:] else "")
+
+
+def check_server(role: str, url: str, health: ServerHealth) -> Iterator[Finding]:
+    """Check the broker or the result backend, as ``role`` says."""
+    yield Finding(OK, role, f"{health.product} {health.version or '(version unknown)'} at {url}")
+    is_redis = health.product in {"Redis", "Valkey"}
+    for alarm in health.alarms or ():
+        fix = _ALARM_FIXES.get(("Redis" if is_redis else health.product, alarm), f"free {alarm} space on its machine")
+        yield Finding(PROBLEM, "alarms", f"The {role} has a {alarm} alarm, and may accept nothing new", fix)
+    if health.alarms is None:
+        yield Finding(UNKNOWN, "alarms", f"The {role} does not tell whether it is short of memory or disk space")
+    elif not health.alarms:
+        yield Finding(OK, "alarms", f"The {role} has no memory or disk alarm")
+    if is_redis:
+        yield from _check_eviction(role, health)
+
+
+def _check_eviction(role: str, health: ServerHealth) -> Iterator[Finding]:
+    policy, fix = health.eviction_policy, "set maxmemory-policy to noeviction, and keep caches on another server"
+    if policy is None:
+        yield Finding(UNKNOWN, "eviction", f"The {role} does not tell its maxmemory-policy; it should be noeviction")
+    elif policy == "noeviction" or health.memory_limit_bytes == 0:
+        yield Finding(OK, "eviction", f"The {role} does not evict keys")
+    else:
+        loses_tasks = role == "broker" and policy.startswith("allkeys")
+        text = f"When its memory is full, the {role} deletes {'whole queues' if loses_tasks else 'results and locks'}"
+        yield Finding(PROBLEM if loses_tasks else WARNING, "eviction", f"{text} ({policy})", fix)
+    if health.evicted_keys:
+        text = f"The {role} has evicted {health.evicted_keys:,} key(s) since it started, so data may have been lost"
+        yield Finding(WARNING, "eviction", text, fix)
+
+
+def check_queues(found: Survey) -> Iterator[Finding]:
+    for queue in found.queues:
+        name, waiting = queue.name, f"; {queue.depth:,} task(s) wait" if queue.depth else ""
+        if queue.paused:
+            yield Finding(WARNING, "queues", f"{name} is paused{waiting}", f"greenworker control resume {name}")
+        elif queue.consumers == 0:
+            fix = f"start a worker with -Q {name}, or correct the route"
+            yield Finding(PROBLEM if queue.depth else WARNING, "queues", f"No worker consumes {name}{waiting}", fix)
+        if queue.dead:
+            text = f"{name} has {queue.dead:,} dead letter(s)"
+            yield Finding(WARNING, "queues", text, f"greenworker dead list -Q {name}")
+    if consumed := [queue.name for queue in found.queues if queue.consumers]:
+        yield Finding(OK, "queues", f"Workers consume {listing(consumed)}")
+
+
+def check_clocks(found: Survey) -> Iterator[Finding]:
+    offsets = {"the broker": found.broker.clock_offset} | {name: n.clock_offset for name, n in found.nodes.items()}
+    known = {name: offset for name, offset in offsets.items() if offset is not None}
+    skewed = [f"{name} ({offset:+.0f}s)" for name, offset in known.items() if abs(offset) > MAX_SKEW]
+    if skewed:
+        text = f"Clocks differ from this machine's, so ETAs and expiry times are off: {listing(skewed)}"
+        yield Finding(WARNING, "clocks", text, "synchronize the machines with NTP")
+    elif known:
+        yield Finding(OK, "clocks", f"The clocks agree within {format_duration(MAX_SKEW)}")
+
+
+def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
+    """Check the facts that greenworker's nodes have reported."""
+    checks = {
+        "files": (_check_files, "The open file limits suit the concurrency"),
+        "connections": (_check_connections, "No task has run out of connections lately"),
+        "drivers": (_check_drivers, "No driver that is known to block is loaded"),
+        "acks": (_check_acks, "All tasks are acknowledged after they have run"),
+        "retries": (_check_retries, "No task keeps retrying without success"),
+        "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
+    }
+    if broker.product == "RabbitMQ":
+        checks["time limits"] = (
+            _check_time_limits,
+            "No time limit exceeds consumer_timeout (30m unless a queue sets it)",
+        )
+    for name, (check, all_clear) in checks.items() if facts else ():
+        yield from [Finding(level, name, text, fix) for level, text, fix in check(facts)] or [
+            Finding(OK, name, all_clear)
+        ]
+
+
+Issues = Iterator[tuple[str, str, str]]  # level, text, fix
+
+
+def _tasks(facts: Facts) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    return (pair for node in facts.values() for pair in node["tasks"].items())
+
+
+def _check_files(facts: Facts) -> Issues:
+    low = [
+        f"{name} ({node['file_limit']:,} for {node['slots']:,} slots, {node['open_files']:,} in use)"
+        for name, node in facts.items()
+        if node["file_limit"] < max(FILES_PER_SLOT * node["slots"], 1.25 * node["open_files"])
+    ]
+    if low:
+        yield WARNING, f"The open file limit is low on {listing(low)}", "raise LimitNOFILE, or ulimit -Hn"
+
+
+def _check_connections(facts: Facts) -> Issues:
+    total = sum(node["database_connections"] or 0 for node in facts.values())
+    if total >= MAX_CONNECTIONS:
+        text = f"The workers may open {total:,} connections to Django's database; PostgreSQL's default limit is 100"
+        yield WARNING, text, "lower concurrency or [worker] database_connections, use a pool, or raise max_connections"
+    failures = [group for node in facts.values() for group in node["failures"]]
+    for sign, fix in _EXHAUSTED.items():
+        if groups := [group for group in failures if sign in (group["error"] or "").lower()]:
+            error = groups[0]["error"].partition("\n")[0]
+            text = f"{listing(group['name'] for group in groups)} failed with: {error}"
+            yield PROBLEM, text, f"{fix}, or limit the task with max_running"
+
+
+def _check_drivers(facts: Facts) -> Issues:
+    for driver in sorted({driver for node in facts.values() for driver in node["blocking_drivers"]}):
+        text, _, fix = driver.partition("; ")
+        yield WARNING, text, fix
+
+
+def _check_acks(facts: Facts) -> Issues:
+    if early := [name for name, task in _tasks(facts) if not task["acks_late"]]:
+        text = f"These tasks are acknowledged when they start, and lost if their worker dies: {listing(early)}"
+        yield WARNING, text, "set acks_late on those that are safe to run twice, or [task] acks_late = yes"
+
+
+def _check_retries(facts: Facts) -> Issues:
+    groups = [group for node in facts.values() for group in node["failures"] if group["state"] == RETRY]
+    counts: Counter[str] = Counter()
+    for group in groups:
+        counts[group["name"]] += group["streak"]
+    for name, count in counts.items():
+        if count >= RETRY_STORM:
+            last = next(group for group in groups if group["name"] == name)
+            text = f"{name} was retried {count:,} times without a success: {last['exception']}: {last['error']}"
+            yield PROBLEM, text, f"fix the cause; greenworker task {last['ids'][0]} shows a traceback"
+
+
+def _check_blocking(facts: Facts) -> Issues:
+    for name, task in task_profiles(facts).items():
+        if task["suits"] != GREEN and task["isolation"] == GREEN:
+            text = f"{name} kept other tasks from running for {task['longest_block']:.1f}s, at {task['blocks_at']}"
+            yield WARNING, text, f"set isolation = {task['suits']} in its options or in [task {name}]"
+
+
+def _check_time_limits(facts: Facts) -> Issues:
+    long = [
+        f"{name} ({format_duration(task['time_limit'])})"
+        for node in facts.values()
+        for name, task in node["tasks"].items()
+        if task["acks_late"] and (task["time_limit"] or 0) >= (node["consumer_timeout"] or CONSUMER_TIMEOUT)
+    ]
+    if long:
+        text = f"RabbitMQ redelivers tasks after consumer_timeout (default: 30m); these may run longer: {listing(long)}"
+        yield WARNING, text, "raise consumer_timeout in rabbitmq.conf, or x-consumer-timeout in the queue's arguments"
+
+
+def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
+    """Return how each task that has run behaves, and the isolation that suits it. The node where it is worst counts."""
+    runs: Counter[str] = Counter()
+    worst: dict[str, Mapping[str, Any]] = {}
+    for name, task in sorted(_tasks(facts), key=lambda pair: (pair[1]["in_children"], pair[1]["longest_block"] or 0)):
+        if task["runs"]:
+            runs[name] += task["runs"]
+            worst[name] = task
+    return {name: {**worst[name], "runs": count, **_behavior(worst[name])} for name, count in runs.most_common()}
+
+
+def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
+    if task["isolation"] == PROCESS or task["longest_block"] is None:  # blocks are measured on the event loop
+        return {"behavior": "not measured", "suits": task["isolation"]}
+    if task["in_children"]:
+        return {"behavior": "blocks", "suits": PROCESS}
+    if task["longest_block"] >= LONG_BLOCK:  # perhaps only once, which auto finds out
+        return {"behavior": "blocks", "suits": AUTO}
+    if task["runtime"] is None:
+        return {"behavior": "has not blocked", "suits": GREEN}
+    return {"behavior": "short" if task["runtime"] < SHORT_RUN else "mostly waits", "suits": GREEN}

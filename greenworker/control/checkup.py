@@ -1,0 +1,68 @@
+"""The facts about a worker that ``greenworker doctor`` judges."""
+
+from __future__ import annotations
+
+import resource
+import sys
+from pathlib import Path
+from typing import Any
+
+from greenworker.control.node import Node
+from greenworker.green.patching import blocking_drivers
+from greenworker.isolation.profiles import isolation_modes
+from greenworker.middleware.release import uses_django
+
+MAX_TASKS = 500
+
+
+def facts(node: Node) -> dict[str, Any]:
+    """Return the facts as JSON-compatible data. Times are in seconds."""
+    timeouts = [spec.arguments.get("x-consumer-timeout") for spec in node.consumer.queues.specs]
+    return {
+        "slots": node.settings.worker.slots.maximum,
+        "file_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "open_files": len(list(Path("/proc/self/fd").iterdir())),
+        "database_connections": _database_connections(node),
+        "blocking_drivers": [str(finding) for finding in blocking_drivers(node.settings.worker.pool)],
+        "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
+        "tasks": _tasks(node),
+        "failures": [{**group, "traceback": None} for group in node.history.failures()[:MAX_TASKS]],
+    }
+
+
+def _database_connections(node: Node) -> int | None:
+    """Return how many connections the tasks may open to one of Django's database servers, or None if there is none."""
+    worker = node.settings.worker
+    databases = sys.modules["django.conf"].settings.DATABASES.values() if uses_django() else ()
+    servers = [each for each in databases if not each.get("ENGINE", "dummy").endswith(("sqlite3", "dummy"))]
+    if not servers:
+        return None
+    pools = [each.get("OPTIONS", {}).get("pool") for each in servers]
+    limit = worker.slots.maximum
+    if all(pools):  # the defaults are psycopg_pool's
+        limit = max(4 if pool is True else pool.get("max_size") or pool.get("min_size", 4) for pool in pools)
+    elif hasattr(node.app, "celery"):
+        limit = max(1, worker.database_connections // (worker.processes or 1))
+    return min(limit, worker.slots.maximum)
+
+
+def _tasks(node: Node) -> dict[str, dict[str, Any]]:
+    """Describe the tasks, starting with those that ran most often."""
+    modes, runs, hub = isolation_modes(node.app), node.dispatcher.started, node.loop_watch.snapshot()
+    blocks = {block["task"]: block for block in hub["blocks"]}
+    moved = node.worker.info()["pool"]["isolation"]["tasks"]
+    runtimes = node.history.mean_runtimes()
+    own = [task for task in node.app.tasks.values() if not task.name.startswith("celery.")]
+    return {
+        task.name: {
+            "acks_late": bool(task.acks_late),
+            "time_limit": task.time_limit,
+            "isolation": modes[task.name],
+            "in_children": task.name in moved,
+            "runs": runs.get(task.name, 0),
+            "runtime": runtimes.get(task.name),
+            "longest_block": None if hub["lag"] is None else blocks.get(task.name, {}).get("seconds", 0.0),
+            "blocks_at": blocks.get(task.name, {}).get("place"),
+        }
+        for task in sorted(own, key=lambda task: -runs.get(task.name, 0))[:MAX_TASKS]
+    }
