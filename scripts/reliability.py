@@ -79,12 +79,16 @@ A *confirmed* task is one whose `delay()` has returned. Loss of power is another
 
 At the end of a shutdown, each CPU-bound task that has to be interrupted adds up to about 0.1 s.
 
-Two things to know about RabbitMQ:
+Things to know about RabbitMQ:
 
 - RabbitMQ 4 drops a message of a quorum queue when it comes back for the 21st time. If tasks run while their connection
   is lost 20 times, set a policy with `"delivery-limit": -1`.
 - If RabbitMQ is killed while it moves a task with an ETA between its delay queues, that task may start three minutes
   late, or twice.
+- While a node of a cluster is down, events and commands are nacked for the queues that were on it. greenworker ignores
+  that; Celery's clients with `confirm_publish` raise an error.
+- Revokes and pauses for workers that start later are stored on one node. While it is down, such commands reach the
+  running workers and then report an error, and a worker that starts logs that it could not read them.
 """  # noqa: E501 - rows of Markdown tables
 
 

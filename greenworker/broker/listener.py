@@ -237,6 +237,7 @@ class Listener:
         mingle_detects_it = self._has_listened and connection.copies_per_consumer
         if on_conflict is not None and not connection.claim(channel, queue) and not mingle_detects_it:
             self._report_conflict(on_conflict)
+            queue = connection.take_over(channel, queue)
         try:
             Consumer(channel, [queue], on_message=_guarded(subscription.on_message), no_ack=True).consume()  # type: ignore[no-untyped-call]
         except ResourceLocked:  # only RabbitMQ has exclusive queues

@@ -33,11 +33,12 @@ class ListeningConnection:
         return (OSError, StateFolderError, BrokerError, *self.kombu.connection_errors, *self.kombu.channel_errors)
 
     def claim(self, channel: Any, queue: Any) -> bool:
-        """Try to claim ``queue`` exclusively. Return False if another consumer owns it, or owned it and died.
-
-        On RabbitMQ this is a no-op that returns True, because declaring the exclusive queue fails with RESOURCE_LOCKED.
-        """
+        """Try to claim ``queue`` exclusively. Return False if another consumer owns it, or owned it and died."""
         return True
+
+    def take_over(self, channel: Any, queue: Any) -> Any:
+        """Return the queue to consume after ``claim`` has failed for ``queue``."""
+        return queue
 
     def begin(self) -> None:
         """Make the broker start delivering now.

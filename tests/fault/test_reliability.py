@@ -16,7 +16,7 @@ import pytest
 from scripts.reliability import read_promises
 from tests.conftest import skip_or_fail
 from tests.support import rabbitmq, redis_server
-from tests.support.reliability import brokers, connections, endings, fleets, sqs, tasks, workers
+from tests.support.reliability import brokers, connections, endings, fleets, rabbitmq_nodes, sqs, tasks, workers
 from tests.support.reliability.trial import Figures, Server, Trial
 
 Scenario = Callable[[Trial], Figures]
@@ -36,7 +36,7 @@ def scenarios(*modules: ModuleType) -> Mapping[str, Scenario]:
     }
 
 
-SCENARIOS = scenarios(connections, brokers, workers, tasks, endings, fleets, sqs)
+SCENARIOS = scenarios(connections, brokers, workers, tasks, endings, fleets, sqs, rabbitmq_nodes)
 
 
 @dataclass(frozen=True, slots=True)

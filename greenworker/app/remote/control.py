@@ -30,6 +30,7 @@ from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.services import connect, control_state_store, revoke_store
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.task_stores import RevokedTasks
+from greenworker.errors import BrokerError
 from greenworker.protocol.control_state import UNDO, to_persisted
 from greenworker.protocol.stamps import stamps_in
 
@@ -106,18 +107,18 @@ class Control(ControlMethods):
         limits addressed to all nodes are also stored on the broker, for nodes that start later.
         """
         nodes = [destination] if isinstance(destination, str) else destination
-        revokes = None if nodes or pattern else revoked_by(command, arguments or {})
-        if revokes is not None:
-            revoke_store(self.app.settings).add(revokes, REPLY_TIMEOUT)
-            record_revoked(self.app.settings, revokes.ids)
-        if command == "unrevoke" and not (nodes or pattern) and (names := (arguments or {}).get("names")):
-            entries = [UNDO + name for name in ([names] if isinstance(names, str) else names)]
-            revoke_store(self.app.settings).add(RevokedTasks(entries, entries), REPLY_TIMEOUT)
-        state_change = None if nodes or pattern else to_persisted(command, arguments or {})
-        if state_change is not None:
-            control_state_store(self.app.settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
         message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
         accept = self.app.settings.broker.accept
+        try:
+            if not (nodes or pattern):
+                self._store(command, arguments or {})
+        except BrokerError as exc:  # in a RabbitMQ cluster, the store's node may be the only one that is down
+            with self._connected() as connection:
+                send_command(connection, message, accept)
+            raise BrokerError(
+                f"{command} was sent to the running workers, but could not be stored for those that start later; "
+                f"repeat it when the broker has recovered: {exc}"
+            ) from exc
         with self._connected() as connection:
             if not reply:
                 send_command(connection, message, accept)
@@ -128,6 +129,18 @@ class Control(ControlMethods):
                 if callback is not None:
                     callback(answer)
             return replies
+
+    def _store(self, command: str, arguments: Mapping[str, Any]) -> None:
+        """Store a revoke, pause or limit on the broker, for nodes that start later."""
+        settings = self.app.settings
+        if (revokes := revoked_by(command, arguments)) is not None:
+            revoke_store(settings).add(revokes, REPLY_TIMEOUT)
+            record_revoked(settings, revokes.ids)
+        if command == "unrevoke" and (names := arguments.get("names")):
+            entries = [UNDO + name for name in ([names] if isinstance(names, str) else names)]
+            revoke_store(settings).add(RevokedTasks(entries, entries), REPLY_TIMEOUT)
+        if (state_change := to_persisted(command, arguments)) is not None:
+            control_state_store(settings).add(RevokedTasks([str(state_change)]), REPLY_TIMEOUT)
 
     def inspect(
         self,

@@ -8,8 +8,11 @@ the connection breaks during the commit, it is unknown whether the messages were
 with the same ids and a header that marks them as possible duplicates.
 
 Each node adds an empty token when it connects, so there is always at least one. The active consumer receives all tokens
-and keeps the newest. A second queue, limited to one message, holds a copy of the token, from which nodes without the
-lease read the progress.
+and keeps the newest. A second queue holds a copy of the token, from which nodes without the lease read the progress.
+
+Both are quorum queues, so they outlive a node of the cluster. Earlier versions of greenworker declared them as classic
+queues, and the lease holder recreates those once all their consumers are upgraded. The names stay the same, so all
+versions always compete for one token.
 """
 
 from __future__ import annotations
@@ -18,17 +21,18 @@ import dataclasses
 import json
 import math
 import time
+import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field
 from typing import Any
 
 import amqp
-from amqp.exceptions import AMQPError, ChannelError, NotFound
+from amqp.exceptions import AccessRefused, AMQPError, ChannelError, NotFound, PreconditionFailed
 
 from greenworker.base.records import record
 from greenworker.base.threads import yield_to_hub
 from greenworker.broker.amqp.connection import AmqpConnection
-from greenworker.broker.amqp.declare import MissingQueueError, declare
+from greenworker.broker.amqp.declare import MissingQueueError, declare, queue_arguments
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.beat import BeatOptions, Progress, Tick
 from greenworker.broker.connection import ConnectionOptions, open_first
@@ -45,6 +49,8 @@ FIRST_TOKEN_TIMEOUT = 0.5  # seconds to wait for the token after connecting, bef
 YIELD_EVERY = 100  # messages written between yields to other greenlets
 COPY_READ_ATTEMPTS = 10  # before concluding that there is no copy; only one node can read it at a time
 COPY_RETRY_DELAY = 0.02  # seconds between attempts
+MAX_COPIES = 10  # a safeguard; outdated copies are acked, because a policy can make a full queue refuse new ones
+UPGRADED_EXPIRES_MS = 60_000
 
 
 @record
@@ -52,24 +58,29 @@ class Token:
     """The content of a token. If there are several, the one with the highest ``number`` is valid.
 
     ``doubtful``: the periodic tasks whose next message may already have been sent. ``tag``: the token's delivery tag.
+    ``probe``: identifies an empty token that its sender is waiting for.
     """
 
     number: int = 0
     progress: Mapping[str, Progress] = field(default_factory=dict)
     doubtful: frozenset[str] = frozenset()
     tag: int = 0
+    probe: str | None = None
 
     @classmethod
     def from_message(cls, message: Any) -> Token:
         """Parse a token from a py-amqp message."""
         content = json.loads(message.body)
         progress = {name: Progress.parse(text) for name, text in content["progress"].items()}
-        return cls(content["number"], progress, frozenset(content.get("doubtful", ())), message.delivery_tag)
+        doubtful = frozenset(content.get("doubtful", ()))
+        return cls(content["number"], progress, doubtful, message.delivery_tag, content.get("probe"))
 
     def outgoing(self, queue: QueueSpec) -> Outgoing:
         """Return this token as a message for ``queue``."""
         progress = {name: str(each) for name, each in self.progress.items()}
-        body = json.dumps({"number": self.number, "progress": progress, "doubtful": sorted(self.doubtful)})
+        body = json.dumps(
+            {"number": self.number, "progress": progress, "doubtful": sorted(self.doubtful), "probe": self.probe}
+        )
         return Outgoing(Envelope(body, "application/json", "utf-8", {}, {}), queue.name, queue=queue)
 
 
@@ -93,8 +104,17 @@ class AmqpBeatStore:
         self._connecting = dataclasses.replace(connecting, heartbeat=math.ceil(options.lease_timeout / 3))
         self._reply_timeout = options.lease_timeout
         name = f"{QUEUE_PREFIX}{options.app}"
-        self._queue = QueueSpec(name, arguments={"x-single-active-consumer": True}, internal=True)
-        self._copies = QueueSpec(f"{name}.progress", arguments={"x-max-length": 1}, internal=True)
+        self._quorum_queues = (
+            QueueSpec(name, type="quorum", arguments={"x-single-active-consumer": True}, internal=True),
+            QueueSpec(f"{name}.progress", type="quorum", arguments={"x-max-length": MAX_COPIES}, internal=True),
+        )
+        self._queue, self._copies = self._quorum_queues  # as they exist on the broker, once we have joined
+        # While either is classic, upgraded nodes also consume this empty queue, so that they can be counted.
+        self._upgraded = QueueSpec(
+            f"{name}.upgraded", type="quorum", arguments={"x-expires": UPGRADED_EXPIRES_MS}, internal=True
+        )
+        self._counted = False  # whether we consume it
+        self._cancelled = False  # whether the token's queue was deleted while we consumed it
         self._connection: AmqpConnection | None = None
         self._token_channel: Any = None  # the channel that tokens arrive on
         self._copy_channel: Any = None  # the channel for reading the copy
@@ -102,17 +122,17 @@ class AmqpBeatStore:
         self._tokens: list[Token] = []  # delivered and unacked; we hold the lease if there is one
         self._token = Token()  # the newest token we have written or read
         self._renew_at = 0.0  # monotonic
+        self._writes = 0  # on this connection
         self._in_doubt: InDoubtCommit | None = None
 
     def lead(self) -> bool:
         try:
-            if self._token_channel is None:
-                self._join()
-            # A round trip proves that the connection is alive, and handles the deliveries that precede the reply.
-            self._token_channel.queue_declare(self._queue.name, passive=True)
-            self._keep_newest()
+            self._refresh()
             if self._tokens and self._in_doubt is not None:
                 self._roll_back(self._in_doubt)
+            if self._tokens and self._counted and self._consumers(self._upgraded) >= self._consumers(self._queue):
+                self._recreate_queues()
+                self._refresh()
             if self._tokens and time.monotonic() >= self._renew_at:
                 self._write(self._token.progress, self._token.doubtful)
         except (OSError, AMQPError) as exc:
@@ -158,7 +178,8 @@ class AmqpBeatStore:
     def close(self) -> None:
         connection, self._connection = self._connection, None
         self._token_channel = self._copy_channel = self._transactions = None
-        self._tokens, self._token, self._renew_at = [], Token(), 0.0
+        self._tokens, self._token, self._renew_at, self._writes = [], Token(), 0.0, 0
+        self._counted = self._cancelled = False
         if connection is not None:
             connection.close_nowait()
 
@@ -168,12 +189,53 @@ class AmqpBeatStore:
             self._connection.reply_timeout = self._reply_timeout
         return self._connection
 
+    def _refresh(self) -> None:
+        """Join if necessary, and find out whether we hold the lease and what its newest token is."""
+        if self._token_channel is not None:
+            # A round trip proves that the connection is alive, and handles the deliveries that precede the reply.
+            self._consumers(self._queue)
+        if self._token_channel is None or self._cancelled:
+            self.close()
+            self._join()
+        if self._tokens:
+            self._probe()
+        self._keep_newest()
+
+    def _consumers(self, queue: QueueSpec) -> int:
+        return int(self._token_channel.queue_declare(queue.name, passive=True).consumer_count)
+
+    def _probe(self) -> None:
+        """Send an empty token and wait for it, which proves that we are the active consumer and have all tokens.
+
+        Holding a token does not: a quorum queue takes it back silently during a partition. And if the queue has no
+        leader, a transaction would publish the tasks but not their progress.
+        """
+        assert self._transactions is not None
+        probe = uuid.uuid4().hex
+        self._transactions.commit([Token(probe=probe).outgoing(self._queue)])
+        while not any(token.probe == probe for token in self._tokens):
+            self._connected().drain_events()
+
+    def _recreate_queues(self) -> None:
+        """Replace the classic queues with quorum queues, keeping the progress. The other nodes then join again."""
+        assert self._transactions is not None
+        for found, wanted in zip((self._copies, self._queue), reversed(self._quorum_queues), strict=True):
+            if found is not wanted:
+                self._token_channel.queue_delete(found.name)
+                self._transactions.commit([self._token.outgoing(_existing(self._connected(), wanted))])
+        self._cancelled = True
+
     def _join(self) -> None:
         connection = self._connected()
+        self._queue, self._copies = (_existing(connection, queue) for queue in self._quorum_queues)
         self._transactions = _Transactions(connection)
         self._transactions.commit([Token().outgoing(self._queue)])
         self._token_channel = connection.channel()
-        self._token_channel.basic_consume(self._queue.name, callback=self._on_token)
+        self._token_channel.basic_consume(self._queue.name, callback=self._on_token, on_cancel=self._on_cancel)
+        outdated = "classic" in {self._queue.type, self._copies.type}
+        if outdated and _existing(connection, self._upgraded).type == "quorum":
+            self._token_channel.basic_consume(self._upgraded.name, callback=lambda message: None)
+            self._counted = True
         deadline = time.monotonic() + FIRST_TOKEN_TIMEOUT
         while not self._tokens and (left := deadline - time.monotonic()) > 0:
             try:
@@ -188,6 +250,9 @@ class AmqpBeatStore:
 
     def _on_token(self, message: Any) -> None:
         self._tokens.append(Token.from_message(message))
+
+    def _on_cancel(self, consumer_tag: str) -> None:
+        self._cancelled = True
 
     def _keep_newest(self) -> None:
         if not self._tokens:
@@ -217,6 +282,10 @@ class AmqpBeatStore:
     ) -> set[Route]:
         """Publish ``messages`` and a new token. Return the routes of unroutable messages."""
         assert self._transactions is not None
+        if self._writes % (MAX_COPIES // 2) == 0 and (copy := self._peek_copy()) is not None:  # removes older copies
+            # If the token's queue was deleted, its numbers have started again, and this copy would stay the newest.
+            self._token = dataclasses.replace(self._token, number=max(self._token.number, copy.number))
+        self._writes += 1
         token = Token(self._token.number + 1, progress, doubtful)
         returned = self._transactions.commit([*messages, token.outgoing(self._queue), token.outgoing(self._copies)])
         self._token = token
@@ -227,9 +296,8 @@ class AmqpBeatStore:
         """Read the copy of the token, leaving it in its queue."""
         try:
             for _ in range(COPY_READ_ATTEMPTS):
-                copies = self._peek_copies()
-                if copies:
-                    return max(copies, key=lambda token: token.number)
+                if (copy := self._peek_copy()) is not None:
+                    return copy
                 time.sleep(COPY_RETRY_DELAY)
         except NotFound:  # beat has never run
             self._copy_channel = None  # RabbitMQ has closed the channel
@@ -238,16 +306,35 @@ class AmqpBeatStore:
             raise BrokerError(f"cannot read the progress of the periodic tasks from RabbitMQ: {exc}") from exc
         return Token()
 
-    def _peek_copies(self) -> list[Token]:
-        """Return the copies in the queue: usually one, or none while another node is reading it."""
+    def _peek_copy(self) -> Token | None:
+        """Return the newest copy, or None while another node is reading it. Remove the older ones."""
         if self._copy_channel is None:
             self._copy_channel = self._connected().channel()
-        copies = []
-        while (message := self._copy_channel.basic_get(self._copies.name)) is not None:
-            copies.append(Token.from_message(message))
-        if copies:
-            self._copy_channel.basic_recover(requeue=True)
-        return copies
+        channel, copies = self._copy_channel, []
+        while (message := channel.basic_get(self._copies.name)) is not None:
+            copies.append((Token.from_message(message), message))
+        if not copies:
+            return None
+        newest, message = max(copies, key=lambda copy: copy[0].number)
+        if (message.headers or {}).get("x-delivery-count"):  # a policy's delivery limit would drop it in the end
+            channel.basic_publish(stock_message(newest.outgoing(self._copies).envelope), "", self._copies.name)
+        else:
+            channel.basic_reject(newest.tag, requeue=True)
+            copies.remove((newest, message))
+        for token, _ in copies:
+            channel.basic_ack(token.tag)
+        return newest
+
+
+def _existing(connection: AmqpConnection, queue: QueueSpec) -> QueueSpec:
+    """Declare the quorum queue ``queue`` and return it, or else its classic predecessor if RabbitMQ refuses."""
+    try:
+        with connection.channel() as channel:
+            channel.queue_declare(queue.name, durable=True, auto_delete=False, arguments=queue_arguments(queue))
+    except (PreconditionFailed, AccessRefused):
+        limit = {"x-max-length": 1} if "x-max-length" in queue.arguments else {}
+        return dataclasses.replace(queue, type="classic", arguments={**queue.arguments, **limit})
+    return queue
 
 
 def _route(message: Outgoing) -> Route:

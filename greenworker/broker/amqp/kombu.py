@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import ssl
 import time
-from collections.abc import Mapping
+import uuid
+from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import urlsplit
+
+from amqp.exceptions import NotFound, ResourceLocked
 
 from greenworker.broker.amqp.connection import AmqpSSLTransport, AmqpTransport
 from greenworker.broker.connection import ConnectionOptions, kombu_url, open_kombu, with_url_parameters
@@ -18,10 +22,45 @@ from greenworker.protocol.pidbox import NOOP_COMMAND, TRANSIENT
 from greenworker.settings.urls import is_encrypted, without_parameters
 
 COUNT_TIMEOUT = 1.0  # seconds
+LOCK_INTERVAL = 10.0  # seconds between attempts to get a locked queue
 
 
 class AmqpListening(ListeningConnection):
     """See ListeningConnection. ``kombu`` may also be a stock kombu connection."""
+
+    _locked: str | None = None  # the name of a queue that ``take_over`` has replaced
+    _retry_at = 0.0  # monotonic
+
+    def claim(self, channel: Any, queue: Any) -> bool:
+        return self._declare(lambda spare: queue(spare).queue_declare())
+
+    def take_over(self, channel: Any, queue: Any) -> Any:
+        """Return a queue with another name and the same binding, if ``queue`` is still locked.
+
+        RabbitMQ 4.2 keeps the exclusive queues of a dead cluster node until that node returns.
+        """
+        if self.claim(channel, queue):
+            return queue
+        self._locked, substitute = queue.name, copy.copy(queue)
+        substitute.name = f"{uuid.uuid4().hex[:8]}.{queue.name}"
+        return substitute
+
+    def check_alive(self) -> float:
+        """Also lock the name of a replaced queue once it is free, so that no other node can start with our name."""
+        if self._locked is not None and time.monotonic() >= self._retry_at:
+            self._retry_at = time.monotonic() + LOCK_INTERVAL
+            if self._declare(lambda spare: spare.queue_declare(self._locked, exclusive=True)):
+                self._locked = None
+        return super().check_alive()
+
+    def _declare(self, declare: Callable[[Any], object]) -> bool:
+        """Call ``declare`` with a spare channel, because a refusal closes it. Return False if the queue is locked."""
+        try:
+            with self.kombu.channel() as spare:
+                declare(spare)
+        except (ResourceLocked, NotFound):  # NotFound: its node is down
+            return False
+        return True
 
     def count_others(self, mailbox: Any) -> int | None:
         """Probe with a mandatory message: RabbitMQ returns it if no queue is bound, and then confirms it.
@@ -32,7 +71,8 @@ class AmqpListening(ListeningConnection):
         returned: list[bool] = []
         confirmed: list[bool] = []
         channel.events["basic_return"].add(lambda *_: returned.append(True))
-        channel.events["basic_ack"].add(lambda *_: confirmed.append(True))
+        for answer in ("basic_ack", "basic_nack"):  # a nack: one of the queues is on a dead node
+            channel.events[answer].add(lambda *_: confirmed.append(True))
         channel.confirm_select(nowait=True)
         mailbox.exchange(channel).declare(nowait=True)
         message = channel.prepare_message(

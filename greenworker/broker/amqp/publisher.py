@@ -35,6 +35,7 @@ from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import preview
+from greenworker.protocol.events import EXCHANGE as EVENTS_EXCHANGE
 
 logger = logging.getLogger(__name__)
 
@@ -452,7 +453,7 @@ class AmqpPublisherConnection:
         self._answered(tag, multiple)
 
     def _on_nack(self, tag: int, multiple: bool) -> None:
-        self._nacked += self._answered(tag, multiple)
+        self._nacked += [message for message in self._answered(tag, multiple) if not _is_broadcast(message)]
 
     def _answered(self, tag: int, multiple: bool) -> list[Outgoing]:
         """Remove and return the pending messages that an ack or nack covers."""
@@ -461,6 +462,16 @@ class AmqpPublisherConnection:
 
     def _on_return(self, exc: Exception, exchange: str, routing_key: str, message: Any) -> None:
         self._returned.add((exchange, routing_key))
+
+
+def _is_broadcast(message: Outgoing) -> bool:
+    """Return whether ``message`` is for whoever listens, so that a nack is no reason to send it again.
+
+    RabbitMQ nacks it if one listener's queue fails, as those on a dead node do until it returns. The others have it.
+    """
+    if message.exchange_type == "fanout" and message.queue is not None:
+        return message.queue.private
+    return message.exchange == EVENTS_EXCHANGE
 
 
 def _refusal(reason: str, refused: Sequence[Outgoing]) -> RefusedError:
