@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import time
 from collections.abc import Iterator
@@ -9,7 +10,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cached_property
 from pathlib import Path
 
+from benchmarks.processors import ALL
 from tests.support import queue_file
+from tests.support.postgres import Postgres
 from tests.support.rabbitmq import RabbitMQ
 from tests.support.redis_server import RedisServer
 from tests.support.redis_server import client as redis_client
@@ -60,6 +63,16 @@ class Brokers:
     @cached_property
     def redis(self) -> RedisServer:
         return self._running.enter_context(RedisServer(self._folder / "redis"))
+
+    @cached_property
+    def postgres(self) -> Postgres:
+        """A database with PostgreSQL's default connection limit. It shares all processors with the contender."""
+        processors = os.sched_getaffinity(0)
+        os.sched_setaffinity(0, ALL)
+        try:
+            return self._running.enter_context(Postgres(97))
+        finally:
+            os.sched_setaffinity(0, processors)
 
     @contextmanager
     def _virtual_host(self) -> Iterator[str]:

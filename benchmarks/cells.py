@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks import fleet, memory, mixed, rates, scraping, waiting
+from benchmarks import django_tasks, fleet, memory, mixed, rates, scraping, waiting
+from benchmarks.contenders import CONTENDERS
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.trial import Figures, Trial
 
@@ -19,6 +20,8 @@ PROJECT = "greenworker (Celery project)"
 DEFAULT, ALL_GREEN, PREFORK_32 = "greenworker (default)", "greenworker (green)", "celery (prefork, 32)"
 CHILDREN_4, PREFORK_4 = "greenworker (4 children)", "celery (prefork, 4)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
+DJANGO = "greenworker (Django)"
+DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 TRACED = "greenworker (traced)"
 MANY_TASKS = "greenworker (200 names)"
@@ -129,7 +132,31 @@ def spread(medians: Medians) -> float:
     return max(medians[OURS].values()) / min(medians[OURS].values())
 
 
+def over_best_celery(medians: Medians) -> float:
+    """greenworker's tasks a second with the Django project, over those of Celery's best pool."""
+    return medians[DJANGO][TASKS] / max(each[TASKS] for name, each in medians.items() if name in DJANGO_POOLS)
+
+
+def django_cell(title: str, task: str, share: float, least: float, *goals: Goal, pools: Sequence[str] = ()) -> Cell:
+    return Cell(
+        title,
+        partial(django_tasks.backlog, task=task, share=share),
+        (DJANGO, *(pools or DJANGO_POOLS)),
+        (Goal("times the tasks/s of Celery's best pool", over_best_celery, least=least), *goals),
+    )
+
+
 CELLS = {
+    "django-webhook": django_cell(
+        "Read a row, POST to a 200 ms server, write the row",
+        "deliver",
+        0.25,
+        2,
+        Goal("times less memory than prefork", ratio(DJANGO_POOLS[1], DJANGO, mixed.PSS), least=10),
+        pools=DJANGO_POOLS[1:],  # two children would do ten tasks a second
+    ),
+    "django-orm": django_cell("One ORM update", "update", 0.35, 3.5),
+    "django-empty": django_cell("An empty task", "empty", 1, 6),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",
         rates.empty_tasks,
@@ -336,13 +363,18 @@ CELLS = {
         (OURS,),
         (Goal("ms (median)", own(waiting.P50), most=5), Goal("ms (p99)", own(waiting.P99), most=15)),
     ),
-    "latency-loaded": Cell(
-        "From the message to the start of the task, with half as many tasks a second as the worker can do",
-        waiting.latency_at_half_load,
+    "latency-same-rate": Cell(
+        "From the message to the start of the task, both with half as many tasks a second as Celery can do",
+        partial(waiting.latency_at_half_load, of="celery"),
         (OURS, "celery"),
+        (Goal("times the median of Celery", ratio(OURS, "celery", waiting.P50), most=1),),
+        note="Messages are not persistent, or they would wait for RabbitMQ's disk.",
+    ),
+    "latency-loaded": Cell(
+        "The same with half as many tasks a second as greenworker can do",
+        waiting.latency_at_half_load,
+        (OURS,),
         (Goal("ms (p99)", own(waiting.P99), most=20),),
-        note="Each has half of its own load, which the last column shows, so these times do not compare directly. "
-        "Messages are not persistent, or they would wait for RabbitMQ's disk.",
     ),
     "start": Cell(
         "From the command to the end of the first task",

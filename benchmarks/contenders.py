@@ -13,6 +13,7 @@ GREEN = "python -m gevent.monkey --module"
 GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} -l WARNING"
 CELERY = "celery -A benchmarks.apps.celery worker -P gevent -c {slots} -l WARNING"
 MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
+SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
 TASKIQ = "taskiq worker benchmarks.apps.taskiq:broker --workers 1 --max-async-tasks {slots} --no-parse"
@@ -62,7 +63,16 @@ _CELERY = Contender(
     # With gevent, it else waits 0.1 s after each message for heartbeats on the connection that carries events.
     events="-E broker.heartbeat=0",
 )
+SHOP_POOLS = {"prefork": (2, 32), "threads": (64,), "gevent": (90,)}  # PostgreSQL would refuse a hundred connections
 CONTENDERS = {
+    "greenworker (Django)": Contender("greenworker", f"greenworker {SHOP}", tasks=20_000, all_processors=True),
+    **{
+        f"celery (Django, {pool}, {size})": Contender(
+            "celery-django", f"celery {SHOP} -P {pool} -c {size} {ALONE}", tasks=3_000, package="celery", processes=size
+        )
+        for pool, sizes in SHOP_POOLS.items()
+        for size in sizes
+    },
     "greenworker": _GREENWORKER,
     "greenworker (Celery project)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"

@@ -24,6 +24,7 @@ FOLDER = REPOSITORY / ".bench"
 REQUIREMENTS = {
     "arq": ("arq",),
     "celery": ("celery[redis]", "gevent"),
+    "celery-django": ("celery[redis]", "django", "gevent", "psycopg[binary]", "requests"),
     "dramatiq": ("dramatiq[gevent,rabbitmq,redis]",),
     "huey": ("huey", "gevent", "redis"),
     "rq": ("rq",),

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 
-_ALL = sorted(os.sched_getaffinity(0))
-_HALF = len(_ALL) // 2
-_OF_BROKERS, _OF_CONTENDERS = _ALL[:_HALF] or _ALL, _ALL[_HALF:]
+ALL = sorted(os.sched_getaffinity(0))
+_HALF = len(ALL) // 2
+_OF_BROKERS, _OF_CONTENDERS = ALL[:_HALF] or ALL, ALL[_HALF:]
 # In front of a contender's command, and of one whose several processes are to use the whole machine.
 AS_CONTENDER = ("taskset", "--cpu-list", ",".join(map(str, _OF_CONTENDERS)))
-ON_ALL = ("taskset", "--cpu-list", ",".join(map(str, _ALL)))
+ON_ALL = ("taskset", "--cpu-list", ",".join(map(str, ALL)))
 
 
 def keep_to_brokers() -> None:

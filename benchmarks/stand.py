@@ -43,7 +43,7 @@ class Stand:
         self._programs = environments.programs(contender.environment)
         self._workplace = environments.workplace(contender.environment)
         self._command = shlex.split(contender.command.format(slots=slots, broker=broker))
-        self._environ = {
+        self.environ = {
             **os.environ,
             "PYTHONPATH": str(self._workplace),
             "BENCH_BROKER": broker,
@@ -66,7 +66,7 @@ class Stand:
         done = subprocess.run(
             [*AS_CONTENDER, *command, *map(json.dumps, arguments)],
             cwd=self._workplace,
-            env=self._environ,
+            env=self.environ,
             capture_output=True,
             text=True,
             timeout=SEND_TIMEOUT,
@@ -83,4 +83,4 @@ class Stand:
         """Start a program of the contender's environment, in the same way."""
         command = [str(self._programs / program), *arguments]
         processors = ON_ALL if self.contender.processes or self.contender.all_processors else AS_CONTENDER
-        return Session(command, self._environ, self._folder / "output", self._workplace, processors)
+        return Session(command, self.environ, self._folder / "output", self._workplace, processors)

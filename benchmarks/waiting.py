@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import cache
 from statistics import quantiles
 
+from benchmarks.brokers import Brokers
+from benchmarks.contenders import Contender, find
 from benchmarks.filling import open_feed
 from benchmarks.rates import TASKS, empty_tasks
 from benchmarks.session import cpu_seconds
@@ -47,13 +50,18 @@ def latency(trial: Trial, *, broker: str = "rabbitmq") -> Figures:
     return percentiles(stand.tally.noted)
 
 
-def latency_at_half_load(trial: Trial) -> Figures:
-    """The same while tasks come in steadily, half as many as the worker does in full run.
+@cache
+def _half_rate(contender: Contender, brokers: Brokers) -> float:
+    return empty_tasks(Trial(contender, brokers))[TASKS] / 2
+
+
+def latency_at_half_load(trial: Trial, *, of: str = "") -> Figures:
+    """The same while tasks come in steadily, half as many as the worker can do, or the contender ``of``.
 
     Their messages are not durable: RabbitMQ can hardly take so many durable ones while it delivers, and they would wait
     there, not in the worker.
     """
-    rate = empty_tasks(trial)[TASKS] / 2
+    rate = _half_rate(find(of) if of else trial.contender, trial.brokers)
     with trial.stand("rabbitmq") as stand, open_feed(stand.broker) as feed:
         template = feed.template("stamp", [_stamp(0.0).decode()], durable=False)
         stand.send("noop", count=1)

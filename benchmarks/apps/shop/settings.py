@@ -1,0 +1,24 @@
+"""Django's and Celery's settings. Nothing here is for greenworker."""
+
+import os
+
+from benchmarks.work import BROKER, RESULTS
+
+SECRET_KEY = "only for benchmarks"
+INSTALLED_APPS = ["benchmarks.apps.shop"]
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+USE_TZ = True
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": "shop",
+        "USER": "shop",
+        "HOST": "127.0.0.1",
+        "PORT": os.environ["BENCH_DATABASE_PORT"],
+    }
+}
+
+CELERY_BROKER_URL = BROKER
+CELERY_RESULT_BACKEND = RESULTS
+CELERY_RESULT_BACKEND_THREAD_SAFE = True  # or each task in Celery's gevent pool would connect to Redis anew
+CELERY_TASK_ACKS_LATE = True

@@ -1,0 +1,69 @@
+"""A backlog of the Django project in apps/shop, with a private PostgreSQL and a slow web server."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from celery import Celery
+
+from benchmarks.memory import MEGABYTE
+from benchmarks.mixed import PSS
+from benchmarks.rates import Sample
+from benchmarks.trial import Figures, Trial
+
+ROWS = 1_000
+RESPONSE_SECONDS = 0.2
+MEASURED_SHARE = 0.97  # of the backlog; Celery's gevent pool leaves its last few messages for a long time
+TIMEOUT = 120.0
+
+
+def backlog(trial: Trial, *, task: str, share: float = 1.0) -> Figures:
+    """Drain a backlog of ``task``. ``share`` scales the contender's number of tasks, for slow ones."""
+    count, database = int(trial.contender.tasks * share), trial.brokers.postgres
+    with (
+        trial.stand("redis", results=True) as stand,
+        closing(Celery(broker=stand.broker)) as client,
+        _slow_server() as url,
+    ):
+        database.execute(
+            "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
+            "CREATE TABLE shop_webhook (id bigserial PRIMARY KEY, url varchar(200), status integer);"
+            f"INSERT INTO shop_webhook (url) SELECT '{url}' FROM generate_series(1, {ROWS}); ANALYZE shop_webhook"
+        )
+        for number in range(count):
+            client.send_task(task, (1 + number % ROWS,))
+        stand.environ["BENCH_DATABASE_PORT"] = str(database.port)
+        tally = stand.tally
+        with stand.worker() as worker:
+            worker.expect("a task to end", lambda: tally.ended > 0)
+            before = Sample.take(worker, tally)
+            worker.expect("the backlog to end", lambda: tally.ended >= count * MEASURED_SHARE, TIMEOUT)
+            return {**before.until(Sample.take(worker, tally)), PSS: worker.pss_bytes() / MEGABYTE}
+
+
+@contextmanager
+def _slow_server() -> Iterator[str]:
+    """Yield the URL of a server that answers each request after RESPONSE_SECONDS."""
+    loop = asyncio.new_event_loop()
+    server = loop.run_until_complete(loop.create_server(SlowResponder, "127.0.0.1", 0, backlog=4_096))
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join(TIMEOUT)
+        server.close()
+        loop.close()
+
+
+class SlowResponder(asyncio.Protocol):
+    """Answers the one request of a connection. It parses nothing, to leave the processors to the contender."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.WriteTransport)
+        response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+        asyncio.get_running_loop().call_later(RESPONSE_SECONDS, transport.write, response)
