@@ -48,7 +48,7 @@ class Session:
     """An open connection of the database driver."""
 
     connection: Any
-    parameters: dict[str, Any]  # what it was opened with, except the password, which may be a short-lived token
+    address: dict[str, Any]  # host, database, user and so on; a project may change them at run time
     opened_at: float = field(default_factory=time.monotonic)
     idle_since: float = 0.0
     setup: list[Any] | None = None  # the SQL that ran after connecting; None if it is new or has been reset

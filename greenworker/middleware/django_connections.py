@@ -167,7 +167,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             if session.last_user is self._user:
                 lease.is_busy = False
                 return True
-            if session.parameters != _without_password(self.get_connection_params()):
+            if session.address != _address(self.get_connection_params()):
                 return False
             previous = session.setup
             self._open(lease)
@@ -189,8 +189,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         if not lease.is_busy or getattr(self, "pool", None):  # the project wants an extra one, or the backend pools
             return super().get_new_connection(conn_params)
         if lease.session is None:
-            parameters = _without_password(conn_params)
-            lease.session = Session(super().get_new_connection(conn_params), parameters)
+            address = _address(conn_params)  # first, because some backends remove what they use
+            lease.session = Session(super().get_new_connection(conn_params), address)
         return lease.session.connection
 
     def init_connection_state(self) -> None:
@@ -363,5 +363,6 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             self.shared_pool.release(self._permit)
 
 
-def _without_password(parameters: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in parameters.items() if name != "password"}
+def _address(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the parameters that say where a session leads. Passwords may be tokens, and classes made for each call."""
+    return {name: value for name, value in parameters.items() if isinstance(value, str | int) and name != "password"}
