@@ -84,6 +84,19 @@ def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres,
     assert "connection slots" not in orders.log  # what it says when it refuses one
 
 
+@pytest.mark.parametrize("kind", ["django", pytest.param("async_django", marks=pytest.mark.full)])
+def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: Path) -> None:
+    count = 10 * CONNECTIONS
+    ini = {"worker": {"concurrency": count, "database_connections": CONNECTIONS // 2}}
+    environ = {"DATABASE_PORT": str(orders.port), "POOL_TIMEOUT": "1", "TOGETHER": str(count), "NO_DJANGO_POOL": "1"}
+    sessions = "SELECT sessions FROM pg_stat_database WHERE datname = 'shop'"
+    [(before,)] = orders.execute(sessions)
+    with Worker(tmp_path, app=APP, ini=ini, environ=environ), client(tmp_path) as app:
+        sent = app.bulk((f"database.{kind}", (number,)) for number in range(count))
+        assert [result.get(50.0) for result in sent] == [1] * count
+    assert orders.execute(sessions)[0][0] - before < count // 2
+
+
 @pytest.mark.full
 def test_without_the_setting_the_first_ten_keep_them(orders: Postgres, tmp_path: Path) -> None:
     """What the test above would see if nothing were given back."""

@@ -18,6 +18,7 @@ from greenworker import App
 PORT = int(os.environ["DATABASE_PORT"])
 POOL_TIMEOUT = float(os.environ["POOL_TIMEOUT"])  # seconds that a task waits for a connection
 CONNECTIONS = 10
+DJANGO_POOL = {"min_size": 0, "max_size": CONNECTIONS, "timeout": POOL_TIMEOUT}
 MEETING = threading.Barrier(int(os.environ["TOGETHER"]))
 MEETING_TIMEOUT = 30.0
 
@@ -29,7 +30,7 @@ django_settings.configure(
             "USER": "shop",
             "HOST": "127.0.0.1",
             "PORT": PORT,
-            "OPTIONS": {"pool": {"min_size": 0, "max_size": CONNECTIONS, "timeout": POOL_TIMEOUT}},
+            "OPTIONS": {} if "NO_DJANGO_POOL" in os.environ else {"pool": DJANGO_POOL},
         }
     },
     USE_TZ=True,
