@@ -41,6 +41,8 @@ def worker(scene: Scene) -> Iterator[Worker]:
 def browser(scene: Scene, worker: Worker) -> Iterator[Browser]:
     url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
     assert url is not None
+    scene.send("add", 1, 2, count=3)  # now, so that the first poll of the nodes sees them
+    scene.send("fail", MARKUP)
     with Browser(scene.folder / "browser") as browser:
         browser.resize(1280, 800)
         browser.open(url[0])
@@ -72,9 +74,7 @@ def wait_for_list(browser: Browser, text: str) -> None:
     browser.wait_for(f"!{asking} && ({text_of('tasks-view')}.includes({text!r}) || {refresh})", 40.0)
 
 
-def test_without_the_token_it_shows_numbers_and_names_alone(scene: Scene, browser: Browser) -> None:
-    scene.send("add", 1, 2, count=3)
-    scene.send("fail", MARKUP)
+def test_without_the_token_it_shows_numbers_and_names_alone(browser: Browser) -> None:
     go(browser, "errors")
     browser.wait_for(f"{text_of('failures')}.includes('ShopError') && {text_of('task-names')}.includes('tests.fail')")
     go(browser, "tasks")

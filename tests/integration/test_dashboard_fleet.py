@@ -20,7 +20,7 @@ from tests.support.worker import Worker
 
 TOKEN = "0123456789abcdef"
 HTTP = {"listen": "127.0.0.1:0", "token": TOKEN}
-DEADLINE = 45.0  # several polls
+DEADLINE = 60.0  # several polls
 
 
 class Site:
@@ -66,7 +66,7 @@ def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
             "parked": scene.send("work", countdown=30 * 60)[0],
             "running": scene.send("held", str(scene.folder / "gate"), queue="far")[0],
         }
-        scene.send("gives_up", count=10, queue="far")
+        scene.wait_notes(30, *scene.send("gives_up", count=10, queue="far"), timeout=DEADLINE)  # saves a poll
         yield scene, Site(worker), ids
         (scene.folder / "gate").touch()
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from greenworker.protocol.metrics import MAX_SERIES
 
-SILENT_TIMEOUT = 30.0  # seconds for which a node that no longer replies is still listed: it may only be busy
+SILENT_TIMEOUT = 40.0  # seconds for which a node that no longer replies is still listed: it may only be busy
 MAX_IDS = 10
 MESSAGE_TEXTS = ("result", "error", "traceback")  # may contain anything, so they need the token
 

@@ -20,8 +20,8 @@ logger = logging.getLogger(__name__)
 
 TICK = 0.5  # seconds between checks whether a poll is due
 # For each kind of client: the seconds that it counts as present after a request, and the least seconds between two
-# polls of the queues, and of the nodes.
-CLIENTS = {"dashboard": (15.0, 5.0, 4.0), "status": (120.0, 5.0, 60.0), "metrics": (120.0, 15.0, 60.0)}
+# polls of the queues, and of the nodes. On Redis, these take about 4 ms and 70 ms of the worker's CPU time.
+CLIENTS = {"dashboard": (15.0, 5.0, 10.0), "status": (120.0, 5.0, 60.0), "metrics": (120.0, 15.0, 60.0)}
 IDLE_INTERVAL = 60.0  # seconds between polls of the queues without a client
 # Seconds added to the interval for each queue, waiting message (the embedded broker counts rows) and node. A poll then
 # takes about 1 % of a worker's time. Timing the poll would not do: it mostly waits, longest in a busy worker.

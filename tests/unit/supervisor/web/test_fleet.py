@@ -54,8 +54,8 @@ def test_errors_are_added_up_over_nodes() -> None:
     [
         (None, 1, {"backlog": 10}),
         ("metrics", 1, {"backlog": 30, "fleet": 10}),
-        ("dashboard", 1, {"fleet": 134}),
-        ("dashboard", 40, {"backlog": 82, "fleet": 42}),
+        ("dashboard", 1, {"backlog": 57, "fleet": 58}),
+        ("dashboard", 40, {"backlog": 87, "fleet": 30}),
     ],
 )
 def test_polls_in_ten_minutes(
