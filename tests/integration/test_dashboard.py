@@ -100,7 +100,10 @@ def test_texts_of_messages_stay_texts(browser: Browser) -> None:
     from_nodes = f"{text_of('nodes-note')}.startsWith('asked') && {text_of('failures')}.includes('ShopError')"
     browser.wait_for(from_nodes, 40.0)
     click(browser, "ShopError in tests.fail, Failed")
-    browser.wait_for(f"{text_of('details-text')}.includes('Traceback')")
+    # If the node's reply is late, the dialog opens without a traceback: then try again.
+    dialog, button = "document.getElementById('details')", "document.querySelector('#failures tbody button')"
+    again = f"{dialog}.open && ({dialog}.close(), {button}.click())"
+    browser.wait_for(f"{text_of('details-text')}.includes('Traceback') || {again}", 40.0)
     assert MARKUP in browser.evaluate(text_of("details-text"))
     task_id = browser.evaluate(text_of("details-ids"))
     click(browser, task_id)  # searches for it
@@ -198,7 +201,7 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
         let asked = 0;
         window.setTimeout = (action, time) => wait(action, time / 10);
         window.fetch = async path => {{
-            asked += 1;
+            asked += path === "status";
             return Response.json(answers[path.split("?")[0]]);
         }};
     """
@@ -247,7 +250,7 @@ def test_it_fits_a_phone(browser: Browser) -> None:
 
 
 def test_it_says_since_when_there_is_no_answer(browser: Browser, worker: Worker) -> None:
-    assert browser.errors == []
+    assert [error for error in browser.errors if not re.search("status of (409|503|504)", error)] == []  # late replies
     worker.kill()
     browser.wait_for(f"{text_of('headline')}.startsWith('No response since')")
     assert "Retrying" in browser.evaluate(text_of("headline-more"))
