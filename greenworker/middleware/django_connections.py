@@ -298,11 +298,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             self._close()
 
     def close(self) -> None:
-        try:
-            super().close()
-        finally:
-            self._user = None
-            self._permit.first_used_at = 0.0
+        self._user, self._permit.first_used_at = None, 0.0
+        super().close()
 
     def _close(self) -> None:
         lease = self._lease
@@ -324,7 +321,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         if lease.must_close or self.errors_occurred or self.in_atomic_block or not self.autocommit:
             return False
         is_postgresql = self.vendor == "postgresql"
-        if lease.connection is None or (is_postgresql and lease.connection.info.transaction_status != 0):  # not idle
+        status = getattr(getattr(lease.connection, "info", None), "transaction_status", None)
+        if lease.connection is None or (is_postgresql and status != 0):  # not idle, or a proxy from some other pool
             return False
         if not lease.needs_reset and not self._open_cursors:
             return True
