@@ -64,6 +64,10 @@ class ResultStore(Protocol):
     def fault(self) -> str:
         """Why results cannot be stored at the moment, or an empty string."""
 
+    @property
+    def failing_for(self) -> float:
+        """Seconds for which results have been waiting for the store to recover, or 0."""
+
     def start(self) -> None:
         """Open the store and start its writer. Raise StateFolderError or ResultsError if it is unusable."""
 
@@ -125,6 +129,10 @@ class BufferedResults:
     def fault(self) -> str:
         return self.writer.fault
 
+    @property
+    def failing_for(self) -> float:
+        return self.writer.failing_for
+
     def store(self, meta: ResultMeta, stored: Callable[[], None] | None = None) -> None:
         self.writer.put(make_record(meta, self.options.serializer, stored))
 
@@ -170,6 +178,7 @@ class NullResults:
     enabled = full = False
     waiting = 0
     fault = ""
+    failing_for = 0.0
 
     def start(self) -> None:
         """Nothing to open."""

@@ -87,7 +87,7 @@ class ResultsWriter:
             retry_delays=(RETRY_DELAY, RETRY_DELAY_MAX),
             maintenance=self._maintain,
         )
-        self._failing_since: float | None = None  # used only by the writer's thread
+        self._failing_since: float | None = None  # written only by the writer's thread
         self._logged_at = 0.0  # monotonic time of the last log message about unwritten results, from any thread
 
     # --- called from any greenlet or thread
@@ -96,6 +96,12 @@ class ResultsWriter:
     def waiting(self) -> int:
         """The number of records that are not written yet."""
         return self._unwritten
+
+    @property
+    def failing_for(self) -> float:
+        """Seconds for which writes have been failing, or 0."""
+        since = self._failing_since
+        return 0.0 if since is None else time.monotonic() - since
 
     def start(self) -> None:
         """Start accepting records. The thread starts with the first one, so read-only clients never have it."""

@@ -28,6 +28,7 @@ from greenworker.protocol.results import READY_STATES
 logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL = 1.0  # seconds between attempts to reach an unavailable backend
+MAX_ATTEMPT_DURATION = 30.0  # seconds; if no attempt has failed for longer, no caller is retrying
 PROBE_ID = "00000000-0000-0000-0000-000000000000"  # some backends accept only UUIDs
 MAX_FAILURES = 3  # if one result fails this often while others are stored, it is not an outage
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
@@ -74,8 +75,15 @@ class Outage:
         self._name = name
         self._available = threading.Event()
         self._available.set()
-        self._since = self._tried_at = 0.0
+        self._since = self._tried_at = self._failed_at = 0.0
         self._successes = 0  # successful calls
+
+    @property
+    def failing_for(self) -> float:
+        """Seconds for which callers have been retrying in vain. 0 if none does, because nothing would end it then."""
+        if self._available.is_set() or time.monotonic() - self._failed_at > MAX_ATTEMPT_DURATION:
+            return 0.0
+        return max(0.0, self._failed_at - self._since)
 
     def retry(self, call: Callable[[], Any]) -> Any:
         """Return the result of ``call``, retrying while the backend is unavailable.
@@ -105,6 +113,7 @@ class Outage:
 
     def begin(self, exc: Exception) -> None:
         """Start an outage caused by ``exc``, unless one is already in progress."""
+        self._failed_at = time.monotonic()
         if self._available.is_set():
             self._available.clear()
             self._since = self._tried_at = time.monotonic()

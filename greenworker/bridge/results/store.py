@@ -104,6 +104,11 @@ class CeleryResults:
         outage = vars(self._celery.backend).get("outage")  # it exists once a result was stored
         return (self.writer.store.fault if self.writer else "") or (outage.fault if outage else "")
 
+    @property
+    def failing_for(self) -> float:
+        outage = vars(self._celery.backend).get("outage")
+        return max(self.writer.store.failing_for if self.writer else 0.0, outage.failing_for if outage else 0.0)
+
     def start(self) -> None:
         """Start the writer, and probe the backend in the background so that an outage is logged immediately."""
         if self.writer is not None:

@@ -37,13 +37,14 @@ from greenworker.broker.connection import (
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout
-from greenworker.broker.redis.master import Master, SentinelMaster, SlotOwner, has_hash_tag, timeouts
+from greenworker.broker.redis.master import Connections, Master, SentinelMaster, SlotOwner, has_hash_tag, timeouts
 from greenworker.broker.redis.scripts import Argument, ScriptCall
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
 
 CLIENT_NAME = "greenworker"
 SILENCE_LIMIT = 30.0  # seconds without a reply after which a connection counts as broken, if heartbeats are off
+FROZEN_AFTER = 5.0  # seconds without a reply after which the other connections to the server are given up too
 
 Command = ScriptCall | tuple[Argument, ...]
 
@@ -92,6 +93,7 @@ MAX_DEPTH = 16  # levels of nested arrays; our scripts return two
 
 _END = b"\r\n"
 _BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
+_CONNECTIONS = Connections()  # all of this process, over TCP
 _MASTERS: dict[str, Master] = {}  # shared by the whole process, so that one failover is noticed once
 _parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
 
@@ -245,8 +247,11 @@ class RedisConnection:
             for _ in range(unread):
                 self._replies.read()
             return [self._replies.read() for _ in commands]
-        except BaseException:
+        except BaseException as exc:
             self.drop()  # otherwise the next caller would read our replies
+            if isinstance(exc, TimeoutError) and timeout >= FROZEN_AFTER and hasattr(connection, "port"):
+                # The address may lead to a new master by now. Each pool would find that out by its own timeout.
+                _CONNECTIONS.shut_down(lambda address: address == (connection.host, connection.port))
             raise
 
 
@@ -331,6 +336,8 @@ def following(kind: type[Any], master: Master | None) -> type[Any]:
 
     class FollowingConnection(kind):  # type: ignore[misc]
         def _connect(self) -> Any:  # abstract in redis-py's base class; ``connect`` is not always called
+            if hasattr(self, "port"):
+                _CONNECTIONS.add(self)
             if master is not None:
                 self.host, self.port = master.locate(self.socket_connect_timeout or SILENCE_LIMIT)
                 master.track(self)

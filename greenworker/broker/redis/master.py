@@ -10,18 +10,20 @@ resends commands on its own, and neither kombu nor Celery's backend works with i
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import logging
 import os
 import re
-import socket
-import threading
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import redis.sentinel
 from redis.backoff import NoBackoff
+from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import MovedError, RedisError, ResponseError
 from redis.retry import Retry
 
@@ -29,7 +31,8 @@ from greenworker.base.threads import LoopThread
 
 logger = logging.getLogger(__name__)
 
-PING_INTERVAL, PING_TIMEOUT = 1.0, 2.0  # seconds; a sentinel often fails together with the master on its machine
+PING_INTERVAL, SENTINEL_TIMEOUT = 5.0, 2.0  # seconds
+FAILOVER_TIMEOUT = 10.0  # seconds after which a failover without a new master counts as aborted
 _sentinel: Any = redis.sentinel  # only some releases of redis-py annotate it
 
 Node = tuple[str, int]
@@ -48,24 +51,45 @@ def timeouts(seconds: float) -> dict[str, Any]:
     return {"socket_connect_timeout": seconds, "socket_timeout": seconds, "retry": Retry(NoBackoff(), 0), "protocol": 2}
 
 
+class Connections:
+    """A set of this process's redis-py connections. Safe to use from any greenlet or thread."""
+
+    def __init__(self) -> None:
+        # No lock, which a fork could inherit in its locked state: each use is a single call into C.
+        self._references: set[weakref.ref[Any]] = set()
+
+    def add(self, connection: Any) -> None:
+        self._references.add(weakref.ref(connection, self._references.discard))
+
+    def sockets(self) -> list[tuple[Node, Any]]:
+        """Return the address and socket of each open connection, except those inherited from a parent process."""
+        pid = os.getpid()
+        ours = [each for reference in self._references.copy() if (each := reference()) and each.pid == pid]
+        return [((each.host, each.port), sock) for each in ours if (sock := each._sock)]
+
+    def shut_down(self, is_stale: Callable[[Node], bool]) -> None:
+        """Make the connections to some addresses fail at once, including calls that are waiting for a reply."""
+        for address, sock in self.sockets():
+            if is_stale(address):
+                # Not sock.shutdown: that first removes the TLS layer, and another thread could send plain text.
+                with (
+                    contextlib.suppress(OSError),  # already closed
+                    contextlib.closing(_socket.socket(fileno=os.dup(sock.fileno()))) as plain,
+                ):
+                    plain.shutdown(_socket.SHUT_RDWR)
+
+
 class Master:
     """Where a master is, and this process's connections to it. Safe to use from any greenlet or thread."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self._nodes = list(nodes)  # whom to ask, in this order; replaced, never mutated
         self._address: Node | None = None
-        self._reset()
-
-    def _reset(self) -> None:
-        self._pid = os.getpid()
-        self._lock = threading.Lock()  # guards ``_connections``
-        self._connections: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._connections = Connections()
 
     def locate(self, timeout: float) -> Node:
         """Return the master's address. Each node gets ``timeout`` seconds. Raises OSError or RedisError."""
-        if self._pid != os.getpid():  # the connections are the parent's
-            self._reset()
-        errors = []
+        errors: list[Exception] = []
         for node in self._nodes:
             try:
                 address = self._ask(node, timeout)
@@ -76,46 +100,63 @@ class Master:
             previous, self._address = self._address, address
             if previous not in {None, address}:
                 logger.warning("The Redis master has moved from %s:%d to %s:%d", *previous or (), *address)
-            self._close_stale()
+            self._connections.shut_down(self._is_stale)
             return address
-        raise errors[0]
+        raise self._error(errors)
 
     def track(self, connection: Any) -> None:
         """Shut down this redis-py connection whenever the master leaves its address."""
-        with self._lock:
-            self._connections.add(connection)
+        self._connections.add(connection)
 
     def _ask(self, node: Node, timeout: float) -> Node:
         raise NotImplementedError
 
-    def _sockets(self) -> list[tuple[Node, Any]]:
-        with self._lock:
-            return [((each.host, each.port), sock) for each in self._connections if (sock := each._sock)]
+    def _error(self, errors: Sequence[Exception]) -> Exception:
+        return errors[0]
 
-    def _close_stale(self) -> None:
-        for address, sock in self._sockets():
-            if address != self._address:
-                with contextlib.suppress(OSError):  # already closed
-                    sock.shutdown(socket.SHUT_RDWR)
+    def _is_stale(self, address: Node) -> bool:
+        return address != self._address
 
 
 class SentinelMaster(Master):
-    """The master ``name``. While there are connections to it, a thread listens for its failover.
+    """The master ``name``. While there are connections to it, a thread for each sentinel listens for its failover.
+
+    A replica is promoted about a second before ``+switch-master``, and what the old master accepts in that second is
+    lost. So it is left as soon as the failover begins, which only the sentinel that leads it announces.
 
     ``arguments`` are those of ``redis.Redis`` for a sentinel.
     """
 
     def __init__(self, sentinels: Sequence[Node], name: str, arguments: Mapping[str, Any], min_others: int = 0) -> None:
-        self._name, self._arguments, self._min_others = name, arguments, min_others
         super().__init__(sentinels)
+        self._name, self._arguments, self._min_others = name, arguments, min_others
+        self._threads: list[LoopThread] = []
+        self._pid = 0  # of the process that created the threads
+        self._retiring: tuple[Node | None, float] = None, 0.0  # the master being replaced, and a monotonic deadline
 
-    def _reset(self) -> None:
-        super()._reset()
-        self._thread = LoopThread("redis-sentinel", self._watch)
+    def locate(self, timeout: float) -> Node:
+        address = super().locate(timeout)
+        if self._is_stale(address):
+            raise RedisConnectionError(f"the sentinels are replacing the master {self._name!r}")
+        return address
 
     def track(self, connection: Any) -> None:
         super().track(connection)
-        self._thread.start()
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            self._threads = [
+                LoopThread("redis-sentinel", partial(self._watch, node, self._pid)) for node in self._nodes
+            ]
+        for thread in self._threads:
+            thread.start()
+
+    def _is_stale(self, address: Node) -> bool:
+        retiring, deadline = self._retiring
+        return super()._is_stale(address) or (address == retiring and time.monotonic() < deadline)
+
+    def _error(self, errors: Sequence[Exception]) -> Exception:
+        error: Exception = _sentinel.MasterNotFoundError("; ".join(map(str, errors)))
+        return error
 
     def _client(self, node: Node, timeout: float) -> Any:
         return _sentinel.Sentinel([node], self._min_others, {**self._arguments, **timeouts(timeout)})
@@ -124,38 +165,46 @@ class SentinelMaster(Master):
         client = self._client(node, timeout)
         with client.sentinels[0]:
             host, port = client.discover_master(self._name)
+        self._nodes = sorted(self._nodes, key=node.__ne__)  # they may disagree for a moment, so stay with one
         return host, port
 
-    def _watch(self) -> None:
-        pid, thread = self._pid, self._thread
-
-        def is_needed() -> bool:
-            return pid == os.getpid() and bool(self._sockets())  # a green thread survives a fork
-
-        while True:
+    def _watch(self, node: Node, pid: int) -> None:
+        """Listen to one sentinel, and reconnect to it, until nothing needs the master."""
+        while pid == os.getpid():  # a green thread survives a fork
             try:
-                self._listen(is_needed)
-            except (OSError, RedisError) as exc:  # the connections report outages; meanwhile, poll
-                logger.debug("Cannot listen to the sentinels of %s: %s", self._name, exc)
-            thread.pause(PING_INTERVAL)
-            if not is_needed():
+                with self._client(node, SENTINEL_TIMEOUT).sentinels[0] as client, client.pubsub() as events:
+                    events.subscribe("+elected-leader", "+switch-master")
+                    while self._handle_next(node, events) and pid == os.getpid():
+                        pass
+            except (OSError, RedisError) as exc:  # there are other sentinels, and the connections report outages
+                logger.debug("Cannot listen to the sentinel %s:%d: %s", *node, exc)
+                time.sleep(SENTINEL_TIMEOUT)
+            if not self._is_in_use():
                 return
 
-    def _listen(self, is_needed: Callable[[], bool]) -> None:
-        """Locate the master after each ``+switch-master``. Return if the sentinel is silent, or not the first now."""
-        address = self.locate(PING_TIMEOUT)
-        node = self._nodes[0]
-        with self._client(node, PING_TIMEOUT).sentinels[0] as client, client.pubsub() as events:
-            events.subscribe("+switch-master")
-            while is_needed() and node == self._nodes[0]:
-                if (event := events.get_message(timeout=PING_INTERVAL)) is None:
-                    self._close_stale()  # those that were still connecting at the failover
-                    events.ping()
-                    if (event := events.get_message(timeout=PING_TIMEOUT)) is None:
-                        return
-                # Also once the subscription is confirmed, and if another caller got a different, maybe older answer.
-                if event["type"] != "pong" or address != self._address:
-                    address = self.locate(PING_TIMEOUT)
+    def _handle_next(self, node: Node, events: Any) -> bool:
+        """Wait for an event and handle it. Return False if the sentinel is silent, or nothing needs the master."""
+        event = events.get_message(timeout=PING_INTERVAL)
+        if event is None:
+            self._connections.shut_down(self._is_stale)  # those that were still connecting at the failover
+            events.ping()
+            event = events.get_message(timeout=SENTINEL_TIMEOUT)
+            if event is None or not self._is_in_use():
+                return False
+        data = event["data"]
+        words = (data.decode() if isinstance(data, bytes) else str(data)).split()
+        if words[:2] == ["master", self._name]:  # +elected-leader
+            self._retiring = (words[2], int(words[3])), time.monotonic() + FAILOVER_TIMEOUT
+            self._connections.shut_down(self._is_stale)
+        elif words[:1] == [self._name]:  # +switch-master
+            self._nodes = sorted(self._nodes, key=node.__ne__)
+            super().locate(SENTINEL_TIMEOUT)
+        elif event["type"] == "subscribe" and data == 2:  # both channels; an event may have been missed
+            super().locate(SENTINEL_TIMEOUT)
+        return True
+
+    def _is_in_use(self) -> bool:
+        return bool(self._connections.sockets()) or time.monotonic() < self._retiring[1]
 
 
 class SlotOwner(Master):

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
+RESULTS_OUTAGE_LIMIT = 10.0  # seconds; a failover of the result store is usually shorter
 MAX_QUEUES = 500
 
 
@@ -90,8 +91,9 @@ class WorkerInspector:
             return "it has no connection to the broker"
         if consumer.queues.quiet:
             return "it was paused by SIGTSTP"
-        if consumer.parts.results.full:
-            return "too many results are waiting to be stored"
+        results = consumer.parts.results
+        if results.full or results.failing_for > RESULTS_OUTAGE_LIMIT:  # unacked messages or busy slots soon stop it
+            return "too many results are waiting to be stored" if results.full else "it cannot store results"
         if not any(map(consumer.queues.consumes, consumer.queues.names)):
             return "all its queues are paused"
         return ""
