@@ -164,12 +164,14 @@ class SharedRedis(ListeningBackend):
     def _get_pool(self, **params: Any) -> Any:
         """Return a pool whose connections follow the master, also in place of redis-py's pool for sentinels."""
         from redis.backoff import NoBackoff
+        from redis.exceptions import ConnectionError, TimeoutError
         from redis.retry import Retry
 
         from greenworker.broker.redis.connection import following
 
         kind, arguments = _connection_class(params)
-        arguments.setdefault("retry", Retry(NoBackoff(), 1))  # so that a task's read survives a move of the master
+        # Reads and chords must survive a connection to the former master. redis-py 5 needs both arguments for that.
+        arguments = {"retry": Retry(NoBackoff(), 1), "retry_on_error": [ConnectionError, TimeoutError], **arguments}
         return self.ConnectionPool(connection_class=following(kind, self._master), **arguments)
 
     @cached_property
