@@ -79,6 +79,9 @@ A *confirmed* task is one whose `delay()` has returned. Loss of power is another
 
 At the end of a shutdown, each CPU-bound task that has to be interrupted adds up to about 0.1 s.
 
+Redis replicates asynchronously. If a master crashes or freezes, what had not reached its replica is gone: tasks that
+were just sent or results just stored are lost, and tasks that were just acked run again.
+
 Things to know about RabbitMQ:
 
 - RabbitMQ 4 drops a message of a quorum queue when it comes back for the 21st time. If tasks run while their connection
