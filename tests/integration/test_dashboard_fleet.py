@@ -59,7 +59,6 @@ def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
     isolated = {"task tests.size": {"isolation": "process"}}
     with scene.worker(http=HTTP, **isolated) as worker, scene.worker("far", worker={"queues": "far"}):
         scene.send("add", 1, 2, count=5, queue="forgotten")
-        scene.send("size", "text")
         ids = {
             "failed": scene.send("fail", "secret", queue="far")[0],
             "delayed": scene.send("work", queue="far", countdown=20 * 60)[0],
@@ -110,7 +109,8 @@ def test_it_counts_queues_without_a_worker_and_delayed_tasks(fleet: tuple[Scene,
 
 
 def test_it_counts_child_processes(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
-    _, site, _ = fleet
+    scene, site, _ = fleet
+    scene.send("size", "text")
     site.wait_for_metrics('task_isolated{task="tests.size"} 1.0', "children 1.0", "tasks_waiting_for_child 0.0")
     assert [task["name"] for task in site.get("/status").json()["isolation"]["tasks"]] == ["tests.size"]
 

@@ -92,7 +92,7 @@ def test_queues_tasks_and_dead_letters_can_be_seen_to(scene: Scene, operator: ht
     wait_until(lambda: operator.get("/readyz").status_code == 503)
     assert "all its queues are paused" in operator.get("/readyz").text
     scene.send("rejects")
-    wait_until(lambda: status(operator)["queues"][0]["depth"] == 1, 30.0)
+    wait_until(lambda: status(operator)["queues"][0]["depth"] == 1)
     order(operator, "/resume", queue="celery")
     wait_until(lambda: operator.get("/dead", params={"queue": "celery"}).json()["total"] >= 1)
     (letter,) = operator.get("/dead", params={"queue": "celery"}).json()["letters"]
