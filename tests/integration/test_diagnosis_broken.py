@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import resource
 from pathlib import Path
 
 import pytest
@@ -125,3 +127,23 @@ def test_celerys_workers_count_and_are_sent_no_unknown_commands(open_scene: Open
         assert "peer@lab" in shop.findings("unknown")["workers"]
         (shop.scene.folder / "gate").touch()
         assert "KeyError" not in peer.output
+
+
+def test_limits_and_drivers_of_a_django_worker(open_scene: OpenScene) -> None:
+    shop = Shop(open_scene("redis"), "native")
+    (shop.scene.folder / "MySQLdb.py").touch()  # only its name counts
+    (shop.scene.folder / "site_settings.py").write_text('DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}')
+    shop.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+    worker = shop.start(worker={"concurrency": 200, "include": "MySQLdb, django.db"})
+    resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (256, 256))
+    warnings = shop.findings("warning")
+    assert "256 for 200 slots" in warnings["files"]
+    assert "may open 200 connections" in warnings["connections"]
+    assert "use PyMySQL" in warnings["drivers"]
+
+
+def test_a_worker_with_a_wrong_clock(open_scene: OpenScene) -> None:
+    shop = Shop(open_scene("redis"), "native")
+    (shop.scene.folder / "behind.py").write_text("import time\nnow = time.time\ntime.time = lambda: now() - 90\n")
+    shop.start(worker={"include": "behind"})
+    assert re.search(r"shop@lab \(-\d\ds\)", shop.findings("warning")["clocks"])

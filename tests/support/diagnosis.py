@@ -29,6 +29,8 @@ class Shop:
     def __init__(self, scene: Scene, kind: str, backend: str | None = None) -> None:
         self.scene = scene
         self.environ = {"KIND": kind, "BROKER": scene.url, **({"BACKEND": backend} if backend else {})}
+        if scene.url.startswith("sqlite"):  # not a valid broker_url for Celery
+            self.environ["GREENWORKER_BROKER_URL"] = scene.url
         (scene.folder / "shop.py").write_text(load_program("diagnosis/shop"))
 
     def start(self, **sections: Any) -> Worker:
