@@ -131,15 +131,17 @@ def test_celerys_workers_count_and_are_sent_no_unknown_commands(open_scene: Open
 
 def test_limits_and_drivers_of_a_django_worker(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("redis"), "native")
-    (shop.scene.folder / "MySQLdb.py").touch()  # only its name counts
-    (shop.scene.folder / "site_settings.py").write_text('DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}')
+    (shop.scene.folder / "pycurl.py").touch()  # only its name counts
+    (shop.scene.folder / "site_settings.py").write_text(
+        'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
+    )
     shop.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
-    worker = shop.start(worker={"concurrency": 200, "include": "MySQLdb, django.db"})
+    worker = shop.start(worker={"concurrency": 200, "include": "pycurl, django.db"})
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (256, 256))
     warnings = shop.findings("warning")
     assert "256 for 200 slots" in warnings["files"]
     assert "may open 200 connections" in warnings["connections"]
-    assert "use PyMySQL" in warnings["drivers"]
+    assert "use requests or httpx" in warnings["drivers"]
 
 
 def test_a_worker_with_a_wrong_clock(open_scene: OpenScene) -> None:

@@ -26,6 +26,7 @@ from greenworker.cli.replies import format_elapsed, make_console, make_table
 from greenworker.cli.values import positive_int
 from greenworker.errors import EXIT_OK
 from greenworker.settings.command_line import add_arguments
+from greenworker.settings.secrets import mask
 
 SUMMARY = "Monitor tasks and workers in real time."
 REFRESHES_PER_SECOND = 4
@@ -71,7 +72,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Print events until Ctrl-C or the limit."""
-    events = client_app("events", namespace).events()
+    app = client_app("events", namespace)
+    events = app.events()
     try:
         if namespace.json:
             for event in itertools.islice(events, namespace.limit):
@@ -81,6 +83,7 @@ def run(namespace: argparse.Namespace) -> int:
             for event in itertools.islice(events, namespace.limit):
                 print(format_event(escape_control_chars({**event, "name": names.name_of(event)})), flush=True)
         else:
+            print(f"Events on {mask(app.settings.broker.url)}")
             _watch(events, namespace.limit)
     except KeyboardInterrupt:
         pass  # the normal way to exit this command
