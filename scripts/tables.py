@@ -17,7 +17,7 @@ from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
 PAGES = Path(__file__).resolve().parent.parent / "docs"
-MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n).*?\n\n", re.DOTALL)
+MARK = re.compile(r"(<!-- ([^\n]+), made by scripts/generate -->\n\n).*?\n\n", re.DOTALL)
 
 
 def files() -> dict[str, Callable[[], str]]:
