@@ -17,7 +17,7 @@ from celery.worker import state as worker_state
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
-from greenworker.app.remote.commands import NodeCommands
+from greenworker.app.remote.commands import OVERRIDABLE, NodeCommands
 from greenworker.bootsteps import Step
 from greenworker.bridge.senders import WorkerFacade
 from greenworker.control.command_table import COMMANDS
@@ -100,7 +100,7 @@ def serve_commands(commands: NodeCommands, worker: WorkerFacade) -> None:
         if str(getattr(function, "__module__", "")).partition(".")[0] == "celery":
             continue
         for name in filter(None, (command, meta.alias)):
-            if name in COMMANDS:
+            if name in COMMANDS and name not in OVERRIDABLE:
                 logger.warning(
                     "Remote-control command %r is built into greenworker; ignoring the project's %r", name, function
                 )

@@ -26,6 +26,10 @@ Decorated = TypeVar("Decorated", bound=Function)
 
 DEFAULT_TIMEOUT = 1.0  # seconds that a client waits for replies
 TERMINATE_SIGNAL = "SIGTERM"  # what Celery's clients send
+# Built-in commands that earlier releases did not have. An app that already has one of these names keeps its own.
+OVERRIDABLE = frozenset(
+    {"deployment_facts", "isolation", "queue_overview", "task_failures", "task_history", "unrevoke"}
+)
 NO_COMMAND = "this node has no command {!r}"  # the reply to an unknown command
 
 
@@ -192,7 +196,7 @@ class NodeCommands:
         def add(function: Decorated) -> Decorated:
             name = function.__name__
             where = f"remote-control command {name!r}"
-            if name in self._reserved:
+            if name in self._reserved and name not in OVERRIDABLE:
                 raise AppError(f"{where}: a built-in command has this name; choose another")
             if not inspect.signature(function).parameters:
                 raise AppError(f"{where}: expected a function that takes the node as an argument")

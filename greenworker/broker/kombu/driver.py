@@ -44,7 +44,9 @@ class KombuDriver(Driver):
     def source(self, on_delivery: Callable[[Delivery], None], waiter: LoopWaiter, options: SourceOptions) -> Source:
         connection = self.open(self.urls[0], self.connecting)
         transport = connection.transport
-        if transport.driver_type == "sqs" and hasattr(transport.Channel, "_get_bulk"):
+        if transport.driver_type == "sqs" and all(
+            hasattr(transport.Channel, name) for name in ("_get_bulk", "_new_queue")
+        ):
             from greenworker.broker.kombu.sqs import SqsSource  # needs boto3
 
             return SqsSource(connection, on_delivery, waiter)

@@ -53,6 +53,15 @@ def test_arguments_are_checked() -> None:
         assert str(caught.value) == usage + told
 
 
+def test_an_app_keeps_a_command_whose_name_a_later_release_has_taken() -> None:
+    app = App("own", set_as_current=False)
+
+    @app.inspect_command
+    def task_history(node: Any) -> None: ...
+
+    assert [command.function for command in app.node_commands] == [task_history]
+
+
 def test_an_app_has_commands_of_its_own_beside_every_nodes() -> None:
     app = App("own", set_as_current=False)
 
