@@ -146,6 +146,15 @@ def django_cell(title: str, task: str, share: float, least: float, *goals: Goal,
     )
 
 
+def django_workflow_cell(title: str, send: django_tasks.Send, least: float) -> Cell:
+    return Cell(
+        title,
+        partial(django_tasks.backlog, task="empty", share=0.75, send=send),
+        (DJANGO, DJANGO_POOLS[0]),
+        (Goal("times the tasks/s of prefork", over_best_celery, least=least),),
+    )
+
+
 CELLS = {
     "django-webhook": django_cell(
         "Read a row, POST to a 200 ms server, write the row",
@@ -157,6 +166,8 @@ CELLS = {
     ),
     "django-orm": django_cell("One ORM update", "update", 0.35, 3.5),
     "django-empty": django_cell("An empty task", "empty", 1, 6),
+    "django-chain": django_workflow_cell("Chains of three empty tasks", django_tasks.chain_of_three, 3),
+    "django-chord": django_workflow_cell("Chords of 50 empty tasks", django_tasks.chord_of_fifty, 4),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",
         rates.empty_tasks,

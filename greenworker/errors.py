@@ -188,6 +188,10 @@ class TaskRevokedError(Exception):
     """The task was revoked, or expired before it could start. Stored as its result."""
 
 
+class ChordError(Exception):
+    """A chord's body was not run, usually because a part of the chord failed. Stored as the body's result."""
+
+
 class TaskFailedError(Exception):
     """A task's state was set to FAILURE without an exception, e.g. by ``update_state``. ``args[1]`` is its ``meta``.
 

@@ -8,6 +8,7 @@ greenworker.
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import threading
@@ -36,9 +37,10 @@ from greenworker.bridge.stacks import patch_active_requests
 from greenworker.bridge.tasks import make_interruptible
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
+from greenworker.execution.chords import Chords
 from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped
 from greenworker.execution.interruption import TimedCalls
-from greenworker.execution.links import Link, LinkBuilder
+from greenworker.execution.links import Link, LinkBuilder, abandoned_by, later_tasks
 from greenworker.execution.middleware import HookLists
 from greenworker.execution.outcome import (
     Failed,
@@ -57,10 +59,15 @@ from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.middleware.reporting import TaskLog
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
-from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.message import TaskMessage, embed
+from greenworker.protocol.results import FAILURE, REVOKED
 from greenworker.results.record import Record
+from greenworker.results.store import BufferedResults
 from greenworker.worker.engine import Engine
 
+logger = logging.getLogger(__name__)
+
+REFUSED_FIELDS = ("id", "task", "args", "kwargs", "root_id", "group", "group_index", "reply_to", "correlation_id")
 ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first Celery version whose Request.on_timeout sends task_failure
 
 
@@ -85,7 +92,7 @@ class CeleryExecutor(TaskExecutor):
 
     def _trace(self, request: CeleryRequest, run: Run) -> Outcome:
         tracer = self._tracer(request.task.celery)
-        if type(tracer) is PlainTracer and not request.message.linked:  # otherwise it is Celery's, or is wrapped
+        if type(tracer) is PlainTracer:  # otherwise it is Celery's, or is wrapped
             return self._run_plain(tracer, request, run)
         celery = request.celery
         celery.on_accepted(os.getpid(), time.monotonic())
@@ -193,16 +200,33 @@ class CelerySettler(Settler):
         successors, request.successors = request.successors, ()
         return successors
 
+    def open_chords(self) -> tuple[Chords, BufferedResults] | None:
+        writer = cast(CeleryResults, self.results).writer
+        return None if writer is None or writer.chords is None else (writer.chords, writer.store)
+
+    def parts(self, request: Request, outcome: Outcome) -> list[TaskMessage]:
+        """See Settler.parts. Celery's code misses some failures, so all are counted, even if for the second time."""
+        if self._chords is None or (type(outcome) is Succeeded and not cast(CeleryRequest, request).uncounted):
+            return []
+        return super().parts(request, outcome)
+
+    def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
+        """Count the parts that Celery's code has missed in ``refuse``."""
+        self.count_now(later_tasks(message.chain or ()), FAILURE, exc)
+
     def refuse(
         self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
     ) -> None:
         """See Settler.refuse."""
-        context = Context(
-            id=message.id, root_id=message.root_id, reply_to=message.reply_to, correlation_id=message.correlation_id
-        )
+        context = Context({name: getattr(message, name) for name in REFUSED_FIELDS}, delivery_info={}, **embed(message))
         backend = cast(Any, self.app).celery.backend
         failure = celery_errors.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
-        backend.mark_as_failure(message.id, failure, request=context)
+        try:
+            backend.mark_as_failure(message.id, failure, request=context)
+        except celery_errors.Reject:
+            raise
+        except Exception:  # its links may be as malformed as the rest, and it must still be dead-lettered
+            logger.exception("Task %s[%s]: its failure was not passed on to its links", message.task, message.id)
         super().refuse(message, delivery, exc, kind, reason)
 
 
@@ -221,6 +245,8 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
         case Revoked(reason):
             terminated = reason == "terminated"
             celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
+            if terminated or abandoned_by(request.message, outcome):
+                _revoke_workflow(request, reason, call_errbacks=terminated)
         case Requeued() if request.delivery.settled is not None:
             OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
@@ -234,6 +260,15 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             # Avoid Celery's WorkerLostError, for which the task's options could requeue it forever.
             celery.on_failure(_exception_info(outcome.error))
     return outcome
+
+
+def _revoke_workflow(request: CeleryRequest, reason: str, *, call_errbacks: bool) -> None:
+    """Pass a revoke on to the rest of the task's chain. Celery does that only for failures."""
+    if not (request.message.chain or request.message.errbacks):
+        return
+    context = Context(request.tracer_request(), chord=None)  # the task itself is counted already
+    exc, stores = celery_errors.TaskRevokedError(reason), request.celery.store_errors
+    request.task.celery.backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks, REVOKED)
 
 
 def _report_timeout(celery: Any, limit: float) -> None:

@@ -1,7 +1,6 @@
 """The fast path for plain tasks of a Celery project. It bypasses Celery's tracer, which costs more than most tasks do.
 
-``reason_for_celery_tracer`` decides which tasks are plain. All other tasks, and all messages with linked tasks, go
-through Celery's tracer.
+``reason_for_celery_tracer`` decides which tasks are plain. All other tasks go through Celery's tracer.
 
 Invariants:
 
@@ -28,7 +27,7 @@ from celery.loaders.base import BaseLoader
 from celery.states import FAILURE, IGNORED, REJECTED, RETRY, SUCCESS
 from celery.worker import state
 from celery.worker.request import Request as BaseRequest
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
@@ -102,13 +101,14 @@ class PlainTracer:
         self._celery_tracer = celery_tracer
         always_ignores = task.ignore_result and VERSION < MESSAGE_OVERRIDES_IGNORE_RESULT
         self._stores = not always_ignores and not isinstance(task.backend, NoBackend)
+        self._inherits_priority = bool(task.app.conf.task_inherit_parent_priority)
         # As in Celery's tracer. Any instrumentation has wrapped one of the two by now.
         self._body = task.run if type(task).__call__ is BaseTask.__call__ else task
 
     def __call__(self, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        """Trace with Celery's signature. Called by wrappers of the tracer, and for messages with linked tasks."""
+        """Trace with Celery's signature. Called by wrappers of the tracer."""
         run = CURRENT.get()
-        if isinstance(run, CeleryRequest) and run.is_about_to_run(self._task) and not run.message.linked:
+        if isinstance(run, CeleryRequest) and run.is_about_to_run(self._task):
             return self.run(run)
         return self._celery_tracer(task_id, args, kwargs, request)
 
@@ -142,12 +142,13 @@ class PlainTracer:
                 final_state = SUCCESS
                 if (context := request.linked_context) is not None:
                     _send_links(task, context, value)
-                    stores = self._stores and not request.ignore_result
+                stores = self._stores and not request.ignore_result
+                if context is not None and context.chord is not message.chord:
                     task.backend.mark_as_done(request.id, value, context, stores)
-                elif self._stores and not request.ignore_result:
-                    self._store(request, value)
+                elif stores or message.chord:
+                    self._store(request, value, stores)
             except Exception as exc:
-                if final_state and not isinstance(exc, EncodeError):
+                if final_state and not isinstance(exc, EncodeError | OperationalError):
                     raise
                 info, exc_info = _handle_exception(request, exc)
                 value, final_state = info.retval, info.state
@@ -171,13 +172,22 @@ class PlainTracer:
                 )
             request.runs_plainly = False
 
-    def _store(self, request: CeleryRequest, value: Any) -> None:
-        """Store the result now if signal receivers may read it. Otherwise leave it to the settler, which batches."""
+    def _store(self, request: CeleryRequest, value: Any, stores: bool) -> None:
+        """Store and count the result now if signal receivers may read it. Otherwise leave it to the settler, which batches."""
         writer = request.task.app.results_writer
         if writer is not None and not may_read_result(success) and not may_read_result(postrun):
-            request.record = writer.record(request, value)
-        if request.record is None:
-            self._task.backend.mark_as_done(request.id, value, request.celery_context, True)
+            is_part = bool(request.message.chord)
+            if not is_part or (writer.chords is not None and not self._is_sending_observed()):
+                request.record = writer.record(request, value) if stores else None
+                if request.record is not None or not stores:
+                    request.uncounted = is_part
+                    return
+        self._task.backend.mark_as_done(request.id, value, request.celery_context, stores)
+
+    def _is_sending_observed(self) -> bool:
+        """Return whether a chord's body must be sent while its last part is still the current task."""
+        is_wrapped = self._task.__trace__ is not self
+        return is_wrapped or self._inherits_priority or bool(signals.before_task_publish.receivers)
 
 
 def may_read_result(signal: Any) -> bool:

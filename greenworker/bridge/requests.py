@@ -52,6 +52,7 @@ class CeleryRequest(Request):
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``runs_plainly``: it is running without Celery's tracer (``plain``), from task_prerun until after task_postrun.
     * ``record``: the result for the settler to store (``results/batched``).
+    * ``uncounted``: it has succeeded, and the settler is to count it as a part of its chord.
     * ``successors``: the retry or replacement that the task sent, for the settler to publish (``sending``).
     """
 
@@ -66,13 +67,14 @@ class CeleryRequest(Request):
         "runs_plainly",
         "start_limits",
         "successors",
+        "uncounted",
     )
 
     task: CeleryTask
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.reported = self.announced = self.runs_plainly = False
+        self.reported = self.announced = self.runs_plainly = self.uncounted = False
         self.requeue: bool | None = None
         self.start_limits: StartLimits | None = None
         self._celery: Any = None
@@ -155,9 +157,11 @@ class CeleryRequest(Request):
 
     @property
     def linked_context(self) -> Any:
-        """A plain task's ``self.request`` if the task has added callbacks, a chain or a chord to it. Otherwise None."""
-        context = self._celery_context
-        return context if context is not None and (context.callbacks or context.chain or context.chord) else None
+        """A plain task's ``self.request`` if it has callbacks or a chain, or the task has changed its chord."""
+        context, message = self._celery_context, self.message
+        if context is None:
+            return self.celery_context if message.callbacks or message.chain else None
+        return context if context.callbacks or context.chain or context.chord is not message.chord else None
 
     # --- in the slot, around the body ---------------------------------------------------------------------------
 

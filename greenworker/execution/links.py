@@ -10,21 +10,25 @@ Rules:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from greenworker.app import links
 from greenworker.app.app import App
+from greenworker.app.context import TaskContext
 from greenworker.app.options import SendOptions
+from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
-from greenworker.app.signature import Signature
+from greenworker.app.signature import Signature, read_signature
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, TaskLostError
 from greenworker.execution.interruption import TimedCalls
-from greenworker.execution.outcome import Outcome, Succeeded
+from greenworker.execution.outcome import Outcome, Revoked, Succeeded
 from greenworker.execution.request import Request
+from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, ResultMeta
 from greenworker.results.record import unstorable
 from greenworker.results.store import ResultStore
@@ -52,6 +56,7 @@ class LinkBuilder:
         self._results = results
         self._clock = clock
         self._errbacks = errbacks
+        self.on_unsent: Callable[[list[TaskMessage], Exception], None] = lambda tasks, exc: None  # set by the settler
 
     # --- in the slot --------------------------------------------------------------------------------------------
 
@@ -63,9 +68,11 @@ class LinkBuilder:
         """
         if isinstance(outcome, Succeeded):
             following = links.after_success(self._app, request.message, outcome.value)
-        elif outcome.result_state == FAILURE:
+        elif outcome.result_state == FAILURE or is_terminated(outcome):
             following = self._after_failure(request, outcome)
         else:
+            if abandoned_by(request.message, outcome):
+                self._fail_chain(request, outcome)
             return []
         return [link for each in following for link in self._links_of(request, each)]
 
@@ -75,7 +82,7 @@ class LinkBuilder:
         to_send, to_call = links.after_failure(self._app, request.message)
         for errback in to_call:
             self._call(request, errback, exc, trace)
-        self._fail_chain(request, exc, trace)
+        self._fail_chain(request, outcome)
         return to_send
 
     def _call(self, request: Request, errback: Signature, exc: BaseException, trace: str | None) -> None:
@@ -88,29 +95,29 @@ class LinkBuilder:
         except BaseException as interruption:  # it timed out or raised SystemExit; the task's outcome stands
             logger.error("Task %s: its link_error %s was interrupted: %r", request, errback.task, interruption)
 
-    def _fail_chain(self, request: Request, exc: BaseException, trace: str | None) -> None:
+    def _fail_chain(self, request: Request, outcome: Outcome) -> None:
         """Store failures for the rest of the chain, which will not run, so that callers do not wait forever."""
+        state, exc, message = outcome.result_state, outcome.error, request.message
+        assert state is not None
         if not request.ignore_result:
-            self._fail_all(request, self._steps(request, request.message.chain), exc, trace)
+            self.store_failures(message, abandoned_by(message, outcome), state, exc, outcome.traceback or None)
 
-    def _steps(self, request: Request, chain: Iterable[Any] | None) -> list[Signature]:
-        return links.signatures(self._app, request.message, chain, "chain")
+    def store_failures(
+        self, cause: TaskMessage, tasks: Iterable[TaskMessage], state: str, exc: Any, trace: str | None = None
+    ) -> None:
+        """Store ``exc`` as the result of ``tasks``, which were to follow ``cause``."""
+        for task in tasks:
+            meta = ResultMeta(task.id, state, exc, traceback=trace, date_done=self._clock.utcnow())
+            meta.reply_to, meta.correlation_id = task.reply_to or cause.reply_to, task.id
+            self._store(cause, meta)
 
-    def _fail_all(self, request: Request, steps: Iterable[Signature], exc: BaseException, trace: str | None) -> None:
-        message, now = request.message, self._clock.utcnow()
-        for step in steps:
-            task_id, reply_to = step.options.get("task_id"), step.options.get("reply_to") or message.reply_to
-            if isinstance(task_id, str) and task_id:
-                meta = ResultMeta(task_id, FAILURE, exc, traceback=trace, date_done=now)
-                meta.reply_to, meta.correlation_id = reply_to, task_id
-                self._store(request, meta)
-
-    def _store(self, request: Request, meta: ResultMeta) -> None:
+    def _store(self, cause: TaskMessage, meta: ResultMeta) -> None:
         try:
             self._results.store(meta, _do_nothing)
         except EncodeError as exc:
             logger.error(
-                "Task %s: the result of %s, next in its chain, cannot be stored: %s", request, meta.task_id, exc
+                "Task %s[%s]: the result of %s, next in its chain, cannot be stored: %s",
+                *(cause.task, cause.id, meta.task_id, exc),
             )
             self._results.store(unstorable(meta, exc), _do_nothing)
 
@@ -130,9 +137,34 @@ class LinkBuilder:
             messages = self._app.prepare_all(signature.task, args, kwargs, known)
         except Exception as exc:  # another program may have written anything into the signature, or the router failed
             logger.error("Task %s: its link %s is not sent: %s: %s", request, signature.task, type(exc).__name__, exc)
-            self._fail_all(request, [signature, *self._steps(request, signature.options.get("chain"))], exc, None)
+            unsent = later_tasks([signature])
+            self.store_failures(request.message, unsent, FAILURE, exc)
+            self.on_unsent(unsent, exc)
             return []
         return [Link(id_of(outgoing), signature.task, outgoing) for outgoing in messages]
+
+    # --- for a task that has no request here; these block ---------------------------------------------------------
+
+    def send_now(self, parent: TaskMessage, signature: Any, args: tuple[Any, ...]) -> None:
+        """Send a signature that follows ``parent``, and wait for the broker's confirmation."""
+        lineage = {"parent_id": parent.id, "root_id": parent.root_id or parent.id}
+        for each in links._single_tasks(read_signature(signature, self._app), self._app, None):
+            a, k, options = each.merged(args, None, lineage)
+            known = {name: value for name, value in options.items() if name in SendOptions.__annotations__}
+            outages.publish(
+                self._app.publisher, self._app.prepare_all(each.task, a, k, known), outages.TASK_PUBLISH_TIMEOUT
+            )
+
+    def call_errbacks(self, task: TaskMessage, exc: Exception) -> None:
+        """Call or send the errbacks of a task that cannot run."""
+        to_send, to_call = links.after_failure(self._app, task)
+        for errback in to_call:
+            links.call(self._app, errback, TaskContext.of(task), exc, None)
+        for each in to_send:
+            try:
+                self.send_now(task, each.signature, each.args)
+            except Exception as error:  # as for any link
+                logger.error("Task %s[%s]: its link_error is not sent: %r", task.task, task.id, error)
 
     # --- from anywhere ------------------------------------------------------------------------------------------
 
@@ -145,7 +177,68 @@ class LinkBuilder:
             )
             meta = ResultMeta(link.task_id, FAILURE, exc, date_done=self._clock.utcnow())
             meta.reply_to, meta.correlation_id = envelope.properties.get("reply_to") or None, link.task_id
-            self._store(request, meta)
+            self._store(request.message, meta)
+
+
+def is_terminated(outcome: Outcome) -> bool:
+    """Return whether a revoke stopped the running task. That calls its errbacks, unlike a revoke before it starts."""
+    return isinstance(outcome, Revoked) and outcome.reason == "terminated"
+
+
+def abandoned_by(message: TaskMessage, outcome: Outcome) -> list[TaskMessage]:
+    """Return the tasks of the chain of ``message`` that get its outcome as their result, because they will not run.
+
+    After a task that was revoked before it started they stay pending, as in Celery, unless a chord waits for one.
+    """
+    if not message.chain or not (outcome.result_state == FAILURE or isinstance(outcome, Revoked)):
+        return []
+    tasks = later_tasks(message.chain)
+    skipped = isinstance(outcome, Revoked) and not is_terminated(outcome)
+    return [] if skipped and not any(task.chord for task in tasks) else tasks
+
+
+def later_tasks(signatures: Iterable[Any]) -> list[TaskMessage]:
+    """Return the tasks with an id in ``signatures`` and in the chains that follow them. Of a chord, only the body."""
+    found: dict[str, TaskMessage] = {}
+    pending = deque(signatures)
+    while pending:
+        signature = pending.popleft()
+        task, members = as_message(signature), members_of(signature)
+        if task.id not in found:
+            pending += [*(members or ()), *(task.chain or ())]
+        if task.id and members is None:
+            found.setdefault(task.id, task)
+    return list(found.values())
+
+
+def members_of(signature: Any) -> list[Any] | None:
+    """Return the tasks of a chain or group, or the body of a chord. None for a single task."""
+    kind, kwargs = _field(signature, "subtask_type", str), _field(signature, "kwargs", Mapping)
+    if kind == "chord":
+        return [_field(kwargs, "body", Mapping)]
+    return list(_field(kwargs, "tasks", list | tuple) or ()) if kind in {"chain", "group"} else None
+
+
+def as_message(signature: Any) -> TaskMessage:
+    """Return what a signature says about its task's place in a workflow. Whatever is malformed is left out."""
+    options = _field(signature, "options", Mapping)
+    task_id, errback = _field(options, "task_id", str) or "", _field(options, "link_error", Mapping)
+    return TaskMessage(
+        task_id,
+        _field(signature, "task", str) or "",
+        group=_field(options, "group_id", str),
+        group_index=_field(options, "group_index", int),
+        reply_to=_field(options, "reply_to", str),
+        correlation_id=task_id,
+        errbacks=[errback] if errback else _field(options, "link_error", list),
+        chain=_field(options, "chain", list),
+        chord=_field(options, "chord", dict),
+    )
+
+
+def _field(mapping: Any, name: str, kind: Any) -> Any:
+    value = mapping.get(name) if isinstance(mapping, Mapping) else None
+    return value if isinstance(value, kind) else None
 
 
 def children(sent: Sequence[Link]) -> list[Any]:

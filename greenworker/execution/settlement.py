@@ -3,7 +3,7 @@
 ``Settler.settle`` and ``Settler._complete`` hold the whole sequence, top to bottom:
 
 1. Decide. Run the ``on_outcome`` hooks, look up the outcome in ``RULES`` and build the task's links.
-2. Store the result.
+2. Store the result. If the task is a part of a chord, count it (chords.py).
 3. Notify middleware (the ``after_store`` hooks), which sends the task's event.
 4. Publish the links, the retry or the dead letter.
 5. Settle the message: ack, requeue or discard it.
@@ -25,6 +25,7 @@ import dataclasses
 import enum
 import logging
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, TypeVar
 
@@ -37,8 +38,9 @@ from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
 from greenworker.errors import EncodeError, NotRegistered, ResultsError, StateFolderError, TaskLostError
+from greenworker.execution.chords import AppChords, Chords, is_part
 from greenworker.execution.ledger import DELAYED_HEADER, Ledger
-from greenworker.execution.links import Link, LinkBuilder, children
+from greenworker.execution.links import Link, LinkBuilder, abandoned_by, children, later_tasks
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
@@ -54,9 +56,9 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import FINISHED, SETTLE, Request
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
 from greenworker.protocol.message import TaskMessage, as_sent
-from greenworker.protocol.results import FAILURE, RETRY, ResultMeta
+from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
 from greenworker.results.record import unstorable
-from greenworker.results.store import ResultStore, is_final
+from greenworker.results.store import BufferedResults, ResultStore, is_final
 
 logger = logging.getLogger(__name__)
 
@@ -124,6 +126,8 @@ class Settler:
         self._ledger = ledger
         self._clock = clock
         self._middleware = middleware
+        self._chords = self.open_chords()
+        links.on_unsent = self._count_unsent
 
     # --- the sequence -------------------------------------------------------------------------------------------
 
@@ -149,7 +153,7 @@ class Settler:
         links = self.successors(request) or links
 
         # Nearly every task has nothing to publish, and takes a fast path that saves the generator's 2 microseconds.
-        if disposal is _ACK and not links:
+        if disposal is _ACK and not links and not (request.message.linked and self.parts(request, outcome)):
             if write_result is None:
                 self._complete_fast(request, outcome)
                 return
@@ -169,11 +173,13 @@ class Settler:
         links: Sequence[Link],
     ) -> Steps[None]:
         # 2. Store the result.
+        context = copy_context()  # still the task's
         if write_result is not None:
             try:
                 yield write_result
             except EncodeError as exc:
                 outcome, links = yield from self._store_encode_error(request, outcome, links, exc)
+        yield from self._count_parts(request, outcome, context)
 
         # 3. Notify middleware.
         self._notify(request, outcome)
@@ -212,6 +218,19 @@ class Settler:
         """Return messages that the task itself has prepared. If any, step 4 publishes them instead of its links."""
         return ()
 
+    def open_chords(self) -> tuple[Chords, BufferedResults] | None:
+        """Return what ends chords and the store that counts their parts, or None if the settler does not count."""
+        store = self.results
+        if not isinstance(store, BufferedResults) or store.groups is None:
+            return None
+        return AppChords(self.app, store, self._links, self._clock), store
+
+    def parts(self, request: Request, outcome: Outcome) -> list[TaskMessage]:
+        """Return the parts of chords that end with ``outcome``: the task itself, or later tasks of its chain."""
+        if outcome.result_state not in READY_STATES:
+            return []
+        return [task for task in (request.message, *abandoned_by(request.message, outcome)) if is_part(task)]
+
     # --- step 2: store the result -------------------------------------------------------------------------------
 
     def _meta(self, request: Request, outcome: Outcome) -> ResultMeta:
@@ -242,6 +261,27 @@ class Settler:
                 meta.children = children(links)
         yield partial(self.results.store, meta)
         return outcome, links
+
+    def _count_parts(self, request: Request, outcome: Outcome, context: Context) -> Steps[None]:
+        result = outcome.value if outcome.error is None else outcome.error
+        for task in self.parts(request, outcome):
+            yield partial(self._count, task, outcome.result_state, result, context)
+
+    def _count(self, task: TaskMessage, state: Any, result: Any, context: Context, done: Callable[[], None]) -> None:
+        if self._chords is not None:
+            chords, store = self._chords
+            chords.count(store, task, state, result, context, done)
+            return
+        logger.error(
+            "Task %s[%s] is a part of a chord whose body will not be sent: chords need [results] url to be Redis or "
+            "the embedded store",
+            *(task.task, task.id),
+        )
+        done()
+
+    def _count_unsent(self, tasks: list[TaskMessage], exc: Exception) -> None:
+        for task in filter(is_part, tasks):
+            self._count(task, FAILURE, exc, Context(), lambda: None)
 
     # --- step 3: notify middleware ------------------------------------------------------------------------------
 
@@ -331,6 +371,7 @@ class Settler:
             yield partial(self.results.store, self._meta(request, failed))
         except EncodeError as error:
             yield from self._store_encode_error(request, failed, (), error)
+        yield from self._count_parts(request, failed, Context())
         self._notify(request, failed)
 
     # --- step 6: release ----------------------------------------------------------------------------------------
@@ -352,13 +393,35 @@ class Settler:
         if request.ignore_result:
             return False
         try:
-            found = is_final(self.results.get(request.id))
+            found = self.recount(request.message)
         except (ResultsError, StateFolderError) as exc:
             logger.warning("Task %s may have run before, but its result cannot be read; running it: %s", request, exc)
             return False
         if found:
             logger.info("Task %s was sent twice and already has a result; not running it again", request)
         return found
+
+    def recount(self, message: TaskMessage) -> bool:
+        """Return whether a task has a final result. If so, count it for its chord, which a crash may have prevented."""
+        meta = self.results.get(message.id)
+        if meta is None or not is_final(meta):
+            return False
+        self.count_now([message], meta.status, meta.result)
+        return True
+
+    def count_now(self, tasks: Sequence[TaskMessage], state: str, result: Any) -> None:
+        """Count those of ``tasks`` that are parts of chords. Blocks."""
+        if self._chords is not None:
+            for task in filter(is_part, tasks):
+                self._chords[0].count_now(task, state, result)
+
+    def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
+        """Call the errbacks of a task that cannot run, and fail its chain and its chord. Blocks."""
+        later = later_tasks(message.chain or ())
+        self._links.call_errbacks(message, exc)
+        if not message.ignore_result:
+            self._links.store_failures(message, later, FAILURE, exc)
+        self.count_now([message, *later], FAILURE, exc)
 
     def refuse(
         self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
@@ -368,6 +431,8 @@ class Settler:
         ``kind`` defaults to "unknown task", and ``reason`` to the text of ``exc``.
         """
         release_lock(self.app, delivery.envelope)
+        if message.linked:
+            self.fail_workflow(message, NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc)
         dead_letter = partial(self._dead_letters.dead_letter, delivery, kind, reason or str(exc))
         if message.ignore_result:
             dead_letter()

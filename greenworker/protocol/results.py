@@ -43,6 +43,7 @@ _CELERY_NAMES: Mapping[type[BaseException], tuple[str, str]] = {
     errors.TimeLimitExceeded: ("billiard.exceptions", "TimeLimitExceeded"),
     errors.WorkerLostError: ("billiard.exceptions", "WorkerLostError"),
     errors.TaskRevokedError: ("celery.exceptions", "TaskRevokedError"),
+    errors.ChordError: ("celery.exceptions", "ChordError"),
     errors.NotRegistered: ("celery.exceptions", "NotRegistered"),
     errors.MaxRetriesExceededError: ("celery.exceptions", "MaxRetriesExceededError"),
     errors.Ignore: ("celery.exceptions", "Ignore"),

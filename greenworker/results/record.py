@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from greenworker.errors import EncodeError, ResultsError, UnstorableResultError
 from greenworker.protocol.display import bounded_repr, bounded_text
-from greenworker.protocol.results import EXCEPTION_STATES, FAILURE, SUCCESS, ResultMeta, encode_meta
+from greenworker.protocol.results import EXCEPTION_STATES, FAILURE, SUCCESS, ResultMeta, encode_exception, encode_meta
 from greenworker.protocol.serialization import encode
 
 MAX_REASON_CHARS = 1_000
@@ -17,6 +17,17 @@ MAX_REASON_CHARS = 1_000
 
 class RefusedRecordError(ResultsError):
     """The store has permanently rejected this record. ``args[0]`` is the reason."""
+
+
+@dataclass(slots=True, eq=False)
+class Part:
+    """A finished part of a chord. The store sets the last two fields when it counts the part: see groups.py."""
+
+    group: str
+    task_id: str
+    index: int | None
+    claimed: bool = False
+    sized: bool = True  # False if the store does not know the chord's size
 
 
 @dataclass(slots=True, eq=False)
@@ -36,6 +47,7 @@ class Record:
     offset: int = 0  # in the spill file
     unreadable: OSError | None = None  # set if the document could not be read back from the spill file
     is_replacement: bool = False  # whether it replaces a rejected record
+    part: Part | None = None  # if set, the document is counted for a chord instead of being stored as a result
 
     @property
     def task_id(self) -> str:
@@ -63,6 +75,19 @@ def make_record(meta: ResultMeta, serializer: str, stored: Callable[[], None] | 
     return Record(summary, document, len(document), content_type, content_encoding, stored)
 
 
+def part_record(part: Part, state: str, document: bytes, stored: Callable[[], None] | None = None) -> Record:
+    """Return the record that counts ``part``. ``document`` is the encoded ``[1, task id, state, result]``."""
+    meta = ResultMeta(f"{part.task_id} (as a part of chord {part.group})", state)  # not a later state of the task
+    return Record(meta, document, len(document), "", "", stored, part=part)
+
+
+def encode_part(task_id: str, state: str, result: object, serializer: str) -> bytes:
+    """Return Celery's document for a finished part of a chord. Raises EncodeError."""
+    if isinstance(result, BaseException) and state in EXCEPTION_STATES:
+        result = encode_exception(result, serializer)
+    return encode([1, task_id, state, result], serializer)[0]
+
+
 def unstorable(meta: ResultMeta, reason: object) -> ResultMeta:
     """Return a small result that says why ``meta`` could not be stored. SUCCESS becomes FAILURE: the value is lost."""
     prefix = f"{bounded_repr(meta.result)}: " if meta.result is not None else ""
@@ -85,7 +110,11 @@ def replacement_for(record: Record, reason: object, serializer: str) -> Record |
     meta = unstorable(record.meta, reason)
     meta.date_done = meta.date_done or datetime.now(UTC)
     try:
-        replacement = make_record(meta, serializer, record.stored)
+        if (part := record.part) is None:
+            replacement = make_record(meta, serializer, record.stored)
+        else:
+            document = encode_part(part.task_id, meta.status, meta.result, serializer)
+            replacement = part_record(part, meta.status, document, record.stored)
     except EncodeError:  # not even the reason can be encoded; this must not block the other records
         return None
     replacement.is_replacement = True

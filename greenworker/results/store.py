@@ -18,6 +18,7 @@ from greenworker.base.records import record
 from greenworker.errors import MalformedMessage, ResultsError, ResultTimeoutError
 from greenworker.protocol.results import READY_STATES, ResultMeta, decode_meta
 from greenworker.protocol.serialization import decode, encode
+from greenworker.results.groups import GroupStore
 from greenworker.results.record import Record, make_record
 from greenworker.results.writer import IDLE_LIMIT, ResultsWriter, Spill
 
@@ -68,6 +69,10 @@ class ResultStore(Protocol):
     def failing_for(self) -> float:
         """Seconds for which results have been waiting for the store to recover, or 0."""
 
+    @property
+    def groups(self) -> GroupStore | None:
+        """Where groups are saved and chords are counted, or None if this store can do neither."""
+
     def start(self) -> None:
         """Open the store and start its writer. Raise StateFolderError or ResultsError if it is unusable."""
 
@@ -108,6 +113,7 @@ class BufferedResults:
     """
 
     enabled = True
+    groups: GroupStore | None = None
 
     def __init__(self, location: str, options: ResultsOptions) -> None:
         """``location`` names the store in logs and errors, and must not contain secrets."""
@@ -178,6 +184,7 @@ class NullResults:
     enabled = full = False
     waiting = 0
     fault = ""
+    groups = None
     failing_for = 0.0
 
     def start(self) -> None:

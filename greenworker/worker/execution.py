@@ -54,7 +54,6 @@ from greenworker.middleware.start_context import StartContext
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
-from greenworker.results.store import ResultStore, is_final
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
 
@@ -122,7 +121,7 @@ class Execution:
             directory, inflight_key(worker), worker.timer, worker.call_soon, lambda: worker.consumer.source
         )
         executor = self._make_executor()
-        self._recovery = Recovery(worker, executor, self.results, self._replacer)
+        self._recovery = Recovery(worker, executor, self._settler, self._replacer)
         dispatcher = self._make_dispatcher(executor, rates)
         if self._children is not None:
             self._children.dispatcher = dispatcher
@@ -420,12 +419,10 @@ class Recovery:
     unless it certainly never started, in which case its message is republished.
     """
 
-    def __init__(
-        self, worker: WorkController, executor: TaskExecutor, results: ResultStore, replacer: Replacer
-    ) -> None:
+    def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:
         self._worker = worker
         self._executor = executor
-        self._results = results
+        self._settler = settler
         self._replacer = replacer
 
     def run(self, source: Source) -> None:
@@ -478,9 +475,9 @@ class Recovery:
         request.inflight.mark(state)
         CURRENT.set(request)
         try:
-            if not request.ignore_result and is_final(self._results.get(request.id)):
+            if not request.ignore_result and self._settler.recount(request.message):
                 logger.warning(
-                    "Task %s was not lost after all: keeping its stored result. Check that its links or chord ran",
+                    "Task %s was not lost after all: keeping its stored result. Check that its links ran",
                     request,
                 )
                 request.stopping = Ignored()

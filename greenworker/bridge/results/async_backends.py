@@ -20,6 +20,7 @@ from greenworker.base.threads import LoopThread
 from greenworker.bridge.requests import own_request
 from greenworker.bridge.results.backends import OUTAGE_TIMEOUT, Pause, SharedBackend
 from greenworker.errors import ResultsError
+from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import PENDING, SUCCESS
 
 FALLBACK_POLL_INTERVAL = 2.0  # seconds until the first poll, in case a notification is lost
@@ -108,7 +109,7 @@ class SharedRedis(ListeningBackend):
         """
         from redis.exceptions import NoScriptError
 
-        from greenworker.broker.redis.results import may_refuse_scripts
+        from greenworker.broker.redis.groups import may_refuse_scripts
 
         with self.client.pipeline(transaction=False) as pipeline:
             (reply,) = pipeline.evalsha(self._store.sha, 1, *arguments).execute(raise_on_error=False)
@@ -208,9 +209,30 @@ class SharedRedis(ListeningBackend):
         """Like ``set_chord_size``, for a chord of nested groups."""
         return self.outage.retry(partial(super().save_group, *args, **kwargs))
 
-    def on_chord_part_return(self, *args: Any, **kwargs: Any) -> Any:
+    @cached_property
+    def chords(self) -> Any:
+        """The CeleryChords, or None if the project counts parts in its own way or keeps them in a list."""
+        from celery.backends.redis import RedisBackend
+
+        from greenworker.bridge.results.celery_chords import CeleryChords
+
+        ordered = (self.app.conf.result_backend_transport_options or {}).get("result_chord_ordered", True)
+        is_stock = self.kind.on_chord_part_return is RedisBackend.on_chord_part_return
+        return CeleryChords(self) if ordered and is_stock else None
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, *args: Any, **kwargs: Any) -> Any:
         """Retry during an outage. Counting a part is idempotent, and the chord would never finish without it."""
-        return self.outage.retry(partial(super().on_chord_part_return, *args, **kwargs))
+        if self.chords is None or not (request.id and request.group):
+            return self.outage.retry(partial(super().on_chord_part_return, request, state, result, *args, **kwargs))
+        part = TaskMessage(
+            request.id,
+            "",
+            root_id=request.root_id,
+            group=request.group,
+            group_index=request.group_index,
+            chord=request.chord,
+        )
+        return self.chords.count_now(part, state, result)
 
 
 def _connection_class(params: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:

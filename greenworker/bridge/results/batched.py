@@ -34,6 +34,7 @@ class DocumentWriter:
 
     def __init__(self, celery: Any, store: BufferedResults) -> None:
         self.store = store
+        self.chords = celery.backend.chords if isinstance(celery.backend, SharedRedis) else None
         self._celery = celery
         self._extended = bool(celery.conf.result_extended)
 

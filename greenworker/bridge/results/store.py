@@ -86,6 +86,7 @@ class CeleryResults:
     """
 
     enabled = False
+    groups = None
 
     def __init__(self, celery: Any, writer: DocumentWriter | None = None) -> None:
         self.writer = writer

@@ -23,8 +23,9 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection import Command, describe_error, error_code
+from greenworker.broker.redis.connection import Command, describe_error
 from greenworker.broker.redis.connection_pool import RedisConnectionPool
+from greenworker.broker.redis.groups import GROUP_PREFIX, RedisGroups, may_refuse_scripts
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.pubsub import RedisChannels
 from greenworker.broker.redis.scripts import Script, ScriptCall
@@ -69,10 +70,14 @@ _RECORD_ERRORS = re.compile(r"WRONGTYPE|exceeds maximum allowed size|invalid bul
 class RedisWriter(BufferedResults):
     """Writes results to Redis through ``pool``, under ``key_prefix`` and the task's id."""
 
+    groups: RedisGroups
+
     def __init__(self, location: str, pool: RedisConnectionPool, options: ResultsOptions, key_prefix: str) -> None:
         super().__init__(location, options)
         self._pool = pool
         self._key_prefix = key_prefix
+        group_prefix = key_prefix.replace(KEY_PREFIX, GROUP_PREFIX)
+        self.groups = RedisGroups(lambda commands: pool.call(commands, CALL_TIMEOUT), options, group_prefix)
         self._expires = b"%d" % (max(1, math.ceil(options.expires)) if options.expires else 0)
         # Used only by the writer's thread:
         self._has_scripts = True
@@ -80,15 +85,16 @@ class RedisWriter(BufferedResults):
         self._suspect: tuple[Record | None, int] = None, 0  # a record, and how often Redis disconnected on it
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
+        results = [record for record in batch if record.part is None]
         try:
-            replies = self._store(batch)
+            replies = self._store(results) if results else []
+            failed = dict(self.groups.count(batch)) if len(results) < len(batch) else {}
         except ResultsAwayError as exc:
             if len(batch) != 1 or not self._is_too_large(batch[0]):
                 raise
             reason = "Redis closes the connection when it is written, so it is probably too large (proto-max-bulk-len)"
             return {batch[0]: RefusedRecordError(f"{reason}: {exc}")}
-        failed: dict[Record, Exception] = {}
-        for record, reply in zip(batch, replies, strict=True):
+        for record, reply in zip(results, replies, strict=True):
             if isinstance(reply, ResponseError):
                 failed[record] = _write_error(reply)
             elif isinstance(reply, bytes) and not self._warned_cannot_publish:
@@ -215,11 +221,6 @@ class RedisResults(RedisWriter):
 
     def forget(self, task_id: str) -> None:
         self._pool.execute(("DEL", KEY_PREFIX + task_id), CALL_TIMEOUT)
-
-
-def may_refuse_scripts(reply: Any) -> bool:
-    """Return whether this reply to a script may mean that the server runs none. Servers word that differently."""
-    return isinstance(reply, ResponseError) and error_code(reply) in {"", "NOPERM"}
 
 
 def _write_error(reply: ResponseError) -> Exception:

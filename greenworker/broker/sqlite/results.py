@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
+from greenworker.broker.sqlite.groups import SqliteGroups
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.results.record import Record
@@ -51,10 +52,13 @@ _READ = """SELECT content_type, content_encoding, document FROM results
 class SqliteResults(BufferedResults):
     """Implements ResultStore (results/store.py)."""
 
+    groups: SqliteGroups
+
     def __init__(self, path: Path, options: ResultsOptions | None = None) -> None:
         super().__init__(str(path), options or ResultsOptions())
         self._path = path
         self._database: Database | None = None
+        self.groups = SqliteGroups(self._opened, self.options.expires)
 
     def start(self) -> None:
         """Open the file, creating it if ``options.create``. Raise StateFolderError or ResultsError."""
@@ -121,15 +125,20 @@ class SqliteResults(BufferedResults):
                 now,
             )
             for record in batch
+            if record.part is None
         ]
-        with self._opened().transaction() as tx:
-            tx.executemany(_WRITE, rows)
-        return {}
+        if rows:
+            with self._opened().transaction() as tx:
+                tx.executemany(_WRITE, rows)
+        return self.groups.count(batch) if len(rows) < len(batch) else {}
 
     def maintain(self) -> float:
         """Delete a batch of expired results. Return 0 if there may be more."""
         try:
-            if self._opened().delete_batch("results", "expires_at <= ?", (time.time(),)) == CHUNK:
+            if (
+                self._opened().delete_batch("results", "expires_at <= ?", (time.time(),)) == CHUNK
+                or self.groups.expire()
+            ):
                 return 0.0
         except (ResultsError, StateFolderError) as exc:
             logger.warning("Cannot delete expired results; retrying in %g s: %s", EXPIRY_INTERVAL, exc)

@@ -277,8 +277,7 @@ def test_a_result_that_cannot_be_stored_is_a_failure_to_its_errbacks_too(bench: 
 
 def test_a_chord_is_told_and_its_task_runs(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.settle(Succeeded(4), chord=signature("the.body"), group="g")
-    assert "chords are not supported" in caplog.text
-    assert "the.body" in caplog.text
+    assert "chords need [results] url to be Redis or the embedded store" in caplog.text
     assert (bench.states, bench.settlements) == (["SUCCESS"], [Settlement.ACK])
 
 
