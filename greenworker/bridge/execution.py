@@ -67,7 +67,7 @@ from greenworker.worker.engine import Engine
 
 logger = logging.getLogger(__name__)
 
-REFUSED_FIELDS = ("id", "task", "args", "kwargs", "root_id", "group", "group_index", "reply_to", "correlation_id")
+REFUSED_FIELDS = ("id", "root_id", "group", "group_index", "reply_to", "correlation_id")
 ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first Celery version whose Request.on_timeout sends task_failure
 
 
@@ -219,6 +219,8 @@ class CelerySettler(Settler):
     ) -> None:
         """See Settler.refuse."""
         context = Context({name: getattr(message, name) for name in REFUSED_FIELDS}, delivery_info={}, **embed(message))
+        if message.errbacks:  # otherwise leave them out of an extended result, as Celery does
+            context.update(task=message.task, args=message.args, kwargs=message.kwargs)
         backend = cast(Any, self.app).celery.backend
         failure = celery_errors.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
         try:

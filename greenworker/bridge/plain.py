@@ -173,7 +173,7 @@ class PlainTracer:
             request.runs_plainly = False
 
     def _store(self, request: CeleryRequest, value: Any, stores: bool) -> None:
-        """Store and count the result now if signal receivers may read it. Otherwise leave it to the settler, which batches."""
+        """Store and count the result now if signal receivers may read it. Otherwise the settler batches that."""
         writer = request.task.app.results_writer
         if writer is not None and not may_read_result(success) and not may_read_result(postrun):
             is_part = bool(request.message.chord)

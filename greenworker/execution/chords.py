@@ -52,19 +52,17 @@ class Chords:
         self._unsized: dict[str, tuple[TaskMessage, int, float]] = {}  # by group: a part, the count, and since when
         self._watching = False
 
-    def count(
-        self, store: BufferedResults, task: TaskMessage, state: str, result: Any, context: Context, done: Callable[[], None]
-    ) -> None:
-        """Count a finished part in the next batch of ``store``, and end its chord if it is the last. Never blocks.
+    def record(self, task: TaskMessage, state: str, result: Any, context: Context, done: Callable[[], None]) -> Record:
+        """Return the record that makes the result writer count a part. It calls ``done`` when the part may be acked.
 
-        The chord is ended in ``context``, so that the body continues the part's trace.
+        If the part is the last, its chord is ended in ``context``, so that the body continues the part's trace.
         """
         record = self._record(task, state, result)
         record.stored = partial(self._counted, task, record.part, context, done)
-        store.writer.put(record)
+        return record
 
     def count_now(self, task: TaskMessage, state: str, result: Any) -> None:
-        """Like ``count``, but in this thread."""
+        """Count a part in this thread, and end its chord if it is the last."""
         record = self._record(task, state, result)
         if failed := self._retry(partial(self._groups.count, [record])):
             raise failed[record]

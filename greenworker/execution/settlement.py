@@ -270,7 +270,7 @@ class Settler:
     def _count(self, task: TaskMessage, state: Any, result: Any, context: Context, done: Callable[[], None]) -> None:
         if self._chords is not None:
             chords, store = self._chords
-            chords.count(store, task, state, result, context, done)
+            store.writer.put(chords.record(task, state, result, context, done))
             return
         logger.error(
             "Task %s[%s] is a part of a chord whose body will not be sent: chords need [results] url to be Redis or "
