@@ -103,7 +103,10 @@ class CeleryResults:
     @property
     def fault(self) -> str:
         outage = vars(self._celery.backend).get("outage")  # it exists once a result was stored
-        return (self.writer.store.fault if self.writer else "") or (outage.fault if outage else "")
+        if self.writer is None:
+            return outage.fault if outage else ""
+        # Plain tasks bypass Celery's backend, so nothing may ever end an outage that it has seen.
+        return self.writer.store.fault or (outage.fault if outage and outage.failing_for else "")
 
     @property
     def failing_for(self) -> float:
