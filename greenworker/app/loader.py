@@ -5,6 +5,7 @@ Names are resolved as in Celery, so ``-A proj`` also finds the app in ``proj/cel
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.util
 import os
@@ -12,7 +13,7 @@ import pkgutil
 import re
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -31,9 +32,9 @@ Adopt = Callable[[Any, str], App]
 def load_app(name: str, adopt: Adopt | None = None) -> App:
     """Import ``module:attribute`` (or ``module``) and all of its App's task modules, and return the App.
 
-    ``adopt`` builds an App from a ``celery.Celery`` and ``name``; without it, a Celery app is an error. As in Celery,
-    the current directory is put first on ``sys.path``. Raises AppError, which says what was expected, where, and what
-    was found, or AppImportError if the app's own code raised.
+    ``adopt`` builds an App from a ``celery.Celery`` or Django's settings module, and ``name``; without it, those are
+    errors. As in Celery, the current directory is put first on ``sys.path``. Raises AppError, which says what was
+    expected, where, and what was found, or AppImportError if the app's own code raised.
     """
     module_name, _, attribute = name.partition(":")
     if not _NAME.fullmatch(name):
@@ -44,13 +45,14 @@ def load_app(name: str, adopt: Adopt | None = None) -> App:
         module_name, attribute = _split(module_name, name)
     module = _import(module_name, name)
     found = _attribute(module, attribute, name) if attribute else _only_app(module, name)
-    if adopt is not None and is_celery(found):
+    if adopt is not None and (is_celery(found) or is_django_settings(found)):
         app = adopt(found, name)
     elif isinstance(found, App):
         app = found
     else:
         raise AppError(f"app {name!r}: expected a greenworker.App, {_describe_value(found)}")
-    _import_tasks(app, name)
+    with loading("its tasks", name):
+        app.import_tasks()
     return app
 
 
@@ -61,13 +63,15 @@ def _split(module_name: str, name: str) -> tuple[str, str]:
     return (module_name, "") if is_module else (parent, last)
 
 
-def _import_tasks(app: App, name: str) -> None:
+@contextlib.contextmanager
+def loading(what: str, name: str) -> Iterator[None]:
+    """Turn errors in the block, which imports ``what`` for the app ``name``, into AppError or AppImportError."""
     try:
-        app.import_tasks()
+        yield
     except GreenworkerError as exc:
         raise AppError(f"app {name!r}: {exc}") from exc
     except (Exception, SystemExit) as exc:  # raised by user code: report it with its location
-        raise AppImportError(_describe_import_error(exc, "its tasks", name)) from exc
+        raise AppImportError(_describe_import_error(exc, what, name)) from exc
 
 
 def add_cwd_to_path() -> None:
@@ -118,7 +122,7 @@ def _describe_import_error(exc: BaseException, module_name: str, name: str) -> s
 
 def _is_internal_frame(filename: str) -> bool:
     """Return True if a frame belongs to Python's import system or to greenworker rather than to user code."""
-    return filename.startswith(("<frozen ", PACKAGE)) or filename == importlib.__file__
+    return filename.startswith(("<frozen ", PACKAGE)) or filename in {importlib.__file__, contextlib.__file__}
 
 
 def _attribute(module: ModuleType, attribute: str, name: str) -> Any:
@@ -142,6 +146,8 @@ def _only_app(module: ModuleType, name: str) -> Any:
     if apps:
         choices = " or ".join(f"{name}:{attribute}" for attribute in apps)
         raise AppError(f"app {name!r}: {module.__name__} has several Apps; name one: {choices}")
+    if is_django_settings(module):
+        return module
     submodule = f"{module.__name__}.celery"
     if hasattr(module, "__path__") and importlib.util.find_spec(submodule) is not None:
         return _only_app(_import(submodule, name), name)
@@ -170,6 +176,11 @@ def _apps(module: ModuleType) -> dict[str, Any]:
 def is_celery(value: object) -> bool:
     """Return True if ``value`` is a ``celery.Celery``, without importing Celery."""
     return any(base.__module__.startswith("celery.app") and base.__name__ == "Celery" for base in type(value).__mro__)
+
+
+def is_django_settings(value: object) -> bool:
+    """Return True if ``value`` is the settings module of a Django project."""
+    return type(value) is ModuleType and "INSTALLED_APPS" in vars(value)
 
 
 def _describe_value(value: object) -> str:

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
 from greenworker.app.app import App
-from greenworker.app.loader import load_app
+from greenworker.app.loader import is_django_settings, load_app
+from greenworker.cli.django_project import django_app, settings_module
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.errors import AppError, SettingsError
 from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, config_files, settings_from
@@ -26,16 +27,22 @@ SHOWN = ("worker.app", "broker.accept", *BROKER_SETTINGS)
 SHOWN_WITH_QUEUES = ("worker.app", "worker.queues", "worker.exclude_queues", *BROKER_SETTINGS)
 
 
+def find_app_name(settings: Settings) -> str | None:
+    """Return ``[worker] app``, or else the settings module if this is a Django project."""
+    return settings.worker.app or settings_module()
+
+
 def app_name(settings: Settings) -> str:
-    """Return ``[worker] app``, or raise SettingsError if it is not set."""
-    if settings.worker.app is None:
+    """Like ``find_app_name``, but raise SettingsError instead of returning None."""
+    name = find_app_name(settings)
+    if name is None:
         raise SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
-    return settings.worker.app
+    return name
 
 
 def load_project(name: str, extra: ExtraArguments | None = None) -> App:
-    """Load an App, or wrap a Celery app in one. Raise AppError on failure, and UsageError if it refuses ``extra``."""
-    app = load_app(name, functools.partial(_wrap_celery, extra=extra))
+    """Load an App, or build one for Celery or Django. Raise AppError on failure, UsageError if it refuses ``extra``."""
+    app = load_app(name, functools.partial(_adopt, extra=extra))
     if extra is not None and _celery(app) is None:
         extra.refuse()
     _check_django()
@@ -51,6 +58,10 @@ def _check_django() -> None:
         if uses_django():
             oldest = ".".join(map(str, OLDEST_DJANGO))
             raise AppError(f"expected Django {oldest} or later, got {django.__version__}: upgrade Django")
+
+
+def _adopt(found: Any, name: str, extra: ExtraArguments | None) -> App:
+    return django_app(found, name) if is_django_settings(found) else _wrap_celery(found, name, extra)
 
 
 def _wrap_celery(celery: Any, name: str, extra: ExtraArguments | None) -> App:
@@ -72,9 +83,10 @@ def import_project(settings: Settings, namespace: argparse.Namespace) -> App:
 
     Raise SettingsError if no app is named or its code sets invalid values, and AppError if it cannot be loaded.
     """
-    if settings.worker.app is None:
+    name = find_app_name(settings)
+    if name is None:
         raise SettingsError(["--import: expected the name of an app, such as -A shop.tasks:app, got none"])
-    app = load_project(settings.worker.app)
+    app = load_project(name)
     app.use_settings(with_app_config_file(settings, app, namespace))
     return app
 
@@ -169,9 +181,9 @@ def client_app(command: str, namespace: argparse.Namespace, *, always_import: bo
     warn_about_settings(command, settings)
     app = App(f"greenworker {command}", set_as_current=False)
     needs_broker = settings.origin("broker", "url").is_default
-    if settings.worker.app is not None and (needs_broker or always_import):
+    if (needs_broker or always_import) and (name := find_app_name(settings)) is not None:
         try:
-            app = load_project(settings.worker.app)
+            app = load_project(name)
             settings = with_app_config_file(settings, app, namespace)
         except AppError as exc:
             if settings.origin("worker", "app").kind == "override":

@@ -72,7 +72,8 @@ class WorkerSettings:
 
     app: str | None = optional(
         Text("MODULE:APP", "module:attribute, such as shop.tasks:app", r"[A-Za-z_][\w.]*(:[A-Za-z_][\w.]*)?"),
-        "The app whose tasks to run, as module:attribute.",
+        "The app whose tasks to run, as module:attribute. For Django's own tasks, the settings module.",
+        default_note="Django's settings, from DJANGO_SETTINGS_MODULE or ./manage.py",
         flags=("-A", "--app"),
     )
     include: tuple[str, ...] = setting(

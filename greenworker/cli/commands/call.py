@@ -15,7 +15,7 @@ from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
 from greenworker.base import units
 from greenworker.cli.output import warn, warn_about_settings
-from greenworker.cli.project import load_project, with_app_config_file
+from greenworker.cli.project import find_app_name, load_project, with_app_config_file
 from greenworker.cli.values import duration, json_array, json_object, json_or_text
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, AppError, EncodeError, ResultTimeoutError, UsageError
 from greenworker.settings.command_line import BROKER_SETTINGS, WORDS, add_arguments, settings_from
@@ -130,7 +130,7 @@ def _app(namespace: argparse.Namespace, settings: Settings, task: str) -> App:
 
     If the app was given on the command line (-A), raise AppError or UsageError instead of falling back.
     """
-    name = settings.worker.app
+    name = find_app_name(settings)
     explicit = settings.origin("worker", "app").kind == "override"
     app = App("greenworker")
     try:

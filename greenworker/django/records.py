@@ -1,0 +1,114 @@
+"""Django's TaskResult, and how it is kept in the result store.
+
+It takes two entries. The task's ordinary result says how it ended, also if the worker ended it: at a time limit, by a
+revoke, or as a poison message. A record beside it holds the call and its attempts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+from django.conf import settings
+from django.utils import timezone
+
+from greenworker.django import api
+from greenworker.protocol.results import SUCCESS, ResultMeta
+
+HEADER = "django"  # the message header that holds ``call_of``
+RECORD_STATE = "DJANGO"  # not a final state, so that each attempt can overwrite the record
+Status = api.base.TaskResultStatus
+
+
+def record_id(task_id: str) -> str:
+    """Return the id under which a task's record is stored."""
+    return f"{task_id}.django"
+
+
+def call_of(result: Any) -> dict[str, Any]:
+    """Return what a worker needs, besides the task's name and arguments, to rebuild a new TaskResult."""
+    task = result.task
+    return {
+        "backend": result.backend,
+        "queue_name": task.queue_name,
+        "priority": int(task.priority),
+        "run_after": _text(task.run_after),
+        "enqueued_at": _text(result.enqueued_at),
+    }
+
+
+def record_of(result: Any) -> ResultMeta:
+    """Return the record to store for a TaskResult."""
+    record = {
+        **call_of(result),
+        "task": result.task.module_path,
+        "args": result.args,
+        "kwargs": result.kwargs,
+        "started_at": _text(result.started_at),
+        "last_attempted_at": _text(result.last_attempted_at),
+        "worker_ids": result.worker_ids,
+        "errors": [(error.exception_class_path, error.traceback) for error in result.errors],
+    }
+    return ResultMeta(record_id(result.id), RECORD_STATE, record)
+
+
+def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
+    """Return an unfinished TaskResult of Django's ``task``. Only ``args`` and ``kwargs`` are required in ``record``."""
+    options = {name: record.get(name) for name in ("backend", "queue_name", "priority")}
+    options = {name: value for name, value in options.items() if value != getattr(task, name)}
+    options["run_after"] = _time(record.get("run_after"))
+    if any(value is not None for value in options.values()):  # ``using`` validates the task again, which is slow
+        task = task.using(**options)
+    return api.base.TaskResult(
+        task=task,
+        id=task_id,
+        status=Status.RUNNING if record.get("worker_ids") else Status.READY,
+        enqueued_at=_time(record.get("enqueued_at")),
+        started_at=_time(record.get("started_at")),
+        last_attempted_at=_time(record.get("last_attempted_at")),
+        finished_at=None,
+        args=record["args"],
+        kwargs=record["kwargs"],
+        backend=task.backend,
+        errors=[
+            api.base.TaskError(exception_class_path=path, traceback=text) for path, text in record.get("errors", ())
+        ],
+        worker_ids=list(record.get("worker_ids", ())),
+    )
+
+
+def finish(result: Any, outcome: ResultMeta) -> None:
+    """Complete a TaskResult with the task's final result."""
+    update(result, finished_at=_for_django(outcome.date_done or timezone.now()))
+    if outcome.status == SUCCESS:
+        update(result, status=Status.SUCCESSFUL, _return_value=outcome.result)  # Django has no public way to set it
+        return
+    update(result, status=Status.FAILED)
+    if not result.errors:  # a recorded error is exact, while a stored exception may not be possible to rebuild
+        add_error(result, outcome.result, outcome.traceback)
+
+
+def add_error(result: Any, exc: BaseException, traceback: str | None) -> None:
+    """Append ``exc`` to the errors of a TaskResult."""
+    path = f"{type(exc).__module__}.{type(exc).__qualname__}"
+    result.errors.append(api.base.TaskError(exception_class_path=path, traceback=traceback or f"{path}: {exc}\n"))
+
+
+def update(result: Any, **fields: Any) -> None:
+    """Set fields of a TaskResult, which is frozen for everyone but its backend."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def _text(time: datetime | None) -> str | None:
+    return None if time is None else time.astimezone().isoformat()
+
+
+def _time(text: str | None) -> datetime | None:
+    return None if text is None else _for_django(datetime.fromisoformat(text))
+
+
+def _for_django(time: datetime) -> datetime:
+    """Return ``time`` as ``timezone.now()`` would: in UTC, or naive and local without USE_TZ."""
+    return time.astimezone(UTC) if settings.USE_TZ else time.astimezone().replace(tzinfo=None)

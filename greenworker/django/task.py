@@ -1,0 +1,86 @@
+"""Runs one of Django's tasks as a greenworker task, whose hooks keep its record and send Django's signals."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from django.utils import timezone
+
+from greenworker.app.context import TaskContext
+from greenworker.app.hooks import ExceptionInfo
+from greenworker.app.task import Task
+from greenworker.django import api, records
+from greenworker.protocol.results import FAILURE, SUCCESS, ResultMeta
+from greenworker.settings.model import Settings
+from greenworker.settings.urls import is_rpc
+
+
+class DjangoTask(Task):
+    """The task that runs ``definition``, a Task of Django's."""
+
+    definition: Any
+
+    def task_result(self, context: TaskContext) -> Any:
+        """Return the TaskResult of a run, which its hooks and its body share."""
+        shared = context.delivery_info  # this run's own copy, so nothing is left behind however the run ends
+        if "task_result" not in shared:
+            # Beat and ``greenworker call`` send no header.
+            call = {**context.headers.get(records.HEADER, {}), "args": context.args, "kwargs": context.kwargs}
+            shared["task_result"] = records.result_of(self.definition, str(context.id), call)
+        return shared["task_result"]
+
+    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        context, now = self.request, timezone.now()
+        result = self.task_result(context)
+        result.worker_ids.append(context.hostname)
+        records.update(result, status=records.Status.RUNNING, started_at=now, last_attempted_at=now)
+        if keeps_results(self.app.settings):
+            if context.delivery_info.get("redelivered") and (found := self.app.results.get(records.record_id(task_id))):
+                earlier = records.result_of(self.definition, task_id, found.result)
+                result.worker_ids[:0] = earlier.worker_ids
+                records.update(result, started_at=earlier.started_at or now)
+            self.app.results.store(records.record_of(result))
+        api.signals.task_started.send(type(result.task.get_backend()), task_result=result)
+
+    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        result = self.task_result(self.request)
+        records.finish(result, ResultMeta(task_id, SUCCESS, retval))
+        api.signals.task_finished.send(type(result.task.get_backend()), task_result=result)
+
+    def on_failure(
+        self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: ExceptionInfo
+    ) -> None:
+        result, frames = self.task_result(self.request), exc.__traceback__
+        records.finish(result, ResultMeta(task_id, FAILURE, exc, einfo.traceback))
+        if keeps_results(self.app.settings):
+            self.app.results.store(records.record_of(result))
+        try:
+            raise exc
+        except BaseException:  # receivers, Django's own included, read the error from sys.exc_info()
+            exc.__traceback__ = frames
+            api.signals.task_finished.send(type(result.task.get_backend()), task_result=result)
+
+
+def keeps_results(settings: Settings) -> bool:
+    """Return whether there is a result store that any process can read."""
+    return settings.results.url is not None and not is_rpc(settings.results.url)
+
+
+def body_of(definition: Any) -> Callable[..., Any]:
+    """Return a DjangoTask's function, which calls that of Django's task and requires a JSON value of it."""
+
+    def call(task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        result = task.task_result(task.request)
+        context = [api.base.TaskContext(task_result=result)] if definition.takes_context else []
+        return definition.func(*context, *args, **kwargs)
+
+    def run(task: DjangoTask, /, *args: Any, **kwargs: Any) -> Any:
+        return api.normalize_json(call(task, args, kwargs))
+
+    async def run_async(task: DjangoTask, /, *args: Any, **kwargs: Any) -> Any:
+        return api.normalize_json(await call(task, args, kwargs))
+
+    return functools.wraps(definition.func)(run_async if inspect.iscoroutinefunction(definition.func) else run)

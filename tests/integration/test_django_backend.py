@@ -1,0 +1,126 @@
+"""The backend for Django's tasks, in a project made by ``startproject``, with real workers.
+
+The assertions are in ``tests/programs/django_backend/client.py``, since they need a Django process. On Python 3.12 and
+later, pip installs Django 6, and they use ``django.tasks`` in place of the backport.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from greenworker.errors import EXIT_OK
+from tests.conftest import new_broker_url
+from tests.support.programs import load_program
+from tests.support.tiers import quick_only
+from tests.support.worker import Worker, environment, run
+
+
+class Site:
+    """A Django project in ``folder``."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.environ: dict[str, str] = {}
+        self.python("-m", "django", "startproject", "mysite", ".")
+
+    def add_tasks(self) -> None:
+        (self.folder / "shop").mkdir()
+        for path in ("mysite/settings.py", "shop/tasks.py", "client.py"):
+            with (self.folder / path).open("a") as file:
+                file.write(load_program(f"django_backend/{Path(path).stem}"))
+        (self.folder / "shop/__init__.py").touch()
+        (self.folder / "mysite/urls.py").write_text(load_program("django_backend/urls"))
+
+    def use(self, broker: str, request: pytest.FixtureRequest) -> None:
+        """Name a server in OPTIONS. The embedded broker needs none."""
+        if broker != "sqlite":
+            options = {"broker": new_broker_url(broker, self.folder, request)}
+            if broker == "rabbitmq":
+                options["results"] = new_broker_url("redis", self.folder, request)
+                options["config"] = str(self.folder / "worker.ini")
+            self.environ["OPTIONS"] = json.dumps(options)
+
+    def python(self, *arguments: str) -> str:
+        environ = environment(self.folder, self.environ)
+        command = [sys.executable, *arguments]
+        done = subprocess.run(command, cwd=self.folder, env=environ, capture_output=True, timeout=100, check=False)
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stderr.decode()
+
+    def expect(self, case: str) -> None:
+        assert "Ran 0 tests" not in self.python("manage.py", "test", f"client.{case}")
+
+    def worker(self, *arguments: str, **ini: Any) -> Worker:
+        return Worker(self.folder, arguments=arguments, environ=self.environ, ini=ini)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Site:
+    site = Site(tmp_path)
+    site.add_tasks()
+    return site
+
+
+CASES = [
+    ("sqlite", "yes", ""),
+    ("sqlite", "no", "-P eventlet -A mysite.settings"),
+    ("sqlite", "yes", "--isolation process"),
+    ("redis", "yes", ""),
+    ("rabbitmq", "yes", ""),
+]
+
+
+@pytest.mark.parametrize(("broker", "use_tz", "flags"), quick_only(CASES, CASES[0]))
+def test_the_contract(site: Site, broker: str, use_tz: str, flags: str, request: pytest.FixtureRequest) -> None:
+    site.use(broker, request)
+    site.environ["USE_TZ"] = use_tz
+    site.python("manage.py", "migrate")
+    with site.worker(*flags.split()) as worker:
+        site.expect("Contract")
+        assert worker.stop() == EXIT_OK
+
+
+@pytest.mark.parametrize("broker", quick_only(["sqlite", "redis", "rabbitmq"], "sqlite"))
+def test_priorities(site: Site, broker: str, request: pytest.FixtureRequest) -> None:
+    site.use(broker, request)
+    queue = {"queue default": {"max_priority": 9}} if broker == "rabbitmq" else {}
+    with site.worker("-c", "1", "--prefetch-multiplier", "1", "-Q", "default", **queue):
+        site.expect("OneAtATime")
+
+
+@pytest.mark.full
+def test_a_time_limit_fails_the_task(site: Site) -> None:
+    with site.worker("--time-limit", "0.2"):
+        site.expect("TimeLimit")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["sqlite", "redis"])
+def test_a_task_whose_process_is_killed_counts_its_attempts(
+    site: Site, broker: str, request: pytest.FixtureRequest
+) -> None:
+    site.use(broker, request)
+    with site.worker("--processes", "1", broker={"lease_timeout": "3s"}):
+        site.expect("Crash")
+
+
+@pytest.mark.full
+def test_commands_find_the_project_and_its_broker(site: Site, request: pytest.FixtureRequest) -> None:
+    url = new_broker_url("redis", site.folder, request)
+    with (site.folder / "mysite/settings.py").open("a") as file:
+        file.write(f"_OURS['OPTIONS']['broker'] = {url!r}\n")
+    with site.worker():
+        assert "worker@" in run(site.folder, "status").stdout
+        assert "mail" in run(site.folder, "call", "shop.tasks.describe", "--wait").stdout
+
+
+def test_a_project_without_the_backend_is_told_what_to_add(tmp_path: Path) -> None:
+    done = run(Site(tmp_path).folder, "worker")
+    assert done.returncode != EXIT_OK
+    assert 'mysite.settings: expected TASKS = {"default": {"BACKEND": "greenworker.django.Backend"}}' in done.stderr

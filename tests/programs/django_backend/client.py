@@ -1,0 +1,130 @@
+"""What a Django project expects of its task backend. Run with ``manage.py test``, beside a worker."""
+
+import json
+import time
+import unittest
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+from django.utils import timezone
+from mysite.urls import beside_the_views
+from shop import tasks as shop
+
+backend = shop.tasks.default_task_backend
+
+
+def reaches(result, status="SUCCESSFUL"):
+    deadline = time.monotonic() + 40
+    while result.status != status:
+        assert not result.is_finished, result
+        assert time.monotonic() < deadline, result
+        time.sleep(0.01)
+        result.refresh()
+    return result
+
+
+def signals_of(result):
+    return sorted(json.loads(line) for line in Path(f"{result.id}.signals").read_text().splitlines())
+
+
+class Contract(unittest.TestCase):
+    def test_success(self):
+        sent = shop.echo.enqueue((1, 2), task=b"x")
+        assert (sent.status, sent.attempts, sent.started_at) == ("READY", 0, None)
+        result = reaches(shop.echo.get_result(sent.id))
+        assert result.task == shop.echo
+        assert result.return_value == [result.args, result.kwargs] == [[[1, 2]], {"task": "x"}]
+        assert sent.enqueued_at == result.enqueued_at <= result.started_at <= result.finished_at <= timezone.now()
+        assert (result.attempts, result.errors, result.last_attempted_at) == (1, [], result.started_at)
+        assert signals_of(result) == [
+            ["task_enqueued", "Backend", "READY", "NoneType"],
+            ["task_finished", "Backend", "SUCCESSFUL", "NoneType"],
+            ["task_started", "Backend", "RUNNING", "NoneType"],
+        ]
+
+    def test_failure(self):
+        result = reaches(shop.fail.enqueue(), "FAILED")
+        (error,) = result.errors
+        assert error.exception_class is shop.OutOfStockError
+        assert 'raise OutOfStockError(item="tea")' in error.traceback
+        assert ["task_finished", "Backend", "FAILED", "OutOfStockError"] in signals_of(result)
+
+    def test_values_must_be_json(self):
+        with pytest.raises(TypeError):
+            shop.echo.enqueue(timezone.now())
+        assert reaches(shop.return_a_set.enqueue(), "FAILED").errors[0].exception_class is TypeError
+
+    def test_running(self):
+        result = reaches(shop.wait_for.enqueue("go"), "RUNNING")
+        assert (result.attempts, result.finished_at) == (1, None)
+        Path("go").touch()
+        reaches(result)
+
+    def test_context_queues_and_aliases(self):
+        result = reaches(shop.describe.enqueue())
+        assert result.return_value == [result.id, "RUNNING", 1, "mail", 7, "default"]
+        variant = shop.describe.using(backend="other", queue_name="reports", priority=0)
+        result = reaches(variant.enqueue())
+        assert result.return_value[3:] == ["reports", 0, "other"]
+        assert variant.get_result(result.id).task == variant
+
+    def test_async(self):
+        result = reaches(async_to_sync(shop.create_group.aenqueue)("staff"))
+        attempt, name, child = result.return_value
+        assert (attempt, name) == (1, "staff")
+        assert reaches(async_to_sync(backend.aget_result)(child)).args == ["staff"]
+
+    def test_run_after(self):
+        due = timezone.now() + timedelta(seconds=0.5)
+        result = reaches(shop.echo.using(run_after=due).enqueue())
+        assert result.started_at >= due == backend.get_result(result.id).task.run_after
+
+    def test_a_task_outside_a_tasks_module(self):
+        assert reaches(beside_the_views.enqueue()).return_value == "found"
+
+    def test_wrong_ids(self):
+        with pytest.raises(shop.exceptions.TaskResultDoesNotExist):
+            backend.get_result("nothing")
+        with pytest.raises(shop.exceptions.TaskResultMismatch):
+            shop.fail.get_result(shop.echo.enqueue().id)
+
+    def test_wrong_options(self):
+        ours = {"BACKEND": "greenworker.django.Backend"}
+        for options, message in (({"url": ""}, "got url"), ({"results": "none"}, "the same OPTIONS")):
+            with (
+                override_settings(TASKS={"default": {**ours, "OPTIONS": options}, "other": ours}),
+                pytest.raises(ImproperlyConfigured, match=message),
+            ):
+                shop.echo.enqueue()
+
+
+class OneAtATime(unittest.TestCase):
+    """For a worker that holds one message at a time."""
+
+    def test_priorities(self):
+        reaches(shop.wait_for.enqueue("open"), "RUNNING")
+        results = [shop.echo.using(priority=priority).enqueue() for priority in (0, -100, 100, 1)]
+        assert {shop.echo.get_result(result.id).status for result in results} == {"READY"}
+        Path("open").touch()
+        in_order = sorted(map(reaches, results), key=lambda result: result.started_at)
+        assert [result.task.priority for result in in_order] == [100, 1, 0, -100]
+
+
+class TimeLimit(unittest.TestCase):
+    def test_the_task_fails(self):
+        result = reaches(shop.wait_for.enqueue("never"), "FAILED")
+        assert result.errors[0].exception_class.__name__ == "TimeLimitExceeded"
+        assert ["task_finished", "Backend", "FAILED", "TimeLimitExceeded"] in signals_of(result)
+
+
+class Crash(unittest.TestCase):
+    def test_the_task_runs_again(self):
+        result = reaches(shop.die_once.enqueue(), "RUNNING")
+        first = result.started_at
+        Path("die").touch()
+        assert reaches(result).return_value == result.attempts == 2
+        assert first == result.started_at < result.last_attempted_at
