@@ -86,7 +86,8 @@ def test_the_contract(site: Site, broker: str, use_tz: str, flags: str, request:
         assert worker.stop() == EXIT_OK
 
 
-@pytest.mark.parametrize("broker", quick_only(["sqlite", "redis", "rabbitmq"], "sqlite"))
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbitmq"])
 def test_priorities(site: Site, broker: str, request: pytest.FixtureRequest) -> None:
     site.use(broker, request)
     queue = {"queue default": {"max_priority": 9}} if broker == "rabbitmq" else {}

@@ -8,7 +8,7 @@ from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.output import print_stderr, warn_about_settings
-from greenworker.cli.project import import_project, project_lines, project_steps, task_count
+from greenworker.cli.project import find_app_name, import_project, project_lines, project_steps, task_count
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.settings.command_line import add_arguments, settings_from
 from greenworker.settings.model import Settings
@@ -79,7 +79,7 @@ def _summary(settings: Settings) -> str:
     return "\n".join(
         (
             f"OK: {given} {'setting' if given == 1 else 'settings'} given, the rest are defaults",
-            f"  app      {settings.worker.app or 'none'}",
+            f"  app      {find_app_name(settings) or 'none'}",
             f"  pool     {settings.worker.pool}, {settings.worker.concurrency} slots",
             f"  broker   {mask(settings.broker.url)}",
             f"  results  {mask(settings.results.url) or 'none'}",
