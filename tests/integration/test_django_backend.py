@@ -121,6 +121,7 @@ def test_commands_find_the_project_and_its_broker(site: Site, request: pytest.Fi
         assert "mail" in run(site.folder, "call", "shop.tasks.describe", "--wait").stdout
 
 
+@pytest.mark.full
 def test_a_project_without_the_backend_is_told_what_to_add(tmp_path: Path) -> None:
     done = run(Site(tmp_path).folder, "worker")
     assert done.returncode != EXIT_OK
