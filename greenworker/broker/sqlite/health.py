@@ -15,6 +15,17 @@ from greenworker.broker.virtual import decode_message
 
 MIN_FREE_BYTES = 50 * MIB  # as RabbitMQ's disk_free_limit
 
+_IN_QUEUE = f"messages INDEXED BY messages_ready WHERE queue = ?1 AND {READY}"
+# Takes the first message of each priority. A plain min(id) reads the whole index: 0.3 s for a million messages.
+_OLDEST = f"""
+    WITH RECURSIVE levels(level) AS (
+        SELECT max(priority) FROM {_IN_QUEUE}
+        UNION ALL SELECT (SELECT max(priority) FROM {_IN_QUEUE} AND priority < level) FROM levels WHERE level NOT NULL
+    )
+    SELECT head FROM contents
+    WHERE id = (SELECT min((SELECT min(id) FROM {_IN_QUEUE} AND priority = level)) FROM levels)
+"""
+
 
 def read_health(path: Path) -> ServerHealth:
     """See Driver.health."""
@@ -39,8 +50,7 @@ def count_queues(path: Path, queues: Sequence[str]) -> BrokerCounts:
 
 
 def _oldest(store: QueueStore, queue: str) -> float | None:
-    first = f"SELECT min(id) FROM messages INDEXED BY messages_ready WHERE queue = ? AND {READY}"
-    heads = store.read(f"SELECT head FROM contents WHERE id = ({first})", (queue,))
+    heads = store.read(_OLDEST, (queue,))
     try:
         return age_of_oldest([decode_message(head)["properties"].get("timestamp") for (head,) in heads])
     except (ValueError, KeyError, TypeError, AttributeError):
