@@ -16,6 +16,7 @@ from celery.app.trace import setup_worker_optimizations
 
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base import units
+from greenworker.base.node_names import node_name
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config.queues import project_queues
 from greenworker.bridge.config.settings import apply_overrides, with_project
@@ -31,7 +32,6 @@ from greenworker.bridge.versions import reason_for_fallback
 from greenworker.service.agents import connect_new_relic
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
-from greenworker.worker.controller import node_name
 
 logger = logging.getLogger(__name__)
 

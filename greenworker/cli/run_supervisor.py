@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from urllib.parse import quote
 
 import greenworker
+from greenworker.base.node_names import node_name
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
@@ -36,7 +37,7 @@ def run(namespace: argparse.Namespace) -> int:
     if invocation.is_preflight:
         return EXIT_OK
     prepare(namespace)
-    name = settings.worker.name.replace("%h", socket.gethostname())
+    name = node_name(settings.worker.name, socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_lock(settings, name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
         count = settings.worker.processes  # None: a single worker, which prints all this itself

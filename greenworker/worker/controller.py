@@ -8,7 +8,6 @@ import gc
 import logging
 import math
 import os
-import re
 import signal
 import socket
 import threading
@@ -19,6 +18,7 @@ from kombu.clocks import LamportClock
 
 from greenworker.app.app import App
 from greenworker.base.clock import Clock, SystemClock, Timer
+from greenworker.base.node_names import node_name
 from greenworker.base.resources import available_bytes, resident_bytes
 from greenworker.bootsteps import Blueprint, Step
 from greenworker.bootsteps.order import load_user_steps
@@ -375,15 +375,3 @@ def freeze_and_trim_memory() -> None:
     malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
     if malloc_trim is not None:
         malloc_trim(0)
-
-
-def node_name(template: str, host: str) -> str:
-    """Expand a node name template: ``%h`` is the hostname, ``%n`` its first label and ``%d`` the domain.
-
-    As in Celery, ``%%`` is a percent sign, and ``%i`` and ``%I`` are the index of the main process. If the result has
-    no ``@``, append ``@`` and the hostname.
-    """
-    first, _, domain = host.partition(".")
-    parts = {"h": host, "n": first, "d": domain, "i": "0", "I": "", "%": "%"}
-    name = re.sub("%([hndiI%])", lambda match: parts[match[1]], template)
-    return name if "@" in name else f"{name}@{host}"

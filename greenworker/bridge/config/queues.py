@@ -20,12 +20,12 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from greenworker.app.options import SendOptions
 from greenworker.app.send.routes import DESTINATION_KEYS, configured_route
+from greenworker.base.node_names import node_name
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import native_driver_class
 from greenworker.errors import AppError, SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.named import RouteSettings
-from greenworker.worker.controller import node_name
 
 _DECLARATION = ("type", "durable", "exchange", "max_priority", "arguments")  # keys of [queue NAME]
 

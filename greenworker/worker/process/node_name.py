@@ -24,13 +24,13 @@ from itertools import chain
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+from greenworker.base.node_names import node_name
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import StateFolderError
 from greenworker.settings import Settings
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import create_files
 from greenworker.settings.table import INSTANCE_VARIABLE
-from greenworker.worker.controller import node_name
 from greenworker.worker.state_db import STATE_FILE, state_file
 
 logger = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ import socket
 import pytest
 from celery.utils.nodenames import host_format
 
+from greenworker.base.node_names import node_name
 from greenworker.settings import load_settings
-from greenworker.worker.controller import node_name
 from greenworker.worker.process.node_name import NodeName
 
 
