@@ -134,6 +134,18 @@ class HubBlockTimer(BlockTimer):
                 self._on_block(greenlet.gr_context.get(self._owner), own)
 
 
+def call_uncounted(function: Callable[[], Any]) -> Any:
+    """Return ``function()``, and do not count its time: it blocks a child process, but would not block the worker."""
+    timer = getattr(gettrace(), "__self__", None)  # each thread has its own trace function
+    if not isinstance(timer, HubBlockTimer):
+        return function()
+    timer.lap()
+    try:
+        return function()
+    finally:
+        timer.reset()
+
+
 def cpu_wait() -> float:
     """Return the seconds that the calling thread has spent waiting for a CPU, or 0 if the kernel does not say."""
     try:

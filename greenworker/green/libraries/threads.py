@@ -23,6 +23,7 @@ from greenlet import getcurrent
 
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend, HubCaller
+from greenworker.green.block_timer import call_uncounted
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ class DriverThreads:
             call.wait()
             call.result()
         else:
-            function()
+            call_uncounted(function)
 
     def _serve(self, inbox: Any, caller: HubCaller) -> None:
         while True:
@@ -134,7 +135,7 @@ class Session:
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
         """Return ``function()``. Unless it ``blocks``, it needs no thread, and only waits for the call before it."""
         if not self.threads.can_wait():
-            return function()
+            return call_uncounted(function) if blocks else function()
         with self._lock:
             if not blocks:
                 return function()

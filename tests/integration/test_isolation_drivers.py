@@ -1,0 +1,31 @@
+"""In a child process, only what would block the worker counts as blocking."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.support.polling import wait_until
+from tests.support.postgres import Postgres, missing
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene
+
+
+@pytest.mark.full
+def test_slow_queries_do_not_keep_a_name_in_child_processes(
+    request: pytest.FixtureRequest, open_scene: OpenScene
+) -> None:
+    skip_or_fail(request, missing())
+    scene = open_scene("redis", results="redis")
+    (scene.folder / "queries.py").write_text(load_program("isolation/queries"))
+    with Postgres(30) as server:
+        environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
+        with scene.worker(app="queries:app", environ=environ) as worker:
+            assert scene.run("query", 0.15, 0.0) == worker.pid
+            worker.wait_for_line("Task tests.query moves to child processes")
+            assert scene.run("query", 0.15, 0.05) != worker.pid
+            wait_until(
+                lambda: scene.outcome(scene.send("query", 0.0, 0.05, count=20)[-1]) and "moves back" in worker.output,
+                40,
+                "the move back",
+            )
