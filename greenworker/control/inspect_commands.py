@@ -36,7 +36,7 @@ from greenworker.control import checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.request import Request, Stage
-from greenworker.middleware.history import SCHEDULED, PastTask, chord_body
+from greenworker.middleware.history import SCHEDULED, PastTask, chord_body, matches
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.settings.model import BrokerSettings
@@ -143,7 +143,7 @@ def task_history(
     nodes do not support this command.
     """
     now = time.time()
-    held = (_held(each, now) for each in node.ledger.at(*HELD_STAGES) if each.id == search or search in each.name)
+    held = (_held(each, now) for each in node.ledger.at(*HELD_STAGES) if matches(search, each.id, each.name))
     found = (
         task
         for task in itertools.chain(held, node.history.find(search))

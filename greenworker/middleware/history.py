@@ -26,6 +26,7 @@ WAITING = "WAITING"  # the state of a chord's body, once a part has been seen
 MAX_SUCCESSES = 5_000  # about 1.5 MB
 MAX_OTHERS = 1_000  # for each other state, so that a retry storm does not displace the failures
 MAX_RESULT_CHARS, MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS = 200, 500, 4_000
+SHORT_ID_CHARS = 8
 MAX_IDS = 10  # in a group of failures
 
 _SMALL = frozenset({type(None), bool, float})
@@ -97,10 +98,10 @@ class TaskHistory(Middleware):
         self._others.setdefault(task.state, deque(maxlen=MAX_OTHERS)).append(task)
 
     def find(self, search: str = "") -> Iterator[PastTask]:
-        """Yield the tasks whose id is ``search`` or whose name contains it, in no particular order."""
+        """Yield the tasks that match ``search``, in no particular order."""
         states: list[deque[Any]] = [self._successes, *self._others.copy().values()]
         for rows in states:
-            yield from (PastTask(*row) for row in rows.copy() if row[0] == search or search in row[1])
+            yield from (PastTask(*row) for row in rows.copy() if matches(search, row[0], row[1]))
 
     def chord_bodies(self, task_id: str) -> list[PastTask]:
         """Return the entries for a chord's body, if parts of the chord have ended here."""
@@ -132,6 +133,11 @@ class TaskHistory(Middleware):
             for (name, _, _), tasks in groups.items()
         ]
         return sorted(described, key=lambda group: -group["at"])
+
+
+def matches(search: str, task_id: str, name: str) -> bool:
+    """Return whether ``search`` is part of the name, the id, or as much of the id's start as the dashboard shows."""
+    return search in name or (task_id.startswith(search) if len(search) >= SHORT_ID_CHARS else task_id == search)
 
 
 def chord_body(part: Request) -> PastTask | None:

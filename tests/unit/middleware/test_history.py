@@ -46,3 +46,9 @@ def test_successes_and_retries_do_not_displace_failures() -> None:
         history.on_outcome(request(f"r{number}"), Retried(Retry(when=1.0), ""))
     assert len(list(history.find())) == 1 + MAX_SUCCESSES + MAX_OTHERS
     assert [task.state for task in history.find("failed")] == ["FAILURE"]
+
+
+def test_a_task_is_found_by_the_short_id_that_the_dashboard_shows() -> None:
+    history = TaskHistory()
+    history.on_outcome(request("c0b7ee4c-e32e"), Succeeded(None))
+    assert [len(list(history.find(text))) for text in ("c0b7ee4c", "c0b7ee4c-e32e", "c0")] == [1, 1, 0]
