@@ -87,7 +87,10 @@ Things to know about RabbitMQ:
 - RabbitMQ 4 drops a message of a quorum queue when it comes back for the 21st time. If tasks run while their connection
   is lost 20 times, set a policy with `"delivery-limit": -1`.
 - If RabbitMQ is killed while it moves a task with an ETA between its delay queues, that task may start three minutes
-  late, or twice.
+  late, or twice. In a cluster of version 3.10, all countdowns and retries may be three to six minutes late after a node
+  has died. Use version 4.
+- A task that a worker had received through a node that dies may stay unacked in its quorum queue until that node is
+  back. This affects those received before the worker last changed its prefetch, as it does for tasks with an ETA.
 - While a node of a cluster is down, events and commands are nacked for the queues that were on it. greenworker ignores
   that; Celery's clients with `confirm_publish` raise an error.
 - Revokes and pauses for workers that start later are stored on one node. While it is down, such commands reach the

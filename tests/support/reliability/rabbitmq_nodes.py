@@ -60,18 +60,27 @@ def lost_node(trial: Trial) -> Figures:
 
         def send(seconds: int) -> None:
             for _ in range(2 * seconds):
-                for countdown in (0, 7):
+                for countdown in (0, 3, 15):
                     with suppress(PublishError):  # during an election, a client is told that it was not sent
                         due[scene.call("work", 0.1, countdown=countdown).id] = now() + countdown
                 time.sleep(0.5)  # the pace of the load
 
+        send(1)
+        vhost = scene.url.rpartition("/")[2]
+        cluster.nodes[0].evaluate(
+            f'rabbit_amqqueue:rebalance(quorum, <<"{vhost}$">>, <<".*">>).'
+        )  # spreads the leaders
         send(10)
+        before = set(due)
         with cluster.without_first_node("killed"):
             send(10)
-            promised = 30.0 if cluster.nodes[1].major >= 4 else 400.0
-            wait_until(lambda: due.keys() <= trial.tally.refresh().ended.keys(), promised, "all tasks have run")
+            after = due.keys() - before
+            trial.wait_for_ends(after, 45.0 if cluster.nodes[1].major >= 4 else 400.0)
+            waiting = len(before - trial.tally.ended.keys())
+        trial.wait_for_ends(due, 200.0)
         began = {line["id"]: line["at"] for line in reversed(trial.tally.lines) if line["event"] == "begin"}
-        return {"latest start, s": round(max(began[each] - at for each, at in due.items()), 1)}
+        late = max(began[each] - due[each] for each in after)
+        return {"latest start of a new task, s": round(late, 1), "tasks that waited for the node": waiting}
 
 
 def lost_mailbox(trial: Trial) -> Figures:
