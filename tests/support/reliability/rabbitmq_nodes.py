@@ -67,9 +67,7 @@ def lost_node(trial: Trial) -> Figures:
 
         send(1)
         vhost = scene.url.rpartition("/")[2]
-        cluster.nodes[0].evaluate(
-            f'rabbit_amqqueue:rebalance(quorum, <<"{vhost}$">>, <<".*">>).'
-        )  # spreads the leaders
+        cluster.nodes[0].evaluate(f'rabbit_amqqueue:rebalance(quorum, <<"{vhost}$">>, <<".*">>).')  # spread the leaders
         send(10)
         before = set(due)
         with cluster.without_first_node("killed"):
