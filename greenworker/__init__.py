@@ -10,9 +10,18 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from greenworker.app import App, AsyncResult, Signature, Task, shared_task
+    from greenworker.app import App, AsyncResult, GroupResult, Signature, Task, shared_task
     from greenworker.app import Signature as signature  # noqa: N813 - Celery's name
-    from greenworker.errors import BulkError, Ignore, MaxRetriesExceededError, Reject, Retry, SoftTimeLimitExceeded
+    from greenworker.app.signature import chain, chord, chunks, group
+    from greenworker.errors import (
+        BulkError,
+        ChordError,
+        Ignore,
+        MaxRetriesExceededError,
+        Reject,
+        Retry,
+        SoftTimeLimitExceeded,
+    )
     from greenworker.schedules import crontab
 
 __version__ = "0.1.0"
@@ -21,6 +30,8 @@ __all__ = [
     "App",
     "AsyncResult",
     "BulkError",
+    "ChordError",
+    "GroupResult",
     "Ignore",
     "MaxRetriesExceededError",
     "Reject",
@@ -29,7 +40,11 @@ __all__ = [
     "SoftTimeLimitExceeded",
     "Task",
     "__version__",
+    "chain",
+    "chord",
+    "chunks",
     "crontab",
+    "group",
     "shared_task",
     "signature",
 ]
@@ -38,6 +53,12 @@ _LAZY_IMPORTS = {
     "App": "greenworker.app",
     "Signature": "greenworker.app",
     "signature": "greenworker.app.signature",
+    "chain": "greenworker.app.signature",
+    "chord": "greenworker.app.signature",
+    "chunks": "greenworker.app.signature",
+    "group": "greenworker.app.signature",
+    "GroupResult": "greenworker.app",
+    "ChordError": "greenworker.errors",
     "BulkError": "greenworker.errors",
     "AsyncResult": "greenworker.app",
     "Task": "greenworker.app",

@@ -4,8 +4,18 @@ from __future__ import annotations
 
 from greenworker.app.app import App, shared_task
 from greenworker.app.context import TaskContext, current_context
-from greenworker.app.result import AsyncResult, EagerResult
+from greenworker.app.result import AsyncResult, EagerResult, GroupResult
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task
 
-__all__ = ["App", "AsyncResult", "EagerResult", "Signature", "Task", "TaskContext", "current_context", "shared_task"]
+__all__ = [
+    "App",
+    "AsyncResult",
+    "EagerResult",
+    "GroupResult",
+    "Signature",
+    "Task",
+    "TaskContext",
+    "current_context",
+    "shared_task",
+]

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Concatenate, Literal, Never, Protocol, Unpack, cast, overload
 
 from greenworker.app import eager
+from greenworker.app.builtin_tasks import add_builtin_tasks
 from greenworker.app.client import Client
 from greenworker.app.generics import Arguments, Returned_co
 from greenworker.app.limits import limits_of
@@ -26,7 +27,7 @@ from greenworker.app.process import app_again, current_app, join_process, set_cu
 from greenworker.app.registry import Registry, task_name
 from greenworker.app.remote.commands import Function, NodeCommands
 from greenworker.app.remote.generated import NAMES
-from greenworker.app.result import AsyncResult, EagerResult
+from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send.bulk import Call, send_all
 from greenworker.app.send.routes import Router, configured_route
 from greenworker.app.signature import Signature
@@ -92,6 +93,7 @@ class App(Client):
 
     tasks: Registry[BaseTask]
     engine: Any = None  # an Engine (worker/engine.py), for an App that replaces the default task execution
+    has_builtin_tasks = True  # False for an App whose project brings its own
     node_alias = ""  # another name under which a worker of this App answers read-only remote-control commands
 
     def __init__(
@@ -128,6 +130,8 @@ class App(Client):
         self.steps = {"worker": StepList(), "consumer": StepList()}
         self._task_class = _task_class(task_cls)
         self._discoveries = [Discovery(tuple(include), None)]
+        if self.has_builtin_tasks:
+            add_builtin_tasks(self)
         join_process(self)
         if set_as_current:
             self.set_current()
@@ -331,6 +335,9 @@ class App(Client):
     ) -> Signature:
         """Return a signature: a task call to send later. ``task`` may be a signature dict, as carried by messages."""
         return Signature(task, args, kwargs, options, immutable=immutable, app=self)
+
+    def apply_workflow(self, node: dict[str, Any], *, throw: bool | None, encoded: bool = False) -> Result:
+        return eager.run_workflow(self, node, throw=throw, encoded=encoded)
 
     def _run_eagerly(self, task: BaseTask, message: TaskMessage, *, throw: bool) -> EagerResult:
         return eager.run(task, message, throw=throw)

@@ -21,7 +21,7 @@ from greenworker.app.project import Project, defining_file
 from greenworker.app.registry import Registry
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.events import Events
-from greenworker.app.result import AsyncResult, EagerResult
+from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send import outages
 from greenworker.app.send.messages import MessageTemplates, id_of, new_message, send_options, sender_name, serializer_of
 from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
@@ -321,6 +321,10 @@ class Client(ABC):
         return self._run_eagerly(task, message, throw=self.settings.task.eager_propagates if throw is None else throw)
 
     @abstractmethod
+    def apply_workflow(self, node: dict[str, Any], *, throw: bool | None, encoded: bool = False) -> Result:
+        """Run a normalized workflow eagerly. With ``encoded``, its tasks are sent, as ``always_eager`` does it."""
+
+    @abstractmethod
     def bulk(self, calls: Iterable[Any]) -> list[AsyncResult]:
         """See App.bulk."""
 
@@ -340,7 +344,7 @@ class Client(ABC):
     def _run_eagerly(self, task: Any, message: TaskMessage, *, throw: bool) -> EagerResult:
         """Run ``task`` on ``message`` in this process."""
 
-    def _reply_address(self) -> str:
+    def reply_address(self) -> str:
         """Return the default ``reply_to``. With ``rpc://`` this is the result queue, which is declared if needed."""
         settings = self.settings
         if not is_rpc(settings.results.url) or settings.task.always_eager:
@@ -365,7 +369,7 @@ class Client(ABC):
             options,
             now=self._clock.utcnow,
             origin=sender_name(),
-            reply_to=reply_to or self._reply_address(),
+            reply_to=reply_to or self.reply_address(),
             parent=worker_context(),
         )
 

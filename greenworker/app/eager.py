@@ -10,19 +10,21 @@ from __future__ import annotations
 import copy
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from greenworker.app import hooks, links
+from greenworker.app import hooks, links, workflow
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, running
 from greenworker.app.hooks import ExceptionInfo, HookCall
-from greenworker.app.result import EagerResult
+from greenworker.app.result import EagerResult, GroupResult, Result
 from greenworker.app.retries import deciding_exception, retry_message
+from greenworker.app.signature import Signature
 from greenworker.app.task import Task
-from greenworker.errors import Ignore, Reject, Retry
+from greenworker.app.workflow import CHAIN, CHORD, Node
+from greenworker.errors import ChordError, Ignore, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, SUCCESS, ResultMeta
 from greenworker.protocol.tracebacks import traceback_text
@@ -43,6 +45,59 @@ def run(task: Task, message: TaskMessage, *, throw: bool) -> EagerResult:
     result = None if state in {IGNORED, REJECTED} else value
     trace = _exception_info(value).traceback if state == FAILURE else None
     return EagerResult(task.app, ResultMeta.of(message, state, result, traceback=trace, date_done=datetime.now(UTC)))
+
+
+def run_workflow(app: Client, node: Node, *, throw: bool | None, encoded: bool) -> Result:
+    """Run the tasks of a normalized workflow one after another. See Client.apply_workflow."""
+
+    def run_step(step: Node, args: Sequence[Any], parent: Result | None, failure: Exception | None) -> Result:
+        kind, step_id = step["subtask_type"], step["options"].get("task_id")
+        if kind == CHAIN:
+            first, *rest = workflow.members(step)
+            result = run_step(first, args, parent, failure)
+            for each in rest:
+                if (failure := _failure_of(result)) is None and not result.successful():
+                    break  # ignored or rejected
+                result = run_step(each, () if failure else (result.get(),), result, failure)
+        elif kind is not None:
+            parts = [run_step(each, args, None, failure) for each in workflow.members(step)]
+            result = GroupResult(step_id, parts, app, parent)
+            if kind == CHORD:
+                body, failure = step["kwargs"]["body"], failure or _fail_chord(app, step["kwargs"]["body"], parts)
+                result = run_step(body, () if failure else (result.get(),), result, failure)
+        else:
+            call: Signature = Signature(step, app=app)
+            if failure is not None:
+                result = EagerResult(app, ResultMeta(step_id, FAILURE, failure))
+            else:
+                result = call.apply_async(args) if encoded else call.apply(args, throw=throw)
+            result.parent = parent
+        return result
+
+    workflow.assign_ids(node)
+    return run_step(node, (), None, None)
+
+
+def _failure_of(result: Result) -> Exception | None:
+    try:
+        result.get()
+    except Exception as exc:  # the caller passes it on to the remaining steps
+        return exc
+    return None
+
+
+def _fail_chord(app: Client, body: Node, parts: Sequence[Result]) -> ChordError | None:
+    """If a part has failed, call the errbacks of the chord's body and return the body's error."""
+    failed = next((part for part in parts if part.failed()), None)
+    if failed is None:
+        return None
+    error = ChordError(f"Dependency {failed.id} raised {_failure_of(failed)!r}")
+    for task in workflow.last_tasks(body):
+        options = task["options"]
+        message = TaskMessage(options["task_id"], task["task"], task["args"], task["kwargs"])
+        message.errbacks = options.get("link_error")
+        _run_errbacks(app, TaskContext.of(message), message, error, "")
+    return error
 
 
 def _run_once(task: Task, context: TaskContext, message: TaskMessage) -> tuple[str, Any]:

@@ -4,8 +4,7 @@ The rules are Celery's. A link receives the result as its first argument. An err
 and takes more than one argument is called inline with ``(request, exc, traceback)``. Any other errback, and every one
 with ``bind=True`` (so that it can retry), is sent as a task with the failed task's id.
 
-Malformed signatures and unsupported kinds (chord, map) are only logged. They do not change the outcome of the task
-whose message carried them.
+Malformed signatures are only logged. They do not change the outcome of the task whose message carried them.
 """
 
 from __future__ import annotations
@@ -13,12 +12,11 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext
-from greenworker.app.send.messages import MalformedSignatureError
 from greenworker.app.signature import Signature, read_signature
 from greenworker.base.records import record
 from greenworker.protocol.message import TaskMessage
@@ -37,20 +35,13 @@ class FollowUp:
 
 def after_success(app: Client, message: TaskMessage, value: Any) -> list[FollowUp]:
     """Return the links of ``message`` and the next task of its chain, for a task that returned ``value``."""
-    follow_ups = signatures(app, message, message.callbacks, "link")
+    lineage = _lineage(message)
+    follow_ups = [FollowUp(each, (value,), lineage) for each in signatures(app, message, message.callbacks, "link")]
     if message.chain:
         *later, step = message.chain
-        follow_ups += signatures(app, message, [step], "chain", later)
-    if message.chord:
-        logger.error(
-            "Task %s[%s] is part of a chord, but chords are not supported: its result is stored, but the chord's "
-            "body %s will not be sent",
-            message.task,
-            message.id,
-            message.chord.get("task"),
-        )
-    lineage = _lineage(message)
-    return [FollowUp(each, (value,), lineage) for each in follow_ups]
+        options = {**lineage, "chain": later}
+        follow_ups += [FollowUp(each, (value,), options) for each in signatures(app, message, [step], "chain")]
+    return follow_ups
 
 
 def after_failure(app: Client, message: TaskMessage) -> tuple[list[FollowUp], list[Signature]]:
@@ -71,42 +62,15 @@ def call(app: Client, errback: Signature, context: TaskContext, exc: BaseExcepti
         logger.exception("Task %s[%s]: its link_error %s raised", context.task, context.id, errback.task)
 
 
-def signatures(
-    app: Client, message: TaskMessage, links: Iterable[Any] | None, what: str, later: Sequence[Any] | None = None
-) -> list[Signature]:
-    """Expand ``links`` into single tasks. Invalid ones are logged and skipped.
-
-    ``later`` is what must run after each of them, in reverse order, as in the ``chain`` option.
-    """
+def signatures(app: Client, message: TaskMessage, links: Iterable[Any] | None, what: str) -> list[Signature]:
+    """Parse ``links``, which may be workflows. Invalid ones are logged and skipped."""
     found: list[Signature] = []
     for link in links or ():
         try:
-            found += _single_tasks(read_signature(link, app), app, later)
+            found.append(read_signature(link, app))
         except Exception as exc:  # another program may have written it; raising would redeliver the task forever
             logger.error("Task %s[%s]: cannot send its %s: %s", message.task, message.id, what, exc)
     return found
-
-
-def _single_tasks(signature: Signature, app: Client, later: Sequence[Any] | None) -> Iterator[Signature]:
-    """Yield the signature itself, the members of a group, or the first task of a chain with the rest attached."""
-    match signature.subtask_type:
-        case None:
-            yield signature if later is None else signature.set(chain=list(later))
-        case "group":
-            for member in _tasks_in(signature):
-                yield from _single_tasks(read_signature(member, app), app, later)
-        case "chain":
-            first, *rest = _tasks_in(signature)
-            yield from _single_tasks(read_signature(first, app), app, [*(later or ()), *reversed(rest)])
-        case kind:
-            raise MalformedSignatureError(f"{kind}s are not supported ({signature.task})")
-
-
-def _tasks_in(canvas: Signature) -> list[Any]:
-    tasks = canvas.kwargs.get("tasks")
-    if not isinstance(tasks, (list, tuple)) or not tasks:
-        raise MalformedSignatureError(f"a {canvas.subtask_type}'s tasks: expected a list of signatures, got {tasks!r}")
-    return list(tasks)
 
 
 def _lineage(message: TaskMessage) -> dict[str, Any]:

@@ -103,6 +103,7 @@ class SendOptions(MessageOptions, total=False):
     group_id: str | None
     group_index: int | None
     shadow: str | None
+    replaced_task_nesting: int
 
 
 RETRY_OPTIONS = frozenset({*MessageOptions.__annotations__, "args", "kwargs", "eta", "countdown", "max_retries"})

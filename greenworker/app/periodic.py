@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from greenworker.app.client import Client
 from greenworker.app.options import SendOptions, check_names
+from greenworker.app.send import workflows
 from greenworker.app.signature import Callee, Signature
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
@@ -31,6 +32,8 @@ class PeriodicTask:
 
     def messages(self, app: Client, at: datetime) -> Sequence[Outgoing]:
         """Return the messages for the due time ``at``. Errors from the project's code propagate."""
+        if self.call.subtask_type is not None:
+            return workflows.messages(app, self.call, (), {"task_id": task_id(self.name, at)})
         args, kwargs, options = self.call.merged()
         return app.prepare_all(self.call.task, args, kwargs, {**options, "task_id": task_id(self.name, at)})
 

@@ -26,6 +26,7 @@ class Registry(Generic[Task]):
 
     def __init__(self) -> None:
         self._tasks: dict[str, Task] = {}
+        self.builtin: dict[str, Task] = {}  # greenworker's own tasks, which are found by name but not listed
 
     def register(self, task: Task) -> Task:
         """Add a task and return it.
@@ -45,16 +46,18 @@ class Registry(Generic[Task]):
 
     def find(self, name: str) -> Task | None:
         """Return the named task, or None."""
-        return self._tasks.get(name)
+        return self._tasks.get(name) or self.builtin.get(name)
 
     def __getitem__(self, name: str) -> Task:
         try:
             return self._tasks[name]
         except KeyError:
+            if name in self.builtin:
+                return self.builtin[name]
             raise NotRegistered(self.unknown(name)) from None
 
     def __contains__(self, name: object) -> bool:
-        return name in self._tasks
+        return name in self._tasks or name in self.builtin
 
     def __iter__(self) -> Iterator[str]:
         return iter(tuple(self._tasks))

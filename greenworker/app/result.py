@@ -1,18 +1,20 @@
-"""AsyncResult, the result of a sent task in the result store, and EagerResult, the result of an eager run."""
+"""AsyncResult, the result of a sent task; GroupResult, that of a group; and EagerResult, that of an eager run."""
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Generic, Literal, Protocol, overload
+from typing import Any, Generic, Literal, Protocol, Self, TypeAlias, overload
 
 from greenworker.app.generics import Returned_co
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
 from greenworker.app.remote.control import Control
-from greenworker.errors import ResultsAwayError, ResultTimeoutError, TaskFailedError
+from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta
+from greenworker.results.groups import GroupStore
 from greenworker.results.store import ResultStore
 
 MAX_SINGLE_WAIT = 5.0  # seconds; longer waits are split up, so that an interrupt or a time limit can end them
@@ -41,6 +43,7 @@ class AsyncResult(Generic[Returned_co]):
     """
 
     duplicate = False  # the default for instances pickled by versions without this attribute
+    parent: Result | None = None  # in a workflow, the result of the step before
 
     def __init__(self, id: str, app: HasResults, *, ignored: bool = False, duplicate: bool = False) -> None:
         """``ignored``: the task was sent with ignore_result, so there will never be a result.
@@ -162,9 +165,13 @@ class AsyncResult(Generic[Returned_co]):
         return self._read().traceback
 
     @property
-    def children(self) -> list[AsyncResult]:
-        """The tasks that this task sent, if its worker records them, as Celery's do."""
-        return [AsyncResult(task_id, self.app) for task_id in _child_ids(self._read().children)]
+    def children(self) -> list[Any]:
+        """The results of the tasks and groups that followed this task. Celery's workers add those that it sent."""
+        return _from_tuples(self._read().children, self.app)
+
+    def as_tuple(self) -> tuple[Any, ...]:
+        """Return the ids of this result and its parents, as Celery stores them."""
+        return (self.id, None if self.parent is None else self.parent.as_tuple()), None
 
     @property
     def date_done(self) -> datetime | None:
@@ -231,12 +238,129 @@ class EagerResult(AsyncResult[Returned_co]):
         """Do nothing, since nothing is stored."""
 
 
-def _child_ids(children: list[Any]) -> list[str]:
-    """Return the ids of a task's children, each of which Celery stores as ``((id, parent), children)``."""
-    ids: list[str] = []
-    for child in children:
-        head = child[0] if isinstance(child, (list, tuple)) and child else child
-        task_id = head[0] if isinstance(head, (list, tuple)) and head else head
-        if isinstance(task_id, str):
-            ids.append(task_id)
-    return ids
+class GroupResult:
+    """The results of a group's members, in their order. It can be iterated and indexed."""
+
+    def __init__(self, id: str, results: Iterable[Result], app: HasResults, parent: Result | None = None) -> None:
+        self.id = id
+        self.results: list[Any] = list(results)  # AsyncResults, and a GroupResult for a member that ends in a group
+        self.app: Any = app
+        self.parent = parent
+
+    def __repr__(self) -> str:
+        return f"<GroupResult {self.id}: {len(self)} results>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, GroupResult) and (other.id, other.results) == (self.id, self.results)
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    def __len__(self) -> int:
+        return len(self.results)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.results)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.results[index]
+
+    @property
+    def children(self) -> list[Any]:
+        """Celery's alias for ``results``."""
+        return self.results
+
+    def get(self, timeout: float | None = None, propagate: bool = True, interval: float | None = None) -> list[Any]:
+        """Wait for each member in turn and return their results. ``timeout`` is for all. See AsyncResult.get."""
+        deadline, values = time.monotonic() + (timeout or 0.0), []
+        for result in self.results:
+            try:
+                left = None if timeout is None else max(0.0, deadline - time.monotonic())
+                values.append(result.get(left, propagate))
+            except ResultTimeoutError as exc:
+                if result.ready():  # the task itself raised it, or has just finished
+                    values.append(result.get(0.0, propagate))
+                    continue
+                where = f"member {len(values) + 1} of {len(self)}, {result.id}"
+                raise ResultTimeoutError(f"group {self.id}: no result after {timeout:g} s from {where}") from exc
+        return values
+
+    join = join_native = get
+
+    def ready(self) -> bool:
+        """Return True if all members have finished."""
+        return all(result.ready() for result in self.results)
+
+    def waiting(self) -> bool:
+        """Return True if any member has not finished."""
+        return not self.ready()
+
+    def successful(self) -> bool:
+        """Return True if all members have succeeded."""
+        return all(result.successful() for result in self.results)
+
+    def failed(self) -> bool:
+        """Return True if any member has failed."""
+        return any(result.failed() for result in self.results)
+
+    def completed_count(self) -> int:
+        """Return the number of members that have succeeded."""
+        return sum(result.successful() for result in self.results)
+
+    def revoke(self, **options: Any) -> None:
+        """Revoke all members. The options are those of AsyncResult.revoke."""
+        for result in self.results:
+            result.revoke(**options)
+
+    def forget(self) -> None:
+        """Remove the members' results from the store."""
+        for result in self.results:
+            result.forget()
+
+    def as_tuple(self) -> tuple[Any, ...]:
+        """Return the ids of the group, its parents and its members, as Celery stores them."""
+        return (self.id, None if self.parent is None else self.parent.as_tuple()), [each.as_tuple() for each in self]
+
+    def save(self) -> Self:
+        """Store the members' ids, so that ``restore`` finds them by the group's id. Return self."""
+        _groups(self.app).save_group(self.id, self.as_tuple())
+        return self
+
+    def delete(self) -> None:
+        """Undo ``save``."""
+        _groups(self.app).delete_group(self.id)
+
+    @classmethod
+    def restore(cls, id: str, app: HasResults) -> GroupResult | None:
+        """Return the group that was saved with this id, or None."""
+        found = _from_tuples([_groups(app).restore_group(id)], app)
+        return found[0] if found and isinstance(found[0], GroupResult) else None
+
+
+Result: TypeAlias = AsyncResult[Any] | GroupResult
+
+
+def _groups(app: HasResults) -> GroupStore:
+    groups = app.results.groups
+    if groups is None:
+        raise ResultsError("this result store cannot hold groups: set [results] url to redis:// or sqlite://")
+    return groups
+
+
+def _from_tuples(trees: Iterable[Any], app: HasResults) -> list[Result]:
+    """Return the results that ``as_tuple`` has described, each as ``((id, parent), members)``. Skip anything else."""
+    results: list[Result] = []
+    for tree in trees:
+        match tree:
+            case [[str(result_id), parent], members]:
+                is_group = isinstance(members, (list, tuple))
+                results.append(
+                    GroupResult(result_id, _from_tuples(members, app), app) if is_group else AsyncResult(result_id, app)
+                )
+                results[-1].parent = next(iter(_from_tuples([parent], app)), None)
+            case str(result_id) | [str(result_id), *_]:
+                results.append(AsyncResult(result_id, app))
+    return results

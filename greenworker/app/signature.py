@@ -1,21 +1,25 @@
-"""Signature: a task call to send later or after another task (``link``, ``link_error``).
+"""Signature, a task call to send later, and the workflows that are made of signatures: chain, group, chord, chunks.
 
-It is a dict with the same six keys as Celery's, so each can read the other's in messages. Chains, groups and chords are
-not supported: ``|`` raises an error that says so.
+A signature is a dict with the same six keys as Celery's, so each can read the other's in messages. A workflow is a
+signature with a ``subtask_type``, and has its parts in ``kwargs``. How it runs is in app/workflow.py.
 """
 
 from __future__ import annotations
 
 import copy
 import uuid
-from collections.abc import Mapping, Sequence
-from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Generic, Protocol, Self, TypeVar, cast
 
+from greenworker.app import workflow
 from greenworker.app.client import Client
 from greenworker.app.generics import Returned_co
 from greenworker.app.process import current_app, named_app
-from greenworker.app.result import AsyncResult
+from greenworker.app.result import AsyncResult, GroupResult
+from greenworker.app.send import workflows
 from greenworker.app.send.messages import as_list, checked_signature
+from greenworker.app.send.routes import route
+from greenworker.app.workflow import CHAIN, CHORD, GROUP
 from greenworker.errors import AppError
 
 Value = TypeVar("Value")
@@ -95,7 +99,16 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         """Celery's alias for ``task``."""
         return self.task
 
+    @property
+    def id(self) -> str | None:
+        """The task's id, if it has been assigned."""
+        return self.options.get("task_id")
+
     def __repr__(self) -> str:
+        if self.subtask_type in {CHAIN, GROUP, CHORD}:
+            parts = [repr(Signature(each)) for each in workflow.members(self)]
+            text = " | ".join(parts) if self.subtask_type == CHAIN else f"group({', '.join(parts)})"
+            return f"{text} | {Signature(body)!r}" if (body := self.kwargs.get("body")) else text
         given = [*map(repr, self.args), *(f"{name}={value!r}" for name, value in self.kwargs.items())]
         return f"{self.task}({', '.join(given)})"
 
@@ -115,9 +128,14 @@ class Signature(dict[str, Any], Generic[Returned_co]):
     ) -> AsyncResult[Returned_co]:
         """Send the task and return once the broker has confirmed it. Options set to None are ignored.
 
-        Raises the same errors as ``Task.apply_async``, and AppError if there is no App.
+        Raises the same errors as ``Task.apply_async``, and AppError if there is no App or a chord cannot be counted.
         """
         app = self._app()
+        if self.subtask_type is not None:
+            node = workflow.normalize(self, args, kwargs, options)
+            if app.settings.task.always_eager:
+                return cast("AsyncResult[Returned_co]", app.apply_workflow(node, throw=None, encoded=True))
+            return cast("AsyncResult[Returned_co]", workflows.send(app, node))
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
         task = app.tasks.find(self.task)
         if task is None:
@@ -129,12 +147,18 @@ class Signature(dict[str, Any], Generic[Returned_co]):
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[Returned_co]:
         """Run the task eagerly, like ``Task.apply``."""
+        if self.subtask_type is not None:
+            throw = options.pop("throw", None)
+            node = workflow.normalize(self, args, kwargs, options)
+            return cast("AsyncResult[Returned_co]", self._app().apply_workflow(node, throw=throw))
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
         result: AsyncResult[Returned_co] = self.type.apply(merged_args, merged_kwargs, **merged_options)
         return result
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the task's function directly."""
+        """Call the task's function directly. As in Celery, calling a workflow sends it."""
+        if self.subtask_type is not None:
+            return self.apply_async(args, kwargs)
         merged_args, merged_kwargs, _ = self.merged(args, kwargs)
         return self.type(*merged_args, **merged_kwargs)
 
@@ -157,14 +181,24 @@ class Signature(dict[str, Any], Generic[Returned_co]):
             return self.args, self.kwargs, {**own, **given}
         return (*(args or ()), *self.args), {**self.kwargs, **(kwargs or {})}, {**own, **given}
 
-    def clone(
-        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
-    ) -> Signature[Returned_co]:
+    def clone(self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any) -> Self:
         """Return a copy with additional arguments and options, and its own list of links."""
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
         copied = {**self, "args": tuple(merged_args), "kwargs": dict(merged_kwargs)}
         copied["options"] = copy.deepcopy(merged_options)
-        return Signature(copied, app=self.app)
+        if self.subtask_type is not None:  # its keyword arguments have their own key, beside its parts
+            added = {} if self.immutable else kwargs or {}
+            copied["kwargs"] = {**self.kwargs, "kwargs": {**self.kwargs.get("kwargs", {}), **added}}
+            for name in self.kwargs.keys() & {"tasks", "header", "body"}:
+                copied["kwargs"][name] = _copies(self.kwargs[name])
+        return self._like(copied)
+
+    def _like(self, content: Mapping[str, Any]) -> Self:
+        """Return a signature of the same class and App, with this content."""
+        other = type(self).__new__(type(self))
+        other.update(content)
+        vars(other).update(vars(self))
+        return other
 
     partial = clone
 
@@ -181,6 +215,12 @@ class Signature(dict[str, Any], Generic[Returned_co]):
 
     def freeze(self, task_id: str | None = None) -> AsyncResult[Returned_co]:
         """Assign the task's id, unless it already has one, and return the result for that id."""
+        if self.subtask_type is not None:
+            workflow.end_of(self)["options"].setdefault("task_id", task_id or self.id)
+            workflow.assign_ids(self)
+            node = workflow.normalize(self)
+            workflow.assign_ids(node)
+            return cast("AsyncResult[Returned_co]", workflows.result_of(self._app(), node))
         return self._app().AsyncResult(self.options.setdefault("task_id", task_id or str(uuid.uuid4())))
 
     # --- links ---------------------------------------------------------------------------------------------------
@@ -205,14 +245,24 @@ class Signature(dict[str, Any], Generic[Returned_co]):
 
     # --- as a dict -----------------------------------------------------------------------------------------------
 
-    def __or__(self, other: Any) -> NoReturn:
-        """Raise TypeError: ``|`` would merge the two dicts, but users write it to build a chain."""
-        raise TypeError("chains (a | b) are not supported; to run one task after another: a.link(b), or link=b")
+    def __or__(self, other: Any) -> Signature[Any]:  # type: ignore[override]
+        """Return the chain of the two. If this is a group, that is a chord."""
+        if not isinstance(other, Mapping) or "task" not in other:
+            raise TypeError(f"a | b: expected a signature, such as task.s(), after {self!r}; got {other!r}")
+        if self.subtask_type == GROUP:
+            return chord(self, other)
+        is_plain_chain = self.subtask_type == CHAIN and not (self.args or self.options or self.immutable)
+        if is_plain_chain and not self.kwargs.get("kwargs"):  # so that a long chain is not deeply nested
+            return chain(*workflow.members(self), other, app=self.app)
+        return chain(self, other)
 
-    __ror__ = __ior__ = __or__
+    def __ror__(self, other: Any) -> Signature[Any]:  # type: ignore[override]
+        return Signature(other, app=self.app) | self
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Signature[Returned_co]:
-        return Signature(copy.deepcopy(dict(self), memo), app=self.app)
+    __ior__ = __or__
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self._like(copy.deepcopy(dict(self), memo))
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Pickle only the App's name: the process that reads the message may only have an App with a different name.
@@ -228,6 +278,118 @@ class Signature(dict[str, Any], Generic[Returned_co]):
 
 
 signature = Signature  # Celery's alias
+
+
+def _copies(parts: Any) -> Any:
+    """Copy a signature or a list of them, so that ids assigned in a workflow do not reach the caller's objects."""
+    if isinstance(parts, (list, tuple)):
+        return [_copies(checked_signature(each) if not isinstance(each, Signature) else each) for each in parts]
+    return parts if parts is None else (parts if isinstance(parts, Signature) else Signature(parts)).clone()
+
+
+class Workflow(Signature[Any]):
+    """The base of chain, group and chord. Its App is that of its first part."""
+
+    def __init__(self, kind: str, options: dict[str, Any], **parts: Any) -> None:
+        app, immutable = options.pop("app", None), options.pop("immutable", False)
+        super().__init__(workflow.new_node(kind, options, **{name: _copies(each) for name, each in parts.items()}))
+        self.immutable = immutable
+        found = [*workflow.members(self), self.kwargs.get("body")]
+        self.app = app or next((each.app for each in found if each is not None and each.app is not None), None)
+
+    @property
+    def tasks(self) -> list[Signature]:
+        """The steps of a chain, the members of a group, or the header of a chord."""
+        return workflow.members(self)
+
+
+def _listed(tasks: tuple[Any, ...]) -> list[Any]:
+    """Return the signatures, which were passed one by one or as one iterable."""
+    is_iterable = len(tasks) == 1 and isinstance(tasks[0], Iterable) and not isinstance(tasks[0], (Mapping, str))
+    return list(tasks[0] if is_iterable else tasks)
+
+
+class chain(Workflow):  # noqa: N801 - Celery's name
+    """Tasks that run one after another, each with the result of the one before: ``chain(a, b)`` or ``a | b``."""
+
+    def __init__(self, *tasks: Any, **options: Any) -> None:
+        super().__init__(CHAIN, options, tasks=_listed(tasks))
+
+
+class group(Workflow):  # noqa: N801 - Celery's name
+    """Tasks that run in parallel: ``group(a, b)`` or ``group(add.s(n, n) for n in numbers)``."""
+
+    def __init__(self, *tasks: Any, **options: Any) -> None:
+        super().__init__(GROUP, options, tasks=_listed(tasks))
+
+    def delay(self, *args: Any, **kwargs: Any) -> GroupResult:  # type: ignore[override]
+        """Send all members, with ``args`` prepended to their own."""
+        return self.apply_async(args, kwargs)
+
+    def apply_async(  # type: ignore[override]
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> GroupResult:
+        """Send all members with these arguments and options. ``task_id`` is the id of the group."""
+        if options.get("link") is not None:
+            raise TypeError("a group takes no link; to run a task after all its members: group(...) | task.s()")
+        return cast(GroupResult, super().apply_async(args, kwargs, **options))
+
+    def __call__(self, *args: Any, **options: Any) -> GroupResult:
+        """Send the group. As in Celery, keyword arguments are options."""
+        return self.apply_async(args, **options)
+
+    def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
+        """Give the members countdowns that grow by ``step`` from ``start`` to at most ``stop``. Return self."""
+        for index, task in enumerate(self.tasks):
+            task.set(countdown=min(start + index * step, stop or float("inf")))
+        return self
+
+
+class chord(Workflow):  # noqa: N801 - Celery's name
+    """A group, the header, and a body that gets the list of its results: ``chord(header, body)`` or ``group | body``.
+
+    If a member fails, the body fails with ChordError instead of running, and its errbacks are called.
+    """
+
+    def __init__(self, header: Any, body: Mapping[str, Any] | None = None, **options: Any) -> None:
+        is_group = isinstance(header, Mapping) and header.get("subtask_type") == GROUP
+        super().__init__(CHORD, options, header=header if is_group else _listed((header,)), body=body)
+        self.kwargs["kwargs"] = {}  # Celery requires the key
+
+    @property
+    def body(self) -> Signature | None:
+        """The signature that follows the header."""
+        return self.kwargs["body"]  # type: ignore[no-any-return]
+
+    def __call__(self, body: Mapping[str, Any] | None = None, **options: Any) -> AsyncResult:
+        """Send the chord, as in ``chord(header)(body)``."""
+        whole = self.clone()
+        whole.kwargs["body"] = _copies(body or self.body)
+        return whole.apply_async(**options)
+
+
+class chunks(group):  # noqa: N801 - Celery's name
+    """A group whose members each call ``task`` ``n`` times, with the next argument tuples from ``it``."""
+
+    def __init__(self, task: Signature, it: Iterable[Sequence[Any]], n: int, **options: Any) -> None:
+        if not isinstance(n, int) or n < 1:
+            raise ValueError(f"chunks of {task.task}: expected a size of 1 or more, got {n!r}")
+        items = list(it)
+        parts = [mapped("celery.starmap", task, items[start : start + n]) for start in range(0, len(items), n)]
+        super().__init__(parts, **{"app": task.app, **options})
+
+    def group(self) -> Self:
+        """Return self. In Celery, chunks must first be converted to a group."""
+        return self
+
+
+def mapped(name: str, task: Signature, it: Iterable[Any]) -> Signature[list[Any]]:
+    """Return a call of the built-in task ``name``, which calls ``task`` for each item. It goes to that task's queue."""
+    app = task._app()
+    routed = route(app.router, app.settings.routes, task.task, (), {}, {})
+    queue = task.options.get("queue") or routed.get("queue") or getattr(app.tasks.find(task.task), "queue", None)
+    options = {"queue": queue} if queue else {}
+    return Signature(name, (), {"task": dict(task), "it": list(it)}, options, immutable=True, app=task.app)
 
 
 def read_signature(value: Any, app: Client) -> Signature:

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, ClassVar, Generic, NoReturn, Self, Unpack, cast
 
+from greenworker.app import workflow
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext, current_context, direct_call
 from greenworker.app.generics import Arguments, Called_co, Returned_co
@@ -35,10 +36,10 @@ from greenworker.app.options import (
 )
 from greenworker.app.result import AsyncResult, EagerResult
 from greenworker.app.retries import inherited_arguments, retry_message
-from greenworker.app.send import outages
+from greenworker.app.send import outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
-from greenworker.app.signature import Signature
-from greenworker.errors import AppError, MaxRetriesExceededError, PublishError, Retry
+from greenworker.app.signature import Signature, chunks, mapped
+from greenworker.errors import AppError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.results import ResultMeta
 from greenworker.settings.named import GREEN, ISOLATIONS
@@ -270,6 +271,36 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         """Return a signature with these arguments and ``apply_async`` options."""
         self.check_name()
         return Signature(self, args, kwargs, options, immutable=immutable)
+
+    def map(self, it: Iterable[Any]) -> Signature[list[Any]]:
+        """Return the signature of one task that calls this one with each item, and returns the list of results."""
+        return mapped("celery.map", self.s(), it)
+
+    def starmap(self, it: Iterable[Sequence[Any]]) -> Signature[list[Any]]:
+        """Like ``map``, but each item is a tuple of arguments."""
+        return mapped("celery.starmap", self.s(), it)
+
+    def chunks(self, it: Iterable[Sequence[Any]], n: int) -> chunks:
+        """Return a group that splits the argument tuples in ``it`` into tasks of ``n`` calls each."""
+        return chunks(self.s(), it, n)
+
+    def replace(self, sig: Mapping[str, Any]) -> Any:
+        """Send ``sig``, which may be a workflow, in place of this run: ``return self.replace(other.s())``.
+
+        It takes over the run's id and links, and its place in a chain, group or chord. Raises Ignore, which ends the
+        run, or the errors of ``apply_async``. An eager run returns the result of ``sig`` instead.
+        """
+        message = self.request.message
+        if message is None or self.request.is_eager:
+            return Signature(sig, app=self.app).apply().get()
+        node = workflow.with_one_result(workflow.normalize(sig))
+        own = {"task_id": message.id, "replaced_task_nesting": message.replaced_task_nesting + 1}
+        place = {"chord": message.chord, "group_id": message.group, "group_index": message.group_index}
+        next(workflow.last_tasks(node))["options"].update(own, **place)
+        links = {"link": message.callbacks, "link_error": message.errbacks, "chain": message.chain}
+        workflow.assign_ids(node, message.reply_to or None)
+        workflows.send(self.app, workflow.normalize(node, options=links))
+        raise Ignore("Replaced by new task")
 
     def retry(  # noqa: PLR0917 - the order is Celery's
         self,

@@ -34,6 +34,7 @@ MAX_CACHED_QUEUES = 1_000  # bounded because a project may use a separate queue 
 class CeleryClient(App):
     """The base class of CeleryApp, with everything that the project's tasks, schedules and signals need from it."""
 
+    has_builtin_tasks = False
     consumer_for_steps: Callable[[Any], Any]  # see WorkerFacade; only set in a worker
     results_writer: Any = None  # the worker's DocumentWriter, if the result backend supports one
 

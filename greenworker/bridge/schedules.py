@@ -8,6 +8,7 @@ means on the hour, regardless of when beat started. Any other schedule is polled
 
 from __future__ import annotations
 
+import itertools
 import logging
 import re
 import sys
@@ -22,6 +23,7 @@ from celery import schedules as celery_schedules
 from celery.beat import DEFAULT_MAX_INTERVAL
 from dateutil.tz import tzlocal  # type: ignore[import-untyped]
 
+from greenworker.app import workflow
 from greenworker.app.client import Client
 from greenworker.app.periodic import PeriodicTask, task_id
 from greenworker.app.send.routes import configured_route, merge_options
@@ -75,6 +77,8 @@ def _periodic_task(app: CeleryClient, name: str, given: Any) -> PeriodicTask:
     location = f"beat_schedule of {app.name}"
     try:
         entry = beat.ScheduleEntry(**{**dict(given), "name": name, "app": app.celery})
+        if entry.task in {"celery.chain", "celery.group"}:
+            _start_in_worker(app, entry)
         schedule = schedule_of(entry.schedule, _zone(app))
         schedule.after(datetime.now(UTC), UTC)
         call = Signature(entry.task, entry.args, entry.kwargs, app=app)
@@ -86,6 +90,22 @@ def _periodic_task(app: CeleryClient, name: str, given: Any) -> PeriodicTask:
         app.celery.conf.beat_cron_starting_deadline if isinstance(entry.schedule, celery_schedules.crontab) else None
     )
     return CeleryPeriodicTask(name, call, schedule, location, catch_up_deadline, entry)
+
+
+def _start_in_worker(app: CeleryClient, entry: Any) -> None:
+    """Make the entry of a chain or group, which Celery's beat cannot send, one that any worker can run.
+
+    Celery's ``celery.chord`` task with an empty header sends its body. So a due time is still one message with one id.
+    """
+    kind = entry.task.removeprefix("celery.")
+    body = {**workflow.new_node(kind, entry.options, tasks=list(entry.kwargs["tasks"])), "args": entry.args}
+    body = workflow.normalize({**body, "immutable": True})  # it must not receive the empty header's result
+    options = {name: entry.options[name] for name in ("expires",) if name in entry.options}
+    for first in itertools.islice(workflow.first_tasks(body), 1):  # perhaps no worker consumes the default queue
+        queue = first["options"].get("queue") or getattr(app.celery.tasks.get(first["task"]), "queue", None)
+        route = app.celery.amqp.router.route({"queue": queue} if queue else {}, first["task"], (), {})
+        options["queue"] = route["queue"].name
+    entry.task, entry.args, entry.kwargs, entry.options = "celery.chord", (), {"header": [], "body": body}, options
 
 
 def _zone(app: CeleryClient) -> tzinfo:

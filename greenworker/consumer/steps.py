@@ -146,7 +146,7 @@ class Tasks(ConsumerStep[Consumer]):
 
     def start(self, consumer: Consumer) -> None:
         parts = consumer.parts
-        for task in parts.app.tasks.values():
+        for task in (*parts.app.tasks.builtin.values(), *parts.app.tasks.values()):
             parts.task_limits.enforce(task)
             consumer.intake.strategies[task.name] = make_strategy(task, parts.services, consumer)
         parts.services.middleware.refresh()

@@ -9,6 +9,7 @@ Rules:
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -17,10 +18,9 @@ from typing import Any
 from greenworker.app import links
 from greenworker.app.app import App
 from greenworker.app.context import TaskContext
-from greenworker.app.options import SendOptions
-from greenworker.app.send import outages
+from greenworker.app.send import outages, workflows
 from greenworker.app.send.messages import id_of
-from greenworker.app.signature import Signature, read_signature
+from greenworker.app.signature import Signature
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
@@ -125,35 +125,22 @@ class LinkBuilder:
         """Return the links for one signature: usually one, see ``Client.prepare_all``."""
         signature = following.signature
         try:
-            args, kwargs, options = signature.merged(following.args, None, following.options)
-            known = {name: value for name, value in options.items() if name in SendOptions.__annotations__}
-            if len(known) < len(options):
-                logger.debug(
-                    "Task %s: ignoring unsupported options of its link %s: %s",
-                    request,
-                    signature.task,
-                    {*options} - {*known},
-                )
-            messages = self._app.prepare_all(signature.task, args, kwargs, known)
+            messages = workflows.messages(self._app, signature, following.args, following.options)
         except Exception as exc:  # another program may have written anything into the signature, or the router failed
             logger.error("Task %s: its link %s is not sent: %s: %s", request, signature.task, type(exc).__name__, exc)
-            unsent = later_tasks([signature])
+            unsent = later_tasks([signature, *following.options.get("chain", ())])
             self.store_failures(request.message, unsent, FAILURE, exc)
             self.on_unsent(unsent, exc)
             return []
-        return [Link(id_of(outgoing), signature.task, outgoing) for outgoing in messages]
+        return [Link(id_of(outgoing), outgoing.envelope.headers["task"], outgoing) for outgoing in messages]
 
     # --- for a task that has no request here; these block ---------------------------------------------------------
 
     def send_now(self, parent: TaskMessage, signature: Any, args: tuple[Any, ...]) -> None:
         """Send a signature that follows ``parent``, and wait for the broker's confirmation."""
         lineage = {"parent_id": parent.id, "root_id": parent.root_id or parent.id}
-        for each in links._single_tasks(read_signature(signature, self._app), self._app, None):
-            a, k, options = each.merged(args, None, lineage)
-            known = {name: value for name, value in options.items() if name in SendOptions.__annotations__}
-            outages.publish(
-                self._app.publisher, self._app.prepare_all(each.task, a, k, known), outages.TASK_PUBLISH_TIMEOUT
-            )
+        messages = workflows.messages(self._app, signature, args, lineage)
+        outages.publish(self._app.publisher, messages, outages.TASK_PUBLISH_TIMEOUT)
 
     def call_errbacks(self, task: TaskMessage, exc: Exception) -> None:
         """Call or send the errbacks of a task that cannot run."""
@@ -243,7 +230,11 @@ def _field(mapping: Any, name: str, kind: Any) -> Any:
 
 def children(sent: Sequence[Link]) -> list[Any]:
     """Return the links in Celery's format for a task's children: ``((id, parent), children)`` for each."""
-    return [[[link.task_id, None], None] for link in sent]
+    found: list[Any] = []
+    for group_id, run in itertools.groupby(sent, lambda link: link.outgoing.envelope.headers.get("group")):
+        tasks = [[[link.task_id, None], None] for link in run]
+        found += [[[group_id, None], tasks]] if group_id and len(tasks) > 1 else tasks
+    return found
 
 
 def _do_nothing() -> None:

@@ -60,13 +60,16 @@ def greenworker_worker(greenworker_app: App, tmp_path: Path) -> Iterator[InProce
 @pytest.fixture
 def assert_enqueued(greenworker_app: App, tmp_path: Path) -> Iterator[Enqueued]:
     """``assert_enqueued(task, args=..., kwargs=..., count=...)`` asserts that the App sent a task. Nothing is sent."""
-    from greenworker.app.services import limit_store
+    from greenworker.app.services import limit_store, results_store
     from greenworker.testing.enqueued import Enqueued
 
     enqueued = Enqueued()
     settings = embedded_settings(greenworker_app.settings, tmp_path)
     limits = limit_store(settings, create=True)  # unique tasks need the file, and no worker is there to create it
     assert limits is not None
+    results = results_store(settings, lambda: enqueued.publisher, create=True)  # so do chords
+    results.start()
+    results.stop()
     with greenworker_app.lent(settings), contextlib.closing(limits):
         greenworker_app.use_publisher(enqueued.publisher)
         greenworker_app.use_limits(limits)

@@ -134,12 +134,7 @@ def test_a_plain_group_works(place: Place) -> None:
     assert sorted(group.apply_async().get(timeout=20)) == [0, 1, 2, 3, 4]
 
 
-def test_a_chord_says_what_is_not_here(place: Place) -> None:
+def test_a_chord_sends_its_body(place: Place) -> None:
     caller = Caller(place.scene.celery, OURS)
     header = [caller.sign("total", number) for number in range(3)]
-    result = celery.chord(header)(caller.sign("total"))
-    assert sorted(result.parent.get(timeout=20)) == [0, 1, 2]  # its tasks ran and have their results
-    place.scene.workers[0].wait_for_line(
-        r"is part of a chord, but chords are not supported: .* body shop\.total", count=3
-    )
-    assert result.state == "PENDING"
+    assert celery.chord(header)(caller.sign("total", 7).set(immutable=True)).get(timeout=20) == 7

@@ -24,7 +24,8 @@ from greenworker.testing.enqueued import Enqueued
 # Module -> what the pages import from it.
 IMPORTS = {
     "greenworker": """App AsyncResult BulkError Ignore MaxRetriesExceededError Reject Retry Signature
-        SoftTimeLimitExceeded Task __version__ crontab shared_task signature""",
+        SoftTimeLimitExceeded Task __version__ crontab shared_task signature ChordError GroupResult chain chord chunks
+        group""",
     "greenworker.app": "App AsyncResult EagerResult Signature Task current_context shared_task",
     "greenworker.bootsteps": "ConsumerStep StartStopStep Step",
     "greenworker.consumer.actor": "Actor",

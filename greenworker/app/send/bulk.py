@@ -118,6 +118,8 @@ def _chunks(calls: Iterable[Call]) -> Iterator[list[_Parts]]:
 def _parts(call: Call) -> _Parts:
     if isinstance(call, Mapping):
         signature = call if isinstance(call, Signature) else Signature(call)
+        if signature.subtask_type is not None:
+            raise TypeError(f"bulk: expected single tasks, got a {signature.subtask_type}; send it with apply_async")
         return signature.task, signature.args, signature.kwargs, signature.options
     if isinstance(call, (tuple, list)) and 1 <= len(call) <= 4:
         parts: list[Any] = [*call, None, None, None]

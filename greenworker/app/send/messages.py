@@ -60,6 +60,7 @@ _FIELDS: Mapping[str, tuple[str, Callable[[Any, str], object]]] = {
     "ignore_result": ("ignore_result", fields.flag),
     "group_id": ("group", fields.text),
     "group_index": ("group_index", fields.integer),
+    "replaced_task_nesting": ("replaced_task_nesting", fields.integer),
     "shadow": ("shadow", fields.text),
     "chord": ("chord", fields.mapping),
     "time_limit": ("time_limit", _as_given),
@@ -253,6 +254,9 @@ def _plain(link: Any) -> dict[str, Any]:
     for name in ("link", "link_error"):
         if name in options:
             options[name] = plain_links(options[name])
+    for name in ("tasks", "header", "body") if plain["subtask_type"] else ():
+        if isinstance(nested := plain["kwargs"].get(name), (Mapping, list, tuple)):
+            plain["kwargs"][name] = _plain(nested) if isinstance(nested, Mapping) else plain_links(nested)
     return {**plain, "options": options}
 
 

@@ -7,6 +7,7 @@ import contextlib
 import json
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any, cast
 
@@ -17,7 +18,17 @@ from greenworker.base import units
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.cli.project import find_app_name, load_project, with_app_config_file
 from greenworker.cli.values import duration, json_array, json_object, json_or_text
-from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, AppError, EncodeError, ResultTimeoutError, UsageError
+from greenworker.cli.workflow_tree import WorkflowReader, progress
+from greenworker.errors import (
+    EXIT_OK,
+    EXIT_UNAVAILABLE,
+    AppError,
+    EncodeError,
+    ResultsAwayError,
+    ResultsError,
+    ResultTimeoutError,
+    UsageError,
+)
 from greenworker.settings.command_line import BROKER_SETTINGS, WORDS, add_arguments, settings_from
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
@@ -29,6 +40,7 @@ EXIT_TASK_FAILED = 1
 WAIT_TIMEOUT = 300.0
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id")
 NOTICE_DELAY = 1.5  # seconds before a notice says that the command is waiting for the broker
+PROGRESS_INTERVAL = 1.0  # seconds
 SHOWN = (
     "worker.app",
     *BROKER_SETTINGS,
@@ -188,9 +200,27 @@ def _send(app: App, name: str, arguments: list[Any], namespace: argparse.Namespa
         raise UsageError(str(exc)) from exc
 
 
+def _wait(result: AsyncResult, timeout: float) -> Any:
+    """Return the result or exception. If the task replaces itself with a workflow, print its progress meanwhile."""
+    deadline, shown = time.monotonic() + timeout, ""
+    while deadline - time.monotonic() > PROGRESS_INTERVAL:
+        try:
+            return result.get(timeout=PROGRESS_INTERVAL, propagate=False)
+        except ResultTimeoutError:
+            tree = None
+            with contextlib.suppress(ResultsError):  # the next wait reports it
+                tree = WorkflowReader(result.app).outlined(result.id)
+        except ResultsAwayError:
+            break  # the last wait outlasts a restart of the store
+        if tree is not None and progress(tree) != shown:
+            shown = progress(tree)
+            print(f"greenworker call: {shown}", file=sys.stderr, flush=True)
+    return result.get(timeout=max(0.0, deadline - time.monotonic()), propagate=False)
+
+
 def _print_result(result: AsyncResult, name: str, timeout: float, settings: Settings) -> int:
     try:
-        value = result.get(timeout=timeout, propagate=False)
+        value = _wait(result, timeout)
     except ResultTimeoutError:
         print(
             f"greenworker call: task {result.id} was sent, but there is no result after "

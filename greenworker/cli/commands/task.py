@@ -22,10 +22,20 @@ from greenworker.cli.output import escape_control_chars, warn
 from greenworker.cli.project import chord_progress, client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_elapsed, make_console
+from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, ResultsError, UsageError
 from greenworker.middleware.history import SCHEDULED, WAITING
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
-from greenworker.protocol.results import IGNORED, READY_STATES, RECEIVED, REJECTED, RETRY, STARTED, SUCCESS, ResultMeta
+from greenworker.protocol.results import (
+    IGNORED,
+    READY_STATES,
+    RECEIVED,
+    REJECTED,
+    RETRY,
+    STARTED,
+    SUCCESS,
+    ResultMeta,
+)
 from greenworker.settings.command_line import WORDS
 
 SUMMARY = "Show where a task is, or how it ended."
@@ -38,7 +48,8 @@ FIELDS = ("name", "queue", "node", "attempt", "at", "runtime", "due", "result", 
 _DESCRIPTION = """\
 Show a task's state, worker, attempts, last error and result. This asks the workers, which remember their recent tasks,
 and the result backend, and looks at the first 2,000 delayed messages and dead letters. It does not search the queues,
-so a task that no worker has received yet is UNKNOWN."""
+so a task that no worker has received yet is UNKNOWN. For the id of a chain, group or chord, it also draws the
+workflow's tasks as a tree."""
 
 _EPILOG = """\
 exit codes:
@@ -74,13 +85,13 @@ def run(namespace: argparse.Namespace) -> int:
         while True:
             task, found = search.look()
             is_last = not namespace.follow or task["ended"]
-            progress = [task[key] for key in ("state", "attempt", "node", "chord", "ended")]
-            if progress != shown:
+            latest = [task[key] for key in ("state", "attempt", "node", "chord", "workflow", "ended")]
+            if latest != shown:
                 _print(task, found, namespace, in_full=is_last)
             if is_last:
                 is_good = task["state"] == SUCCESS if namespace.follow else task["state"] != UNKNOWN
                 return EXIT_OK if is_good else EXIT_NOT_FOUND
-            shown = progress
+            shown = latest
             time.sleep(FOLLOW_INTERVAL)
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
@@ -123,6 +134,9 @@ class TaskSearch:
             group = history[0]["group"]
             missing, parts = self._read(lambda: chord_progress(app, group)) or (None, None)
             task["chord"] = {"group": group, "parts": parts, "missing": missing}
+        task["workflow"] = tree = self._read(lambda: WorkflowReader(app).around(self._id))
+        if task["state"] == UNKNOWN and tree is not None and "id" not in tree:
+            task["state"] = overall_state(tree)
         task["ended"] = task["state"] in {*READY_STATES, IGNORED} or task["dead_letter"] is not None
         task["backlog"] = {queue.name: queue.depth for queue in found.queues if queue.depth}
         return {**task, "history": history}, found
@@ -226,6 +240,7 @@ def _rows(task: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     yield from (("Task", task["name"]), ("Id", task["id"]), ("State", _summary(task)), ("Queue", task["queue"]))
     yield "Attempt", None if task["chord"] else task["attempt"]
     yield "Result", task["result"]
+    yield "Workflow", task["workflow"] and "\n".join(draw(task["workflow"]))
     if death := task["dead_letter"]:
         yield "Dead letter", f"{death['kind']}: {death['reason']}"
         yield "", f"To send it again: greenworker dead retry -Q {death['queue']} {task['id']}"
@@ -244,7 +259,7 @@ def _summary(task: Mapping[str, Any]) -> str:
         when = f"in {format_elapsed(due - now)}" if due > now else f"{format_elapsed(now - due)} ago"
         return f"{state}: due {when}, at {datetime.fromtimestamp(due).astimezone():%Y-%m-%d %H:%M:%S %Z}"
     if task["at"] is None:
-        return str(state)
+        return f"{state}: {progress(task['workflow'])}" if task["workflow"] else str(state)
     age = format_elapsed(now - task["at"])
     if state in {STARTED, RECEIVED, SCHEDULED}:
         doing = {STARTED: "running", RECEIVED: "waiting for a slot or a limit", SCHEDULED: "waiting for its ETA"}[state]

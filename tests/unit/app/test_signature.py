@@ -120,10 +120,7 @@ def test_what_is_no_signature_is_refused_where_it_is_sent(app: App, link: Any, w
 def test_bars_do_not_merge_dicts_in_silence(app: App) -> None:
     define(app)
     add = app.tasks["signed.add"]
-    with pytest.raises(TypeError, match=r"chains .* are not supported"):
-        add.s(1) | add.s(2)
-    with pytest.raises(TypeError, match=r"chains .* are not supported"):
-        dict(add.s(1)) | add.s(2)
+    assert (add.s(1) | add.s(2)).subtask_type == (dict(add.s(1)) | add.s(2)).subtask_type == "chain"
 
 
 def test_a_clones_links_are_its_own(app: App) -> None:

@@ -212,9 +212,9 @@ def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> N
     inner = signature("celery.chain", kwargs={"tasks": [*map(signature, "abc")]}, subtask_type="chain")
     group = signature("celery.group", kwargs={"tasks": [inner, signature("d")]}, subtask_type="group")
     bench.settle(Succeeded(4), chain=[signature("last"), group])
-    assert [(message.task, message.chain) for message in sent(bench)] == [
-        ("a", [signature("last"), signature("c"), signature("b")]),
-        ("d", [signature("last")]),
+    assert [(message.task, [step["task"] for step in message.chain or ()]) for message in sent(bench)] == [
+        ("a", ["last", "c", "b"]),
+        ("d", ["last"]),
     ]
 
 
@@ -228,7 +228,7 @@ def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> N
         (signature(options={"countdown": "soon"}), "countdown: expected a number"),
         (signature(options={"priority": 999}), "expected an integer from 0 to 255"),
         (signature(options={"serializer": "none"}), "EncodeError"),
-        (signature(subtask_type="chord"), "chords are not supported"),
+        (signature(subtask_type="chord"), "a chord's tasks: expected a list of signatures"),
         (signature(subtask_type="group"), "expected a list of signatures"),
     ],
 )

@@ -1,0 +1,34 @@
+"""The tasks that workflows need in every App. They have Celery's names, so either kind of worker can run them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from greenworker.app.client import Client
+from greenworker.app.task import Task
+from greenworker.app.workflow import ACCUMULATE
+
+
+def add_builtin_tasks(app: Client) -> None:
+    """Make the built-in tasks known to ``app``."""
+    functions: dict[str, Any] = {ACCUMULATE: _accumulate, "celery.map": _map, "celery.starmap": _starmap}
+    for name, function in functions.items():
+        task: Task = Task()
+        task.define(app, name, {"bind": True, "ignore_result": False}, function)
+        app.tasks.builtin[name] = task
+
+
+def _accumulate(self: Task, *args: Any, index: int | None = None) -> Any:
+    return args if index is None else args[index]
+
+
+def _map(self: Task, task: Mapping[str, Any], it: Iterable[Any]) -> list[Any]:
+    return _starmap(self, task, ((item,) for item in it))
+
+
+def _starmap(self: Task, task: Mapping[str, Any], it: Iterable[Sequence[Any]]) -> list[Any]:
+    called = self.app.tasks[task["task"]]
+    if called.is_coroutine:
+        return [self.app.run_coroutine(called(*args)) for args in it]
+    return [called(*args) for args in it]

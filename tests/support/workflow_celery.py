@@ -1,0 +1,10 @@
+"""The tasks of ``workflow_tasks`` as a Celery project. Its URLs come from the environment."""
+
+import os
+
+import celery
+
+from tests.support.workflow_tasks import define
+
+app = celery.Celery("flow", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+define(app, celery)
