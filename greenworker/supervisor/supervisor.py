@@ -456,7 +456,7 @@ def _signals() -> Iterator[int]:
     pending: set[int] = set()
     for signum in (*SHUTDOWN_SIGNALS, *FORWARDED_SIGNALS, signal.SIGHUP, signal.SIGCHLD, *HARMLESS_SIGNALS):
         old = signal.getsignal(signum)
-        if old is signal.SIG_IGN:
+        if old is signal.SIG_IGN and signum not in SHUTDOWN_SIGNALS:  # a script's ``&`` ignores SIGINT and SIGQUIT
             continue  # for example under ``nohup``
         pending |= old.received & {signum} if isinstance(old, EarlySignals) else set()
         signal.signal(signum, _ignore)
