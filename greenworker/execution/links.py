@@ -99,8 +99,10 @@ class LinkBuilder:
         """Store failures for the rest of the chain, which will not run, so that callers do not wait forever."""
         state, exc, message = outcome.result_state, outcome.error, request.message
         assert state is not None
-        if not request.ignore_result:
-            self.store_failures(message, abandoned_by(message, outcome), state, exc, outcome.traceback or None)
+        tasks = abandoned_by(message, outcome)
+        if request.ignore_result:  # later steps may keep their results all the same
+            tasks = [each for each in tasks if (known := self._app.tasks.find(each.task)) and not known.ignore_result]
+        self.store_failures(message, tasks, state, exc, outcome.traceback or None)
 
     def store_failures(
         self, cause: TaskMessage, tasks: Iterable[TaskMessage], state: str, exc: Any, trace: str | None = None

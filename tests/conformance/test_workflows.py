@@ -41,6 +41,8 @@ def fleet_of(scene: Scene) -> Fleet:
     clients = {"ours": define(scene.client, greenworker)}
     if scene.results_url.startswith("redis"):
         clients["celery"] = define(scene.celery, celery)
+        # Celery's results unsubscribe when they are collected, and keep retrying if Redis has been stopped by then.
+        scene.celery.backend.result_consumer.cancel_for = lambda task_id: None
     return Fleet(scene, clients)
 
 
@@ -132,6 +134,12 @@ def test_each_client_restores_the_group_that_the_other_has_saved(ours: Fleet) ->
         assert kind.restore(saved.id, app=app).get(timeout=TIMEOUT) == [1, 2]
         saved.delete()
         assert greenworker.GroupResult.restore(saved.id, ours.scene.client) is None
+
+
+def test_a_failed_step_that_keeps_no_result_fails_the_later_ones(ours: Fleet) -> None:
+    w = ours.clients["ours"]
+    with pytest.raises(LookupError):
+        (w.fail().set(ignore_result=True) | w.add(1)).delay().get(timeout=TIMEOUT)
 
 
 def test_a_frozen_workflow_has_the_ids_that_it_is_sent_with(ours: Fleet) -> None:
