@@ -357,7 +357,8 @@ class StepList(list[Any]):
 
 
 def _apps_in(module: Any) -> Iterable[Any]:
-    return [value for value in getattr(module, "__dict__", {}).values() if isinstance(value, App)]
+    values = getattr(module, "__dict__", {}).values()
+    return [value for value in values if issubclass(type(value), App)]  # isinstance would evaluate lazy objects
 
 
 def _task_class(given: Any) -> type[BaseTask]:
