@@ -32,7 +32,7 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
-from greenworker.bridge.requests import CeleryRequest
+from greenworker.bridge.requests import BEFORE_NEXT_STEP, CeleryRequest
 from greenworker.bridge.results.backends import NoBackend
 from greenworker.bridge.shortcuts import quick_repr
 from greenworker.bridge.stacks import patch_stacks
@@ -141,7 +141,7 @@ class PlainTracer:
                 value = self._body(*args, **kwargs)
                 final_state = SUCCESS
                 if (context := request.linked_context) is not None:
-                    _send_links(task, context, value)
+                    _send_links(request, context, value)
                 stores = self._stores and not request.ignore_result
                 if context is not None and context.chord is not message.chord:
                     task.backend.mark_as_done(request.id, value, context, stores)
@@ -199,9 +199,9 @@ def may_read_result(signal: Any) -> bool:
     return False
 
 
-def _send_links(task: Any, context: Any, value: Any) -> None:
-    """Send the callbacks and the chain that a task has added to its own ``self.request``."""
-    app = task.app
+def _send_links(request: CeleryRequest, context: Any, value: Any) -> None:
+    """Send the callbacks and the next step of the chain in ``context``, the task's ``self.request``."""
+    app = request.task.celery.app
     priority = context.delivery_info.get("priority") if app.conf.task_inherit_parent_priority else None
     options = {"parent_id": context.id, "root_id": context.root_id or context.id, "priority": priority}
     callbacks = [maybe_signature(each, app=app) for each in context.callbacks or ()]
@@ -212,7 +212,13 @@ def _send_links(task: Any, context: Any, value: Any) -> None:
         callback.apply_async((value,), **options)
     if context.chain:
         *rest, following = context.chain
-        maybe_signature(following, app=app).apply_async((value,), chain=rest, **options)
+        step = maybe_signature(following, app=app)
+        # The settler publishes after storing the result. If the process dies in between, only a redelivery helps.
+        token = BEFORE_NEXT_STEP.set(request if request.acks_late and not step.subtask_type else None)
+        try:
+            step.apply_async((value,), chain=rest, **options)
+        finally:
+            BEFORE_NEXT_STEP.reset(token)
 
 
 def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:

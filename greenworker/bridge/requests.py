@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Mapping
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
     from greenworker.execution.links import Link
     from greenworker.results.record import Record
 
+BEFORE_NEXT_STEP: ContextVar[CeleryRequest | None] = ContextVar("before_next_step", default=None)
+"""While the next step of a chain is being sent: the request whose settler is to publish it."""
+
 
 class CeleryTask(Task):
     """A registry task that wraps the project's task, ``celery``. Created by the ``tasks`` module."""
@@ -53,7 +57,7 @@ class CeleryRequest(Request):
     * ``runs_plainly``: it is running without Celery's tracer (``plain``), from task_prerun until after task_postrun.
     * ``record``: the result for the settler to store (``results/batched``).
     * ``uncounted``: it has succeeded, and the settler is to count it as a part of its chord.
-    * ``successors``: the retry or replacement that the task sent, for the settler to publish (``sending``).
+    * ``successors``: the task's retry, replacement or next step, for the settler to publish (``sending``).
     """
 
     __slots__ = (

@@ -7,6 +7,7 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 * A message with the running task's id (a retry or replacement) is published by the settler after the run's state is
   stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
   limit could lose the retry during an outage.
+* So is the next step of a late-acked plain task's chain, which then shares a batch with the task's ack.
 * Events go into the worker's event buffer, which never blocks a task.
 * Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events
   if greenworker's publisher cannot serve the project (``ProducerFactory.use_publisher``).
@@ -26,7 +27,7 @@ from kombu.exceptions import OperationalError
 from greenworker.app.context import CURRENT
 from greenworker.app.send import outages
 from greenworker.bridge.client import CeleryClient, is_task, outgoing_task
-from greenworker.bridge.requests import own_request
+from greenworker.bridge.requests import BEFORE_NEXT_STEP, own_request
 from greenworker.errors import BrokerError
 from greenworker.execution.links import Link
 from greenworker.protocol import events
@@ -129,10 +130,11 @@ class ProducerProxy:
         outgoing = outgoing_task(self._app, body, **options)
         if outgoing.exchange:  # as in Celery, an exchange without a bound queue is not an error
             outgoing = replace(outgoing, mandatory=False)
-        request = own_request(options.get("correlation_id"))
+        task_id: Any = options.get("correlation_id")
+        request = own_request(task_id) or BEFORE_NEXT_STEP.get()
         if request is not None:
             name = outgoing.envelope.headers.get("task", request.message.task)
-            request.successors = (*request.successors, Link(request.id, name, outgoing))
+            request.successors = (*request.successors, Link(task_id, name, outgoing))
             return
         try:
             outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)

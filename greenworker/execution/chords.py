@@ -38,6 +38,7 @@ T = TypeVar("T")
 STORE_TIMEOUT = 300.0  # seconds to wait out an outage of the result store
 MAX_SIZE_DELAY = 3600.0  # seconds; Celery's client sets a chord's size only with its last part, which may be slow
 WATCH_INTERVAL = 5.0  # seconds
+DECODE_BATCH = 1_000  # parts; about 10 ms
 MAX_WATCHED = 10_000  # chords
 
 
@@ -119,7 +120,11 @@ class Chords:
 
     def _results(self, group: str) -> list[Any]:
         """Return the body's argument. Raise ChordError if a part has failed."""
-        parts = [self._decode(each) for each in self._retry(partial(self._groups.chord_parts, group))]
+        parts = []
+        for document in self._retry(partial(self._groups.chord_parts, group)):
+            parts.append(self._decode(document))
+            if len(parts) % DECODE_BATCH == 0:
+                time.sleep(0.001)  # let other green threads run
         if not parts:
             raise ChordError("The results of its parts are gone from the result store")
         for task_id, state, result in parts:
