@@ -44,7 +44,9 @@ def backlog(trial: Trial, *, task: str, share: float = 1.0, send: Send = single)
     count, database = int(trial.contender.tasks * share), trial.brokers.postgres
     with (
         trial.stand("redis", results=True) as stand,
-        closing(Celery(broker=stand.broker, backend=None if send is single else stand.results)) as client,
+        closing(
+            Celery(broker=stand.broker, backend=None if send is single else stand.environ["BENCH_RESULTS"])
+        ) as client,
         _slow_server() as url,
     ):
         database.execute(

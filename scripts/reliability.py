@@ -64,6 +64,23 @@ A Celery project publishes through kombu's producer if kombu's transport serves 
 writing. Its tasks wait out an outage in the same way, but without confirms, and with only the socket timeouts that the
 project has set.
 
+## Chords
+
+With results in Redis or the embedded store, a chord ends with its body, or with `ChordError` and the body's errbacks. A
+part counts once, however often it is delivered. One that fails, expires, is revoked or is unknown to the worker fails
+the chord, as does an earlier step of a chain that is a part. On Redis, Celery's workers can run some of the parts.
+
+- The last part is acked after the body is sent. The body is sent twice, with the same id, only if the worker dies
+  between sending it and recording that.
+- An unfinished chord is kept for 7 days after its latest part, or as long as results if that is longer.
+- Celery's client stores a chord's size only as long as results, and Celery's workers reset the chord to that time. If
+  the size is gone, the chord fails once no part has finished for that time, or for an hour if that is less. The workers
+  that ran its parts check this, unless they restart first.
+- A chord does not end if a part raises `Ignore`, if its message is lost or cannot be decoded, or if the result store
+  fails for 5 minutes just as the body is due.
+
+A Celery project with another result backend, or with `result_chord_ordered = False`, counts parts with Celery's code.
+
 ## What is tested
 
 The table is for late acks. Real brokers and workers are disconnected, frozen and killed under load to test it

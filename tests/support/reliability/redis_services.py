@@ -49,7 +49,6 @@ class Shop:
     ) -> None:
         """``prefixes`` are the global_keyprefix of the broker and of the results."""
         self._trial = trial
-        self.has_chords = True
         journal = Journal(trial.folder / "journal")
         ini: dict[str, Any] = {
             name: {"url": address, **({"global_keyprefix": prefix} if prefix else {})}
@@ -90,7 +89,7 @@ class Shop:
     def check_all_paths(self) -> None:
         """Check that a retry, a chord and remote control work."""
         assert self.call("retries").get(timeout=60) == 0
-        assert not self.has_chords or self.call("gathers").get(timeout=60) == 3
+        assert self.call("gathers").get(timeout=60) == 3
         count, control = len(self.workers), self.client.control
         wait_until(lambda: len(control.ping(timeout=2.0, limit=count)) == count, 60.0, "all workers answer pings")
 
@@ -213,7 +212,6 @@ def restricted_result_store(trial: Trial) -> Figures:
         store = ending.enter_context(RedisServer(trial.folder / "store"))
         command(store, "ACL", "SETUSER", "default", "-@scripting")
         shop = Shop(trial, ending, broker.url(), results=store.url())
-        shop.has_chords = False  # since Celery 5.7, its own code for them needs scripts
         shop.load()
         return shop.check_recovery(store, now())
 
