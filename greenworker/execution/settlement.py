@@ -324,7 +324,17 @@ class Settler:
             if fate is Fate.UNSENDABLE:
                 logger.error("Task %s: its link %s cannot be sent; see the preceding lines", request, link.task)
                 self._links.fail_unsendable(request, link)
+                self._abandon_chain(request.message, link)
             links = links[1:]
+
+    def _abandon_chain(self, message: TaskMessage, unsendable: Link) -> None:
+        """If ``unsendable`` is the next step of the chain of ``message``, fail the steps after it, and their chord."""
+        later = later_tasks(message.chain or ())
+        others = [task for task in later if task.id != unsendable.task_id]
+        if len(others) < len(later) and self.results.enabled:
+            exc = EncodeError(f"task {unsendable.task} was not sent: the broker does not accept its message")
+            self._links.store_failures(message, others, FAILURE, exc)
+            self._count_unsent(later, exc)
 
     def _publish_retry(self, request: Request, outcome: Retried) -> Steps[None]:
         try:

@@ -281,6 +281,13 @@ def test_a_chord_is_told_and_its_task_runs(bench: SettlerBench, caplog: pytest.L
     assert (bench.states, bench.settlements) == (["SUCCESS"], [Settlement.ACK])
 
 
+def test_a_step_that_no_message_can_hold_fails_the_rest_of_its_chain(bench: SettlerBench) -> None:
+    bench.replacer.before = lambda entry: Fate.UNSENDABLE
+    bench.settle(Succeeded(4), chain=[signature(options={"task_id": "last"}), signature(options=HAS_ID)])
+    failed = [document["task_id"] for document in bench.results.documents if document["status"] == "FAILURE"]
+    assert failed == ["next", "last"]
+
+
 def test_a_link_that_no_message_can_hold_is_told_and_the_rest_go_out(
     bench: SettlerBench, caplog: pytest.LogCaptureFixture
 ) -> None:
