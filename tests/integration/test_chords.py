@@ -119,17 +119,17 @@ def test_a_part_that_runs_twice_counts_once(shared: Chords) -> None:
     assert groups is not None
     groups.set_chord_size(header, 2)
 
-    def run(task_id: str, index: int) -> None:
+    def run(task_id: str, index: int, retries: int = 0) -> None:
         after = uuid()  # links are sent after the part is counted, or just before
-        part = {"group_id": header, "group_index": index, "chord": shared("body", task_id=body)}
+        part = {"group_id": header, "group_index": index, "chord": shared("body", task_id=body), "retries": retries}
         shared("varies", index).apply_async(task_id=task_id, link=shared("echo", task_id=after), **part)
         scene.outcome(after)
 
     run(first, 0)
-    run(first, 0)
+    run(first, 0, 1)  # another attempt, or the worker might merge it with the first
     run(uuid(), 1)
     assert [value for value, _ in scene.outcome(body)] == [0, 1]
-    run(first, 0)
+    run(first, 0, 2)
     with closing(redis.Redis.from_url(scene.results_url)) as server:
         wait_until(lambda: server.keys(f"{KEY}{header}*") == [f"{KEY}{header}.c".encode()], 20.0)
     assert scene.events(body) == ["body"]
@@ -141,7 +141,7 @@ def test_a_chord_outlives_its_results_or_says_why_not(open_scene: OpenScene, kin
     chords.start(results={"expires": "1s"})
     scene, slow, lost = chords.scene, uuid(), uuid()
     held = chords("held", str(tmp_path / "go"))
-    for header in (slow, lost):  # the size is set by hand, so that no part is ever without it
+    for header in (slow, lost):
         chords.celery.backend.set_chord_size(header, 2)
     with closing(redis.Redis.from_url(scene.results_url)) as server:
         server.delete(f"{KEY}{lost}.s")

@@ -19,7 +19,7 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from greenworker.broker.redis.connection import Command, describe_error, error_code
-from greenworker.broker.redis.scripts import Script, ScriptCall
+from greenworker.broker.redis.scripts import Script
 from greenworker.errors import MalformedMessage, ResultsError
 from greenworker.protocol.serialization import decode, encode
 from greenworker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
@@ -30,9 +30,9 @@ GROUP_PREFIX = "celery-taskset-meta-"
 DONE = b"done"
 CLAIM_LIFETIME = 30  # seconds; a Celery worker can take over from a dead one of ours only after that
 
-# KEYS: the sorted set. ARGV: index, document, task id. A part that ran twice may have two different results, and the
-# parts of nested groups may share an index. Every serializer writes the id in the clear, before the result.
-# Returns the number of parts, because a script that Redis does not know yet runs after the rest of its pipeline.
+# KEYS: the sorted set. ARGV: index, document, task id, lifetime (0: none). A part that ran twice may have two different
+# results, and the parts of nested groups may share an index. Every serializer writes the id before the result.
+# It sets the expiry and counts by itself, because a script that Redis does not know yet runs last in its pipeline.
 ADD_PART = Script("""
 local first, last = string.find(ARGV[2], ARGV[3], 1, true)
 local known = false
@@ -40,6 +40,7 @@ for _, other in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], ARGV[1], ARGV[1])) d
     known = known or first and string.sub(other, first - 1, last + 1) == string.sub(ARGV[2], first - 1, last + 1)
 end
 if not known then redis.call('ZADD', KEYS[1], ARGV[1], ARGV[2]) end
+if ARGV[4] ~= '0' then redis.call('EXPIRE', KEYS[1], ARGV[4]) end
 return redis.call('ZCARD', KEYS[1])
 """)
 
@@ -112,7 +113,7 @@ class RedisGroups:
             index = "+inf" if part.index is None else part.index
             members.append(f"{part.task_id}:{index}")
             if self._has_scripts:
-                commands.append(ScriptCall(ADD_PART, (1, f"{key}.j", index, record.body, part.task_id)))
+                commands.append(ADD_PART([f"{key}.j"], index, record.body, part.task_id, self._lifetime or 0))
             else:  # as in Celery before 5.7: a part that ran twice counts once only if its results are equal
                 commands.append(("ZADD", f"{key}.j", index, record.body))
         keep = self._keep(key, f"{key}.j", f"{key}.d", f"{key}.s", f"{key}.t")
