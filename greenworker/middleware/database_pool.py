@@ -157,11 +157,11 @@ class DatabasePool:
             return idle.pop() if idle else None
 
     def put(self, alias: str, session: Session) -> None:
-        """Keep a clean session for the next task, or close it if there are enough. Call before releasing the permit."""
+        """Keep a clean session for the next task, or close it if there are enough. It must have no holder by now."""
         now = session.idle_since = time.monotonic()
         with self._lock:
             idle = self._idle[alias]
-            keep = not self._is_over_limit(len(idle)) and now - session.opened_at < MAX_AGE
+            keep = not self._is_over_limit(alias, len(idle) + 1) and now - session.opened_at < MAX_AGE
             must_start = keep and not self._is_trimming
             if keep:
                 idle.append(session)
@@ -223,10 +223,12 @@ class DatabasePool:
                 self._changed_at = time.monotonic()
             first.granted.set()
 
-    def _is_over_limit(self, idle: int) -> bool:
+    def _is_over_limit(self, alias: str, idle: int) -> bool:
         """A permit that was granted a moment ago does not count: its session is still among the ``idle`` ones."""
-        room = self._limit() - idle
-        return len(self._acquired) > room and sum(bool(permit.holders) for permit in self._acquired) > room
+        if idle + len(self._acquired) <= self._limit():
+            return False
+        lent = sum(holder.alias == alias for permit in self._acquired for holder in tuple(permit.holders))
+        return idle + lent > self._limit()
 
     def _is_stalled(self, waiter: Waiter) -> bool:
         return time.monotonic() - max(waiter.since, self._changed_at) >= STALL_TIMEOUT
@@ -245,8 +247,8 @@ class DatabasePool:
             time.sleep(CHECK_INTERVAL)
             surplus, oldest = [], time.monotonic() - MAX_IDLE
             with self._lock:
-                for idle in self._idle.values():
-                    while idle and (idle[0].idle_since < oldest or self._is_over_limit(len(idle))):
+                for alias, idle in self._idle.items():
+                    while idle and (idle[0].idle_since < oldest or self._is_over_limit(alias, len(idle))):
                         surplus.append(idle.popleft())
                 more = self._is_trimming = any(self._idle.values())
             for session in surplus:

@@ -311,6 +311,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
                     lease.connection = None
             elif self._clean():
                 session, lease.session, lease.connection = lease.session, None, None
+                self._permit.holders.discard(self)
                 self.shared_pool.put(self.alias, session)
         finally:
             self.discard_session()
