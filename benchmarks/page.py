@@ -43,7 +43,8 @@ greenworker runs with its defaults. Tasks a second, with the memory of all proce
 {django}
 
 PostgreSQL, Redis and the web server share the processors with the worker. Celery connects to the database for each
-task, as it does by default; its threads and gevent pools stay below PostgreSQL's 100 connections.
+task, as it does by default; its threads and gevent pools stay below PostgreSQL's 100 connections. In the first
+row greenworker is CPU-bound on one core, mostly in requests and the ORM; `--processes` uses more cores.
 
 ## Empty tasks and other measurements
 
