@@ -48,7 +48,7 @@ class Chords:
     def __init__(self, groups: GroupStore, expires: float | None) -> None:
         """``expires`` is the lifetime of results in seconds."""
         self._groups = groups
-        self._patience = min(expires or MAX_SIZE_DELAY, MAX_SIZE_DELAY)
+        self._size_timeout = min(expires or MAX_SIZE_DELAY, MAX_SIZE_DELAY)
         self._lock = threading.Lock()  # guards the next two
         self._unsized: dict[str, tuple[TaskMessage, int, float]] = {}  # by group: a part, the count, and since when
         self._watching = False
@@ -149,7 +149,7 @@ class Chords:
 
     def _check_unsized(self) -> None:
         while self._watching:
-            time.sleep(min(WATCH_INTERVAL, self._patience / 2))
+            time.sleep(min(WATCH_INTERVAL, self._size_timeout / 2))
             for group, watched in self._unsized.copy().items():
                 try:
                     if self._check(group, *watched):
@@ -173,15 +173,15 @@ class Chords:
             with self._lock:
                 self._unsized[group] = task, counted, time.monotonic()
             return False
-        if time.monotonic() - since < self._patience:
+        if time.monotonic() - since < self._size_timeout:
             return False
         if any(self._state(each.id) != PENDING for each in later_tasks([task.chord])):
             self._groups.end_chord(group)  # a Celery worker ended it, and this part was redelivered later
         elif self._groups.claim(group, task.id):
             reason = (
                 f"The result store does not know the size of chord {group}, and none of its parts has finished for "
-                f"{self._patience:g} s. Its state expired or was evicted, or its sender stopped before the last part. "
-                "Keep results for longer than a part can wait and run"
+                f"{self._size_timeout:g} s. Its state expired or was evicted, or its sender stopped before the last "
+                "part. Keep results for longer than a part can wait and run"
             )
             self._end(task, ChordError(reason))
         return True

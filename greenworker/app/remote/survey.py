@@ -169,14 +169,14 @@ def ask_nodes(control: Control, timeout: float = DEFAULT_TIMEOUT) -> dict[str, N
             offset = overview["time"] - min(max(overview["time"], asked_at), time.time())
             overviews[name] = {**overview, "clock_offset": offset}
 
-    asked_at, timeout = time.time(), patience(timeout)
+    asked_at, timeout = time.time(), reply_timeout(timeout)
     if ours:  # not to Celery's nodes, which log a traceback for each unknown command
         control.broadcast("queue_overview", {}, ours, reply=True, timeout=timeout, callback=note_clock)
     queues = ask_some(control, "active_queues", {}, [name for name in stats if name not in ours], timeout)
     return {name: _node_report(stats[name], overviews.get(name, {}), queues.get(name)) for name in sorted(stats)}
 
 
-def patience(timeout: float) -> float:
+def reply_timeout(timeout: float) -> float:
     """Return the timeout for nodes that have just replied. It is only used up if one of them has stopped since."""
     return max(timeout, REPLY_TIMEOUT)
 

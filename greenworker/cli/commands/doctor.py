@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from greenworker.app.app import App
-from greenworker.app.remote.survey import Survey, ask_some, patience
+from greenworker.app.remote.survey import Survey, ask_some, reply_timeout
 from greenworker.app.services import connection_options
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
@@ -79,7 +79,7 @@ def run(namespace: argparse.Namespace) -> int:
 
 def _ask_workers(app: App, found: Survey, timeout: float) -> Facts:
     ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
-    replies = ask_some(app.control, "deployment_facts", {}, ours, patience(timeout))
+    replies = ask_some(app.control, "deployment_facts", {}, ours, reply_timeout(timeout))
     return {name: reply for name, reply in replies.items() if "error" not in reply}
 
 

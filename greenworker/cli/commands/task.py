@@ -14,7 +14,7 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.app.remote.dead_letters import find_dead_letters
 from greenworker.app.remote.history import find_tasks
-from greenworker.app.remote.survey import Survey, patience
+from greenworker.app.remote.survey import Survey, reply_timeout
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.cli import deployment
 from greenworker.cli.commands.queues import queue_table
@@ -114,7 +114,7 @@ class TaskSearch:
         history = []
         if found.nodes:
             with app.control.connected() as control:
-                history = find_tasks(control, found.nodes, self._id, exact=True, timeout=patience(timeout))
+                history = find_tasks(control, found.nodes, self._id, exact=True, timeout=reply_timeout(timeout))
         else:
             self._warn(deployment.no_workers(app, found, timeout))
         task: dict[str, Any] = {

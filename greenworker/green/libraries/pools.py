@@ -66,7 +66,8 @@ def _waiting(get: Any, is_full: Callable[[Exception], bool], describe: Callable[
                     if not state.warned:
                         state.warned = True
                         logger.warning(
-                            "Tasks fail because no connection becomes free in %s, or run fewer at once (max_running)",
+                            "Tasks are failing because no connection became free in %s. You can also limit how many "
+                            "of them run at once, with max_running",
                             describe(pool),
                         )
                     raise

@@ -114,17 +114,17 @@ class Lease:
         """Whether the lease may have expired because this process was stalled."""
         return time.monotonic() > self._due_at + self._session.lease_timeout / 2
 
-    def after_renewal(self, status: LeaseStatus, patience: float) -> bool:
+    def after_renewal(self, status: LeaseStatus, backoff: float) -> bool:
         """Do the housekeeping that a renewal's reply calls for. Return whether queues may have new messages.
 
-        The housekeeping is left to other consumers for ``patience`` seconds, so that not all of them wake up for it.
+        The housekeeping is left to other consumers for ``backoff`` seconds, so that not all of them wake up for it.
         """
         interval, self._interval = self._interval, min(self._interval * 1.5, RENEW_INTERVAL_MAX)
         moved = False
         if status.parked_due is not None:
             interval = min(interval, status.parked_due, PARKED_INTERVAL)
             moved = status.parked_due <= 0 and self._promote()
-        interval = min(max(interval, patience), self._session.lease_timeout / 4)
+        interval = min(max(interval, backoff), self._session.lease_timeout / 4)
         if (status.dead_sessions or status.stale_messages) and self._restorer.sweep():
             moved = True
             interval = 0.0  # there may be more

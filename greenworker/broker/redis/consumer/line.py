@@ -44,7 +44,7 @@ class WaitingLine:
         self._check_at = math.inf  # monotonic
 
     @property
-    def patience(self) -> float:
+    def backoff(self) -> float:
         """Seconds for which to leave work to the consumers ahead. Random, so that those behind do not act together."""
         return self._ahead * CHECK_INTERVAL * random.uniform(0.2, 1.8)
 
@@ -109,7 +109,7 @@ class WaitingLine:
         elif self._watched and not self._connection.has_tracking:
             interval = POLL_INTERVAL
         else:
-            interval = self.patience or math.inf
+            interval = self.backoff or math.inf
         self._check_at = time.monotonic() + interval
         if lists:
             self._on_found()

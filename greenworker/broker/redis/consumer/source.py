@@ -357,7 +357,7 @@ class RedisSource:
         if statuses:
             if not statuses[0].alive:
                 raise SessionExpiredError
-            self._prefetcher.more = self._lease.after_renewal(statuses[0], self._line.patience) or self._prefetcher.more
+            self._prefetcher.more = self._lease.after_renewal(statuses[0], self._line.backoff) or self._prefetcher.more
         # Redis holds more messages for this session than we know of: a take that was sent on a failed connection can
         # still reach Redis after ``reclaim`` has run on the new one.
         if held and held[0] > known:
