@@ -134,7 +134,8 @@ def spread(medians: Medians) -> float:
 
 def over_best_celery(medians: Medians) -> float:
     """greenworker's tasks a second with the Django project, over those of Celery's best pool."""
-    return medians[DJANGO][TASKS] / max(each[TASKS] for name, each in medians.items() if name in DJANGO_POOLS)
+    measured = [name for name in DJANGO_POOLS if name in medians] or DJANGO_POOLS  # KeyError if there is none
+    return medians[DJANGO][TASKS] / max(medians[name][TASKS] for name in measured)
 
 
 def django_cell(title: str, task: str, share: float, least: float, *goals: Goal, pools: Sequence[str] = ()) -> Cell:
@@ -257,8 +258,8 @@ CELLS = {
         note="CPU time is that of the worker and all its children. They share all processors with the broker.",
     ),
     "mixed": Cell(
-        "200 tasks a second that wait 100 ms and 2 that compute 200 ms, then a backlog of 2,020: an unchanged Celery "
-        "project on Redis, with greenworker's defaults and with Celery's prefork `-c 32`",
+        "200 I/O-bound (100 ms) and 2 CPU-bound (200 ms) tasks a second, then a backlog of 2,020: a Celery project on "
+        "Redis, with greenworker's defaults or prefork `-c 32`",
         mixed.light_and_heavy,
         (DEFAULT, ALL_GREEN, PREFORK_32),
         (
@@ -288,38 +289,38 @@ CELLS = {
         (OURS, TRACED),
     ),
     "metrics": Cell(
-        "`/metrics` scraped each second, while tasks of 200 names end",
+        "`/metrics` scraped each second, with 200 task names in use",
         scraping.scraped,
         (MANY_TASKS,),
         (Goal(scraping.COST, read(MANY_TASKS, scraping.COST), most=1),),
         note="The supervisor's share of the CPU time with scrapes and without; the first column is the difference.",
     ),
     "send": Cell(
-        "apply_async from 50 greenlets; greenworker's calls return confirmed, Celery's do not",
+        "`apply_async` from 50 greenlets; only greenworker waits for publisher confirms",
         partial(rates.sent_tasks, way="calls"),
         (OURS, "celery", SENDERS_FLOOR),
         beats("celery", "Celery's client", 3, SENDERS_FLOOR),
     ),
     "send-unread": Cell(
-        "The same apply_async, while nobody takes the tasks off their queue",
+        "The same `apply_async`, without a consumer",
         partial(rates.sent_tasks, way="calls", emptied=False),
         (OURS, "celery", SENDERS_FLOOR),
         beats("celery", "Celery's client", 3, SENDERS_FLOOR),
     ),
     "bulk": Cell(
-        "bulk of 1,000 calls, confirmed, beside Celery's client calling apply_async from 50 greenlets",
+        "`bulk` of 1,000 confirmed calls, against Celery's `apply_async` from 50 greenlets",
         partial(rates.sent_tasks, way="bulk"),
         (OURS, "celery", SENDERS_FLOOR),
         beats("celery", "Celery's client", 5, SENDERS_FLOOR),
     ),
     "bulk-unread": Cell(
-        "The same bulk, while nobody takes the tasks off their queue",
+        "The same `bulk`, without a consumer",
         partial(rates.sent_tasks, way="bulk", emptied=False),
         (OURS, "celery", SENDERS_FLOOR),
         beats("celery", "Celery's client", 5, SENDERS_FLOOR),
     ),
     "memory": Cell(
-        "Memory of a task in flight (kB), by how many sleep at once",
+        "Memory per sleeping task (kB), by concurrency",
         partial(memory.by_tasks, counts=(1_000, 3_000, 10_000)),
         (OURS, "celery", "dramatiq", "taskiq", "bare greenlets"),
         (Goal("times a bare greenlet, 10,000 at once", dearer_than("bare greenlets", "10,000"), most=1.3),),
@@ -333,7 +334,7 @@ CELLS = {
         once=True,
     ),
     "idle": Cell(
-        "A worker without tasks",
+        "An idle worker",
         waiting.idle,
         (OURS, "celery (default flags)", "dramatiq (default middleware)"),
         (
@@ -359,7 +360,7 @@ CELLS = {
         "defaults; Celery runs without heartbeats and gossip.",
     ),
     "latency": Cell(
-        "From the call to the start of the task, on an idle worker, RabbitMQ",
+        "Latency from the call to the task's start, on an idle worker, RabbitMQ",
         waiting.latency,
         (OURS, "celery", "dramatiq", LATENCY_FLOOR),
         (
@@ -375,33 +376,33 @@ CELLS = {
         (Goal("ms (median)", own(waiting.P50), most=5), Goal("ms (p99)", own(waiting.P99), most=15)),
     ),
     "latency-same-rate": Cell(
-        "From the message to the start of the task, both with half as many tasks a second as Celery can do",
+        "Latency from publishing to the task's start, at half of Celery's maximum throughput",
         partial(waiting.latency_at_half_load, of="celery"),
         (OURS, "celery"),
         (Goal("times the median of Celery", ratio(OURS, "celery", waiting.P50), most=1),),
         note="Messages are not persistent, or they would wait for RabbitMQ's disk.",
     ),
     "latency-loaded": Cell(
-        "The same with half as many tasks a second as greenworker can do",
+        "The same at half of greenworker's maximum throughput",
         waiting.latency_at_half_load,
         (OURS,),
         (Goal("ms (p99)", own(waiting.P99), most=20),),
     ),
     "start": Cell(
-        "From the command to the end of the first task",
+        "Startup, until the first task has finished",
         waiting.start,
         (OURS, *RABBITMQ_PEERS),
         (Goal("seconds", own(waiting.SECONDS), most=0.6),),
     ),
     "backlog": Cell(
-        "CPU time of a task (µs), by how many wait in the queue, RabbitMQ",
+        "CPU time of a task (µs), by queue length, RabbitMQ",
         partial(rates.by_backlog, backlogs=(1_000, 10_000, 100_000, 1_000_000)),
         (OURS,),
         (Goal("times the least", spread, most=1.15),),
         note="Messages are not persistent: RabbitMQ takes those twice as fast, and can so keep the queue full.",
     ),
     "slots": Cell(
-        "CPU time of a task (µs), by how many slots the worker has, RabbitMQ",
+        "CPU time of a task (µs), by concurrency, RabbitMQ",
         partial(rates.by_slots, slots=(10, 100, 1_000, 10_000)),
         (OURS, "celery"),
         once=True,

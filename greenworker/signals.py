@@ -51,6 +51,8 @@ __all__ = [
     "task_success",
     "task_unknown",
     "worker_init",
+    "worker_process_init",
+    "worker_process_shutdown",
     "worker_ready",
     "worker_shutdown",
     "worker_shutting_down",

@@ -1,7 +1,7 @@
 """Reads the table of promises, docs/reliability.toml, and makes docs/reliability.md from it.
 
-The measured figures are in docs/reliability_figures.json. scripts/fault-report runs this as a module, to measure them
-anew.
+The measured figures are in docs/reliability_figures.json. scripts/fault-report runs this as a module, to measure
+them.
 """
 
 from __future__ import annotations
@@ -28,90 +28,66 @@ TEXT = """\
 
 ## Late and early acks
 
-| | Late ack | Early ack |
+| | Late ack (`acks_late = True`) | Early ack |
 |---|---|---|
-| Default of | greenworker's own App | Celery projects |
-| Chosen by | `acks_late = True` | `acks_late = False` |
-| The message is acked | after the task has ended and its result is stored | before the task starts, which waits until the broker has the ack: one round trip for all tasks that start together |
-| The task runs | at least once: make it idempotent | at most once, unless the connection or the broker fails while the ack is on its way |
-| If its process dies | it runs again | it is lost. The log has its id, its result is `WorkerLostError`, its chord fails and its errbacks are called |
+| Default for | greenworker's own App | Celery projects |
+| The message is acked | after the result is stored | before the task starts |
+| The task runs | at least once, so make it idempotent | at most once, unless the broker fails while the ack is in flight |
+| If its process dies | it runs again | it is lost: it fails with `WorkerLostError`, which calls its errbacks |
 
-In both modes, a message that is published while a connection to RabbitMQ breaks may be queued twice.
+In both modes, a message published while a RabbitMQ connection breaks may be queued twice.
 
-Each worker process records what it has taken from the broker in a `*.inflight` file in `[worker] state_directory`.
-After a crash, another worker of its supervisor, or the next worker of the app that starts with that directory, reports
-the lost tasks from this file. On Redis and the embedded broker it also releases the late-acked messages, without
-waiting for their lease to expire.
-
-- The state directory has to outlive the process: in a container, use a volume or `[worker] processes`. If the machine
-  crashes, early-acked tasks may be lost without a report.
-- A task whose ack was on its way at the crash is reported as lost. It may still run if that ack never arrived.
-- The file contains the arguments of running early-acked tasks. Only the worker's user can read it.
+After a crash, the next worker with the same `[worker] state_directory` reports the lost tasks and releases the
+late-acked ones. That directory must outlive the process, and holds the arguments of running early-acked tasks. If the
+whole machine crashes, lost tasks may go unreported. A task whose ack was in flight may be reported and still run.
 
 ## Publishing from a task
 
-| A task publishes | During a broker outage, an alarm or a leader election |
-|---|---|
-| other tasks: `delay()`, `bulk`, a canvas | the call waits for up to 5 minutes, or for `[broker] publish_timeout` if that is set. Then it raises `PublishError`, in a Celery project kombu's `OperationalError` |
-| its own retry or replacement | the worker publishes it after the task has ended, and never gives up. At worst a late-acked message is requeued, and the task runs again |
-| events | they wait in the worker's buffer; the task does not wait |
+During a broker outage, alarm or election, or while a RabbitMQ queue is full, `delay()` in a task waits for up to 5
+minutes, or `[broker] publish_timeout` if set. It then raises `PublishError`, or kombu's `OperationalError` in a Celery
+project. "Not published" is certain; after "not confirmed", the task may still run. Retries are published by the
+worker, which never gives up.
 
-Only the broker's silence counts towards the timeout, not the time in which CPU-bound tasks block the event loop. An
-error that begins with "not published" is certain. After "not confirmed; it may still be delivered", the task may run.
-RabbitMQ refuses a message for a full queue as it does during an election, so a task waits for room, too.
-
-A Celery project publishes through kombu's producer if kombu's transport serves its broker, or if it has another URL for
-writing. Its tasks wait out an outage in the same way, but without confirms, and with only the socket timeouts that the
-project has set.
+Celery projects that use a kombu transport or `broker_write_url` wait in the same way, but get no publisher confirms.
 
 ## Chords
 
-With results in Redis or the embedded store, a chord ends with its body, or with `ChordError` and the body's errbacks. A
-part counts once, however often it is delivered. One that fails, expires, is revoked or is unknown to the worker fails
-the chord, as does an earlier step of a chain that is a part. On Redis, Celery's workers can run some of the parts.
+With results in Redis or the embedded store, a chord ends with its body or with `ChordError`. Each part counts once,
+however often it is delivered. Other backends, and `result_chord_ordered = False`, use Celery's implementation.
 
-- The last part is acked after the body is sent. The body is sent twice, with the same id, only if the worker dies
-  between sending it and recording that.
-- An unfinished chord is kept for 7 days after its latest part, or as long as results if that is longer.
-- Celery's client stores a chord's size only as long as results, and Celery's workers reset the chord to that time. If
-  the size is gone, the chord fails once no part has finished for that time, or for an hour if that is less. The workers
-  that ran its parts check this, unless they restart first.
-- A chord does not end if a part raises `Ignore`, if its message is lost or cannot be decoded, or if the result store
-  fails for 5 minutes just as the body is due.
-
-A Celery project with another result backend, or with `result_chord_ordered = False`, counts parts with Celery's code.
+- The body is sent twice only if a worker dies right after sending it.
+- An unfinished chord is kept for at least 7 days after its latest part. But Celery's client stores a chord's size only
+  for `result_expires`; if that has expired, the workers that ran its parts fail the chord within an hour, unless they
+  restart.
+- A chord hangs if a part raises `Ignore`, its message is lost or malformed, or the store is down for 5 minutes just as
+  the body is due.
 
 ## What is tested
 
-The table is for late acks. Real brokers and workers are disconnected, frozen and killed under load to test it
-(`tests/fault/test_reliability.py`). `scripts/fault-report` measures it, and writes the figures to
-`docs/reliability_figures.json`.
+These guarantees are for late acks. `tests/fault/test_reliability.py` checks each by disconnecting, freezing or killing
+real brokers and workers under load. `scripts/fault-report` records the figures in `docs/reliability_figures.json`.
 
-| When | Then | Brokers | Pools |
+| Failure | Guarantee | Brokers | Pools |
 |---|---|---|---|
 {rows}
 
-A *confirmed* task is one whose `delay()` has returned. Loss of power is another matter: see the brokers in
-[Running](running.md#brokers-and-results).
+A task is *confirmed* once its `delay()` has returned. For power failures, see [Brokers](running.md#brokers).
 
-At the end of a shutdown, each CPU-bound task that has to be interrupted adds up to about 0.1 s.
+## Known limits
 
-Redis replicates asynchronously. If a master crashes or freezes, what had not reached its replica is gone: tasks that
-were just sent or results just stored are lost, and tasks that were just acked run again.
-
-Things to know about RabbitMQ:
-
-- RabbitMQ 4 drops a message of a quorum queue when it comes back for the 21st time. If tasks run while their connection
-  is lost 20 times, set a policy with `"delivery-limit": -1`.
-- If RabbitMQ is killed while it moves a task with an ETA between its delay queues, that task may start three minutes
-  late, or twice. In a cluster of version 3.10, all countdowns and retries may be three to six minutes late after a node
-  has died. Use version 4.
-- A task that a worker had received through a node that dies may stay unacked in its quorum queue until that node is
-  back. This affects those received before the worker last changed its prefetch, as it does for tasks with an ETA.
-- While a node of a cluster is down, events and commands are nacked for the queues that were on it. greenworker ignores
-  that; Celery's clients with `confirm_publish` raise an error.
-- Revokes and pauses for workers that start later are stored on one node. While it is down, such commands reach the
-  running workers and then report an error, and a worker that starts logs that it could not read them.
+- Redis replicates asynchronously. A failover after a crash can lose the latest tasks and results, and repeat tasks that
+  were just acked.
+- RabbitMQ 4 drops a quorum queue's message on its 21st redelivery. If a task may outlast 20 lost connections, set the
+  policy `"delivery-limit": -1`.
+- RabbitMQ 4 refuses messages over 16 MiB (`max_message_size`). A larger retry or callback is logged and given up, and a
+  larger dead letter is kept without its body.
+- If RabbitMQ is killed, a delayed task may run three minutes late, or twice. In a 3.10 cluster that has lost a node, all
+  of them may be up to six minutes late.
+- A task received through a RabbitMQ node that dies may stay unacked until that node returns, if the worker has since
+  changed its prefetch, as it does for ETAs.
+- While a RabbitMQ node is down, Celery's clients with `confirm_publish` may fail to send commands. Revokes and pauses
+  may reach only the running workers, which is reported as an error.
+- Each CPU-bound task that a shutdown interrupts delays the exit by about 0.1 s.
 """  # noqa: E501 - rows of Markdown tables
 
 

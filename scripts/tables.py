@@ -17,7 +17,7 @@ from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
 PAGES = Path(__file__).resolve().parent.parent / "docs"
-MARK = re.compile(r"(<!-- ([^\n]+), made by scripts/generate -->\n\n).*?\n\n", re.DOTALL)
+MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n)(?:.+\n)+")
 
 
 def files() -> dict[str, Callable[[], str]]:
@@ -26,7 +26,7 @@ def files() -> dict[str, Callable[[], str]]:
 
 
 def _filled(page: Path) -> str:
-    return MARK.sub(lambda found: found[1] + "\n".join(TABLES[found[2]]()) + "\n\n", page.read_text())
+    return MARK.sub(lambda found: found[1] + "\n".join(TABLES[found[2]]()) + "\n", page.read_text())
 
 
 def _metrics() -> Iterator[str]:

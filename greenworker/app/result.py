@@ -36,7 +36,7 @@ class HasResults(Protocol):
 
 
 class AsyncResult(Generic[Returned_co]):
-    """The state and result of one task that returns ``Returned_co``. A task unknown to the store is PENDING.
+    """The state and result of one task. A task unknown to the store is PENDING.
 
     Everything that reads the store raises ResultsError or StateFolderError if it cannot be read, and ResultsError if
     results are disabled.

@@ -50,16 +50,16 @@ EMPTY_CELL = types.CellType()  # the closure cell of a variable that is not assi
 class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
     """A registered task. Calling it calls the function; ``delay`` and ``apply_async`` send it to a worker.
 
-    Options are assignable attributes. Those declared with FromSettings default to the ``[task]`` settings. ``given``
-    holds the options that were set in the definition or assigned later.
+    Options are assignable attributes, and default to the ``[task]`` settings where those exist. ``given`` holds the
+    options that were set in the definition or assigned later.
 
     A subclass may override hooks (app/hooks.py), set options in its body, and override ``__call__``, which the worker
     then calls instead of ``run``. It either gets its function from ``@app.task(base=...)`` or ``App(task_cls=...)``, or
     defines ``run`` and is registered with ``app.register_task``. In the latter case its ``__init__`` takes no
     arguments, is called once per process, and need not call ``super().__init__``.
 
-    For type checkers, ``Task[[int, str], bytes]`` takes an int and a str and has a bytes result. ``Called_co`` is what
-    a direct call returns: the same type, or the coroutine for an ``async def`` function.
+    For type checkers, ``Task[[int, str], bytes]`` takes an int and a str and has a bytes result. A third parameter is
+    what a direct call returns: the same type, or the coroutine for an ``async def`` function.
     """
 
     app: Client

@@ -110,7 +110,7 @@ def test_a_signed_message_that_is_altered_is_buried(scene: Scene) -> None:
 
 @contextlib.contextmanager
 def celery_signing() -> Iterator[None]:
-    """Celery's clients sign what they send in this block, as docs/operating.md shows it."""
+    """Celery's clients sign what they send in this block, as docs/deployment.md shows it."""
 
     def signs(body: Any, headers: Any, properties: Any, **rest: Any) -> None:
         sign_before_publish(body, headers, properties, NEW)

@@ -26,7 +26,11 @@ from greenworker.settings import Settings, table
 SNAPSHOT = Path(__file__).with_suffix(".txt")
 ROOT = Path(greenworker.__file__).parents[1]
 MODULES = ("", ".signals", ".schedules", ".errors", ".testing", ".bootsteps")
-NOT_SHOWN_AS_IMPORTS = ("greenworker.consumer.backlog.Backlog", "greenworker.tracing.sentry.GreenworkerIntegration")
+NOT_SHOWN_AS_IMPORTS = (
+    "greenworker.consumer.backlog.Backlog",
+    "greenworker.django.Backend",
+    "greenworker.tracing.sentry.GreenworkerIntegration",
+)
 
 Entry = tuple[str, str]  # a subject, and one of its items
 

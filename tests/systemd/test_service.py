@@ -87,7 +87,7 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     with Container(tmp_path_factory.mktemp("systemd")) as container:
         container.install_greenworker()
         container.write("/opt/shop/shop.py", (HERE / "shop.py").read_text())
-        [commands] = [each.text for each in blocks(REPOSITORY / "docs" / "running.md") if "systemctl" in each.text]
+        [commands] = [each.text for each in blocks(REPOSITORY / "docs" / "deployment.md") if "systemctl" in each.text]
         for name in ("systemd", "examples"):  # the repository may be in /tmp, which the container has for itself
             container.copy(REPOSITORY / name, f"/opt/source/{name}")
         container.write("/manual.sh", BY_HAND + commands)

@@ -1,0 +1,129 @@
+"""The Dockerfile and the Kubernetes Deployment of docs/deployment.md, read from that page and run without an engine.
+
+The image's paths are moved into a temporary folder. Its command runs as PID 1 and as its user, in namespaces.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+import yaml
+
+from greenworker.settings import load_settings
+from tests.conftest import skip_or_fail
+from tests.support import redis_server
+from tests.support.celery_client import celery_client
+from tests.support.manual import REPOSITORY, blocks
+from tests.support.polling import wait_until
+from tests.support.programs import PROGRAMS
+from tests.support.rabbitmq import free_port
+
+PAGE = {block.language: block.text for block in blocks(REPOSITORY / "docs" / "deployment.md")}
+POD = yaml.safe_load(PAGE["yaml"])["spec"]["template"]["spec"]
+[CONTAINER] = POD["containers"]
+TOKEN = "0123456789abcdef0123"
+TIMEOUT = 60.0
+
+
+class Image:
+    def __init__(self, root):
+        text = re.sub(r"(?<=[ =])/(?=(opt|var|app)\b)", f"{root}/", PAGE["dockerfile"])
+        self.instructions = [line.split(" ", 1) for line in text.splitlines() if line]
+        [user] = self.arguments("USER")
+        self.as_user = ["unshare", f"--map-user={user}", f"--map-group={user}"]
+        self.workdir = Path(*self.arguments("WORKDIR"))
+        path = f"{Path(sys.executable).parent}:{os.defpath}"
+        variables = dict(each.replace("$PATH", path).split("=") for each in self.arguments("ENV"))
+        self.environ = {"HOME": "/", **variables}
+
+    def arguments(self, instruction):
+        return [argument for name, argument in self.instructions if name == instruction]
+
+    def build(self, *, install):
+        """Run the RUN lines. Without ``install``, the test's own environment stands in for the one that pip fills."""
+        shutil.copytree(PROGRAMS / "container", self.workdir)
+        (self.workdir / "requirements.txt").write_text(f"greenworker[celery,redis] @ git+{REPOSITORY.as_uri()}\n")
+        environ = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        for command in self.arguments("RUN"):
+            if install or "pip install" not in command:
+                run = [*self.as_user, "sh", "-c", command]
+                subprocess.run(run, cwd=self.workdir, env=environ, check=True, timeout=500)
+
+    @contextmanager
+    def run(self, environ):
+        """Start the CMD, and yield the process that waits for it."""
+        command = [*self.as_user, "--pid", "--fork", "--mount-proc", "--kill-child", *json.loads(*self.arguments("CMD"))]
+        with subprocess.Popen(command, cwd=self.workdir, env={**self.environ, **environ}) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+
+def pod_environ():
+    return {each["name"]: each["value"] for each in CONTAINER["env"]}
+
+
+def probe(name, port):
+    """Return the status that the kubelet would get, or None if nothing listens."""
+    spec = CONTAINER[f"{name}Probe"]
+    url = f"http://127.0.0.1:{port}{spec['httpGet']['path']}"
+    try:
+        return httpx.get(url, headers={"Host": f"192.0.2.7:{port}"}, timeout=TIMEOUT, trust_env=False).status_code
+    except httpx.ConnectError:
+        return None
+
+
+@pytest.mark.parametrize(
+    "install",
+    [False, pytest.param(True, marks=[pytest.mark.full, pytest.mark.timeout(600)])],
+    ids=["as installed", "from a git URL"],
+)
+def test_a_pod_waits_for_its_broker_and_finishes_its_task(install, tmp_path, request):
+    skip_or_fail(request, redis_server.missing())
+    image = Image(tmp_path / "image")
+    if subprocess.run([*image.as_user, "--pid", "--fork", "--mount-proc", "true"], check=False, timeout=20).returncode:
+        pytest.skip("cannot create user and PID namespaces")
+    image.build(install=install)
+    broker, port = redis_server.RedisServer(tmp_path / "redis"), free_port()
+    secret = {"GREENWORKER_BROKER_URL": broker.url(), "GREENWORKER_HTTP_TOKEN": TOKEN}
+
+    with image.run({**pod_environ(), **secret, "GREENWORKER_HTTP_LISTEN": f"127.0.0.1:{port}"}) as container:
+        wait_until(lambda: probe("startup", port) == 200, TIMEOUT)
+        assert (probe("liveness", port), probe("readiness", port)) == (200, 503)
+
+        with broker, celery_client(broker.url()) as client:
+            wait_until(lambda: probe("readiness", port) == 200, TIMEOUT)
+            client.send_task("proj.spin", [str(tmp_path)])
+            wait_until((tmp_path / "started").exists, TIMEOUT)
+            assert probe("liveness", port) == 200
+
+            [pid_1] = psutil.Process(container.pid).children()
+            pid_1.terminate()
+            wait_until(lambda: probe("readiness", port) == 503, TIMEOUT)
+            assert probe("liveness", port) == 200
+            (tmp_path / "released").touch()
+            assert container.wait(TIMEOUT) == 0
+            assert (tmp_path / "finished").exists()
+
+
+def test_the_manifest_matches_the_image():
+    environ = {**Image("").environ, **pod_environ(), "GREENWORKER_HTTP_TOKEN": TOKEN}
+    settings = load_settings(environ=environ)
+    ports = {each["name"]: each["containerPort"] for each in CONTAINER["ports"]}
+    probed = {ports[spec["httpGet"]["port"]] for name, spec in CONTAINER.items() if name.endswith("Probe")}
+
+    assert probed == {settings.http.listen.port}
+    assert not settings.http.listen.is_local
+    assert POD["terminationGracePeriodSeconds"] >= settings.worker.shutdown_timeout + 30
+    assert [each["mountPath"] for each in CONTAINER["volumeMounts"]] == [str(settings.worker.state_directory)]
