@@ -219,6 +219,8 @@ def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
 
 
 def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
+    if task["isolation"] == PROCESS and task.get("cpu_seconds") is not None and task["runtime"] is not None:
+        return _behavior_in_child(task["cpu_seconds"], task["runtime"])
     if task["isolation"] == PROCESS or task["longest_block"] is None:  # blocks are measured on the event loop
         return {"behavior": "not measured", "suits": task["isolation"]}
     if task["in_children"]:
@@ -228,3 +230,12 @@ def _behavior(task: Mapping[str, Any]) -> dict[str, str]:
     if task["runtime"] is None:
         return {"behavior": "has not blocked", "suits": GREEN}
     return {"behavior": "short" if task["runtime"] < SHORT_RUN else "mostly waits", "suits": GREEN}
+
+
+def _behavior_in_child(cpu_seconds: float, runtime: float) -> dict[str, str]:
+    """Judge by CPU time. A wait in C code looks like any other here, and shows as a block once the task is green."""
+    if cpu_seconds < SHORT_RUN:
+        return {"behavior": "short" if runtime < SHORT_RUN else "mostly waits", "suits": GREEN}
+    if cpu_seconds < runtime / 2:
+        return {"behavior": "mostly waits", "suits": AUTO}
+    return {"behavior": "CPU-bound", "suits": PROCESS}

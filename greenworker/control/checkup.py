@@ -50,7 +50,7 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
     """Describe the tasks, starting with those that ran most often."""
     modes, runs, hub = isolation_modes(node.app), node.dispatcher.started, node.loop_watch.snapshot()
     blocks = {block["task"]: block for block in hub["blocks"]}
-    moved = node.worker.info()["pool"]["isolation"]["tasks"]
+    children = node.worker.info()["pool"]["isolation"]
     runtimes = node.history.mean_runtimes()
     own = [task for task in node.app.tasks.values() if not task.name.startswith("celery.")]
     return {
@@ -58,7 +58,8 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "acks_late": bool(task.acks_late),
             "time_limit": task.time_limit,
             "isolation": modes[task.name],
-            "in_children": task.name in moved,
+            "in_children": task.name in children["tasks"],
+            "cpu_seconds": children["cpu_seconds"].get(task.name),
             "runs": runs.get(task.name, 0),
             "runtime": runtimes.get(task.name),
             "longest_block": None if hub["lag"] is None else blocks.get(task.name, {}).get("seconds", 0.0),

@@ -109,13 +109,15 @@ class ChildScheduler(Middleware):
         self._save()
 
     def info(self) -> dict[str, Any]:
-        """Return the children and the names that use them, as JSON-compatible data."""
+        """Return the children, the names that use them, and the average CPU time of those, as JSON-compatible data."""
+        moved = {name: profile for name, profile in self._profiles.items() if profile.moved}
         return {
             "children": self._pool.pids,
             "max_children": self._limits.children(),
             "busy": len(self._loads),
             "waiting": len(self._waiting),
-            "tasks": {name: profile.reason() for name, profile in self._profiles.items() if profile.moved},
+            "tasks": {name: profile.reason() for name, profile in moved.items()},
+            "cpu_seconds": {name: round(each.seconds - each.waited, 4) for name, each in moved.items() if each.seconds},
         }
 
     def child_count(self) -> int:

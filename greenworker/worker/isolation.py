@@ -89,7 +89,7 @@ class Isolation:
     def info(self) -> dict[str, Any]:
         """See ChildScheduler.info. If all tasks are green, there are no children."""
         if self._scheduler is None:
-            return {"children": [], "max_children": 0, "busy": 0, "waiting": 0, "tasks": {}}
+            return {"children": [], "max_children": 0, "busy": 0, "waiting": 0, "tasks": {}, "cpu_seconds": {}}
         return self._scheduler.info()
 
     def advice(self, task: str) -> str:

@@ -62,7 +62,14 @@ class Image:
     @contextmanager
     def run(self, environ):
         """Start the CMD, and yield the process that waits for it."""
-        command = [*self.as_user, "--pid", "--fork", "--mount-proc", "--kill-child", *json.loads(*self.arguments("CMD"))]
+        command = [
+            *self.as_user,
+            "--pid",
+            "--fork",
+            "--mount-proc",
+            "--kill-child",
+            *json.loads(*self.arguments("CMD")),
+        ]
         with subprocess.Popen(command, cwd=self.workdir, env={**self.environ, **environ}) as process:
             try:
                 yield process

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import pytest
 from tests.support.isolation import is_running, isolation_of, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
+from tests.support.worker import run
 
 full = pytest.mark.full
 SETUPS = [
@@ -40,6 +42,19 @@ def test_tasks_run_in_children_unless_their_option_says_otherwise(scene: Scene) 
     assert child in pids(scene, "process_init")
     assert scene.run("coroutine") != worker.pid
     assert scene.run("pinned_green") == worker.pid
+
+
+def test_the_doctor_tells_cpu_bound_tasks_from_waiting_ones(open_scene: OpenScene) -> None:
+    """This is how a project that migrates from prefork learns which tasks can go green."""
+    scene = open_scene("sqlite", results=True)
+    with shop(scene, "app", "-P", "threads", "--isolation", "process", "-c", "1"):
+        scene.run("compute", 0.1)
+        scene.run("block_in_c", 1.0)
+        done = run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3")
+    tasks = json.loads(done.stdout)["tasks"]
+    assert (tasks["tests.compute"]["behavior"], tasks["tests.compute"]["suits"]) == ("CPU-bound", "process")
+    assert tasks["tests.block_in_c"]["behavior"] == "mostly waits"
+    assert tasks["tests.block_in_c"]["suits"] != "process"
 
 
 def test_an_exception_arrives_even_if_pickle_cannot_carry_it(scene: Scene) -> None:

@@ -59,6 +59,7 @@ class WorkerInspector:
         running = worker.ledger.at(Stage.RUNNING)
         by_task = Counter(request.message.task for request in running)
         paused, isolation = worker.consumer.queues.paused, worker.isolation.info()
+        del isolation["cpu_seconds"]  # only for the doctor
         return {
             "node": worker.consumer.node.hostname,
             "idle_because": self._idle_reason(),
