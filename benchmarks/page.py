@@ -64,11 +64,11 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread. `scripts/bench --report` regenerates this page.
 
-- Figures are medians of up to {rounds} alternating rounds. Ratios carry over to other machines better than absolute values.
+- Figures are medians of up to {rounds} alternating rounds. Ratios carry over to other machines better than values.
 - Outside the Django project, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
-- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed` and the Django
-  project.
+- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed` and the
+  Django project.
 - A *floor* is a program that only receives messages, and so shows the broker's limit.
 
 Measured on {places}.

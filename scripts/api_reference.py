@@ -38,7 +38,8 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Results": {
         "greenworker.AsyncResult": """get state result info traceback date_done children ready successful failed
             maybe_throw revoke forget""",
-        "greenworker.GroupResult": "get ready waiting successful failed completed_count revoke forget save restore delete",
+        "greenworker.GroupResult": """get ready waiting successful failed completed_count revoke forget save restore
+            delete""",
     },
     "Workflows": {
         "greenworker.Signature": "delay apply_async apply clone set freeze link link_error on_error",
