@@ -9,7 +9,7 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -48,8 +48,12 @@ def broker(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def scene(broker: str, open_scene: OpenScene) -> Scene:
-    return open_scene(broker, app=LIGHT, log={"level": "WARNING"})
+def scene(broker: str, open_scene: OpenScene, request: pytest.FixtureRequest) -> Iterator[Scene]:
+    scene = open_scene(broker, app=LIGHT, log={"level": "WARNING"})
+    server = request.getfixturevalue("rabbitmq") if scene.url.startswith("amqp") else None
+    yield scene
+    if server is not None:
+        server.delete_vhost(scene.url)
 
 
 @pytest.fixture

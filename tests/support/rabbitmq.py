@@ -149,6 +149,10 @@ class RabbitMQ:
         )
         return self.url_of(name)
 
+    def delete_vhost(self, url: str) -> None:
+        """Delete a virtual host. A test that leaves many messages must, or they slow down all later tests."""
+        self.evaluate(f'ok = rabbit_vhost:delete(<<"{url.rpartition("/")[2]}">>, <<"tests">>).')
+
     def listen_with_tls(self, certificate: Path, key: Path) -> int:
         """Open a TLS listener on the running broker and return its port."""
         port = free_port()

@@ -123,7 +123,10 @@ class Trial:
         """Return the URL of an empty broker."""
         self.server = self.server or self._shared_server()
         if isinstance(self.server, RabbitMQ):
-            return self.server.new_vhost()
+            url = self.server.new_vhost()
+            if self.long and self.folder not in self.server.folder.parents:  # a shared server outlives the trial
+                self._ending.callback(self.server.delete_vhost, url)
+            return url
         return sqlite_url(self.folder) if self.server is None else self.server.new_database()
 
     def begin(self, *, app: str = TASKS, results: bool = False, **sections: Mapping[str, object]) -> Scene:
