@@ -21,11 +21,11 @@ LONG = 20.0  # seconds; nothing that is answered may take so long
 
 
 @contextmanager
-def busy_worker(broker: str, open_scene: OpenScene) -> Iterator[Control]:
-    """A client of a worker whose slots are all taken and stay so for a minute, by tasks that mostly wait."""
+def busy_worker(broker: str, open_scene: OpenScene, seconds: float = 2.0) -> Iterator[Control]:
+    """A client of a worker whose slots stay busy for 30 times ``seconds``, with tasks that mostly wait."""
     scene = open_scene(broker, app=LIGHT, worker={"concurrency": SLOTS}, log={"tasks": "DEBUG"})
     with scene.worker(arguments=["-n", NODE]) as worker, scene.client.control.connected() as control:
-        scene.send("fetch", 2.0, count=30 * SLOTS)
+        scene.send("fetch", seconds, count=30 * SLOTS)
         wait_until(lambda: control.inspect(NODE, LONG).stats()["pool"]["busy"] == SLOTS)
         yield control
         assert control.inspect(NODE, LONG).stats()["pool"]["waiting"], "the tasks did not last"
@@ -48,7 +48,7 @@ def test_ping_while_every_slot_is_busy(broker: str, open_scene: OpenScene) -> No
 
 @pytest.mark.parametrize("broker", BROKERS)
 def test_a_thousand_queues_come_and_go(broker: str, open_scene: OpenScene) -> None:
-    with busy_worker(broker, open_scene) as control:
+    with busy_worker(broker, open_scene, seconds=10.0) as control:
         for _ in range(500):
             added = control.add_consumer("mail", destination=[NODE], reply=True, timeout=LONG)
             cancelled = control.cancel_consumer("mail", destination=[NODE], reply=True, timeout=LONG)

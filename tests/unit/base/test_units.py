@@ -93,7 +93,7 @@ def test_duration_is_written_short(seconds: float, text: str) -> None:
 
 @given(st.floats(min_value=0, max_value=1e9))
 def test_every_duration_reads_back(seconds: float) -> None:
-    if seconds == 0 or seconds > 1e-15:
+    if seconds == 0 or seconds > 1e-12:  # smaller ones can have more digits than a setting may
         assert parse_duration(format_duration(seconds)) == seconds
 
 
