@@ -52,7 +52,8 @@ class Image:
     def build(self, *, install):
         """Run the RUN lines. Without ``install``, the test's own environment stands in for the one that pip fills."""
         shutil.copytree(PROGRAMS / "container", self.workdir)
-        (self.workdir / "requirements.txt").write_text(f"greenworker[celery,redis] @ git+{REPOSITORY.as_uri()}\n")
+        url = f"git+file://localhost{REPOSITORY}"  # pip 23 refuses a URL without a host
+        (self.workdir / "requirements.txt").write_text(f"greenworker[celery,redis] @ {url}\n")
         environ = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         for command in self.arguments("RUN"):
             if install or "pip install" not in command:
