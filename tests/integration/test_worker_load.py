@@ -23,7 +23,7 @@ MEGABYTE = 1_000_000
 # What a worker has here and not where greenworker alone was installed: packages for the tests, which kombu imports when
 # they are there (yaml, msgpack, zstandard, billiard), and msgspec.
 TEST_PACKAGES_MEGABYTES = 3
-REDIS_PY_MEGABYTES = 11  # more than the worker has on other brokers before the first task: its modules, asyncio's too
+REDIS_PY_MEGABYTES = 14  # an idle worker's extra memory for redis-py 8 and asyncio: 62.4 MB against 48.6 on SQLite
 FAR = 540.0  # seconds: such an ETA never comes in a test, and is near enough to be held in the worker
 
 Told = Callable[[str], None]
