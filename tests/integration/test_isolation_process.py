@@ -48,7 +48,7 @@ def test_the_doctor_tells_cpu_bound_tasks_from_waiting_ones(open_scene: OpenScen
     """This is how a project that migrates from prefork learns which tasks can go green."""
     scene = open_scene("sqlite", results=True)
     with shop(scene, "app", "-P", "threads", "--isolation", "process", "-c", "1"):
-        scene.run("compute", 0.1)
+        scene.run("compute", 0.5)
         scene.run("block_in_c", 1.0)
         done = run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3")
     tasks = json.loads(done.stdout)["tasks"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import redis
 
 from tests.support.greenproc import run_patched
 from tests.support.polling import wait_until
@@ -74,8 +75,15 @@ def test_the_least_limit_of_memory_counts() -> None:
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
 def test_a_message_of_140_megabytes_is_refused(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, results=True, worker={"max_body_bytes": "200MiB"})  # for the client
+
+    def is_dead_lettered() -> bool:
+        try:
+            return scene.waiting("celery.dead") == 1
+        except redis.TimeoutError:  # Redis answers nobody while it moves the message
+            return False
+
     with scene.worker(worker={"max_body_bytes": "128MiB"}):
         sent = scene.call("carries", "x" * 140_000_000, 0)
-        wait_until(lambda: scene.waiting("celery.dead") == 1, 60.0)
+        wait_until(is_dead_lettered, 60.0)
         assert "max_body_bytes" in str(scene.outcome(sent.id))
         assert scene.run("add", 1, 2) == 3

@@ -161,4 +161,4 @@ class Sentinel(RedisServer):
 
 def client(url: str) -> Any:
     """Return a plain redis-py client, to inspect or modify a database."""
-    return redis.Redis.from_url(url, socket_timeout=30.0)
+    return redis.Redis.from_url(url, socket_timeout=5.0)
