@@ -168,6 +168,7 @@ def test_every_name_is_a_signal_of_celerys() -> None:
 
     added = {"task_postrun": {"state"}, "after_task_publish": {"headers"}}
     added["worker_shutting_down"] = {"sig", "how", "exitcode"}
+    added["worker_process_shutdown"] = {"pid", "exitcode"}
     own = {"Signal", "node_join", "node_leave", "node_lost"}
     for name in signals.__all__:
         if name not in own:
