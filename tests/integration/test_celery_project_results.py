@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,7 @@ from tests.support.polling import wait_until
 from tests.support.postgres import Postgres
 from tests.support.programs import load_program
 from tests.support.redis_server import RedisServer, client
-from tests.support.worker import Worker
+from tests.support.worker import Worker, environment
 
 CONNECTIONS = 10  # what [results] connections is by default
 QUEUE = "shop"
@@ -78,3 +80,28 @@ def test_hundreds_of_tasks_share_a_few_connections_to_a_database(
         wait_until(lambda: server.execute(stored) == [(len(ids),)], 30.0, "the results of all tasks")
         assert "too many" not in server.log
         assert "Results cannot be stored" not in shop.output
+
+
+@pytest.mark.full
+def test_django_celery_results_stores_a_chord_larger_than_the_connection_limit(
+    tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
+) -> None:
+    skip_or_fail(request, postgres.missing())
+    (tmp_path / "shop.py").write_text(load_program("celery_project_results/django_project"))
+    with Postgres(25) as server:  # the worker's pool of 20, and the client
+        environ = {"BROKER": redis_url, "DATABASE_PORT": str(server.port)}
+
+        def run(action: str) -> str:
+            command, env = [sys.executable, "shop.py", action], environment(tmp_path, environ)
+            return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=55.0)
+
+        run("migrate")
+        with Worker(tmp_path, app="shop", environ=environ):
+            assert run("call").splitlines() == [str(2 * sum(range(200))), "KeyError('no such order')"]
+        stored = "SELECT task_name, status, count(*) FROM django_celery_results_taskresult GROUP BY 1, 2 ORDER BY 1"
+        assert server.execute(stored) == [
+            ("shop.double", "SUCCESS", 200),
+            ("shop.fail", "FAILURE", 1),
+            ("shop.total", "SUCCESS", 1),
+        ]
+        assert "too many" not in server.log
