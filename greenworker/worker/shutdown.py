@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 INTERRUPT_TIMEOUT = 0.3  # for interrupted tasks to clean up; the process should exit within 1 s of its timeout
 SETTLE_TIMEOUT = 3.0  # for the settlements of abandoned tasks to be written
 HANG_TIMEOUT = 25.0  # for everything after ``shutdown_timeout``; then the guardian kills the process
+RECOUNT_INTERVAL = 1.0  # how often the watchdog looks for early-acked tasks; with 100,000 running, that is slow
 POLL_INTERVAL = 0.25  # how often a warm shutdown checks whether a cold one was requested
 
 
@@ -67,6 +68,7 @@ class Shutdown:
         self._cold_delay = cold_delay
         # When each mode was first requested (monotonic). Also written by the guardian's thread.
         self._requested_at: dict[ShutdownMode, float] = {}
+        self._has_acked, self._recount_at = False, 0.0  # used only by the watchdog
 
     @property
     def begun(self) -> bool:
@@ -88,7 +90,9 @@ class Shutdown:
         now = time.monotonic()
         if now < self._deadline(acked=False):
             return False
-        acked = self._count_acked() > 0 if request is None else request.delivery.settled is not None
+        if request is None and now >= self._recount_at:
+            self._has_acked, self._recount_at = self._count_acked() > 0, now + RECOUNT_INTERVAL
+        acked = self._has_acked if request is None else request.delivery.settled is not None
         if now < self._deadline(acked=acked):
             return False
         if request is not None and not isinstance(request.stopping, Requeued):
