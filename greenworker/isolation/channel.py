@@ -122,8 +122,9 @@ class _ErrorPickler(pickle.Pickler):
             return NotImplemented
         kind = type(obj)
         described = kind if _survives(kind) else (kind.__name__, kind.__module__, safe_str(obj))
-        state = {name: _portable(value) for name, value in vars(obj).items()}
-        return _rebuild_error, (described, tuple(map(_portable, obj.args))), state
+        attributes = {name: _portable(value) for name, value in vars(obj).items()}
+        # The args are part of the state, since they may contain the exception itself, as those of Celery's Retry do.
+        return _new_error, (described,), (tuple(map(_portable, obj.args)), attributes), None, None, _restore_error
 
 
 def _survives(value: Any) -> bool:
@@ -138,11 +139,15 @@ def _portable(value: Any) -> Any:
     return value if isinstance(value, BaseException) or _survives(value) else RemoteValue(bounded_repr(value))
 
 
-def _rebuild_error(kind: Any, args: tuple[Any, ...]) -> BaseException:
+def _new_error(kind: Any) -> BaseException:
     """Create an exception without calling its ``__init__``. ``kind`` is its class, or its name, module and text."""
     if isinstance(kind, tuple):
         name, module, text = kind
         kind = type(name, (Exception,), {"__module__": module, "__str__": lambda _: text})
     error: BaseException = kind.__new__(kind)
-    error.args = args
     return error
+
+
+def _restore_error(error: BaseException, state: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+    error.args, attributes = state
+    error.__setstate__(attributes)

@@ -39,6 +39,13 @@ def test_name_and_text_survive(error):
     assert retry.signature == {"queue": "later"}
 
 
+def test_an_exception_may_be_among_its_own_arguments():
+    error = LockedError("busy")
+    error.args = (error, 7)  # as in Celery's Retry
+    copy = pickle.loads(dumps_with_errors(error))
+    assert (type(copy), copy.args, copy.status) == (LockedError, (copy, 7), 503)
+
+
 def test_messages_are_read_whole_however_they_arrive():
     stream = io.BytesIO(b"".join(frame(pickle.dumps(each)) for each in ("one", "two")))
     receiver = Receiver(lambda size: stream.read(5))
