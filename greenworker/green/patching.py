@@ -89,6 +89,7 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
     findings = list(_thread_findings(before))
     findings += _patch_gevent() if pool == "gevent" else _patch_eventlet()
     findings += _capture_findings(before, unpatched)
+    _keep_process_name()
     call_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
     from greenworker.green.processes import patch_processes  # must not be imported before patching
 
@@ -141,6 +142,14 @@ def check(findings: Iterable[PatchFinding], strict: bool) -> None:
     lines = [str(finding) for finding in findings]
     if lines and strict:
         raise PatchError("[worker] strict is on, and some modules can block the event loop:\n" + "\n".join(lines))
+
+
+def _keep_process_name() -> None:
+    """Stop green threads from renaming the process. Since Python 3.14, a thread gives its name to its native thread."""
+    import threading
+
+    if hasattr(threading, "_set_name"):
+        threading._set_name = None
 
 
 def _patch_gevent() -> list[PatchFinding]:

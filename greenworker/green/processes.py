@@ -41,7 +41,7 @@ def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], N
     os.system = partial(_system, is_main_thread)
     os.waitpid = partial(_waitpid, os.waitpid, is_main_thread)
     os.wait = partial(os.waitpid, -1, 0)
-    call_when_imported("multiprocessing.context", _spawn_by_default)
+    call_when_imported("multiprocessing.context", partial(_spawn_by_default, pool))
     call_when_imported("multiprocessing.connection", partial(_patch_connections, pool))
     call_when_imported("multiprocessing.synchronize", _patch_locks)
     call_when_imported("multiprocessing.managers", _patch_managers)
@@ -89,11 +89,13 @@ def _waitpid(
 # --- multiprocessing ------------------------------------------------------------------------------------------------
 
 
-def _spawn_by_default() -> None:
+def _spawn_by_default(pool: str) -> None:
     from multiprocessing import context
 
     default: Any = context._default_context
     default._default_context = default.get_context("spawn")
+    if pool == "gevent" and sys.version_info >= (3, 14):  # there, patching sets the start method to "fork"
+        default.set_start_method(None, force=True)
 
 
 def _patch_connections(pool: str) -> None:

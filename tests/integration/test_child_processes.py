@@ -24,6 +24,8 @@ EXPECTED = {
     ("shop.manager",): 7,
     ("shop.fork",): 3,
     ("shop.forked_and_returns",): 0,
+    ("shop.fork_and_terminate",): [-15],
+    ("shop.start_method",): "spawn",
     ("shop.shell",): [3, "hello\n"],
 }
 
@@ -44,6 +46,7 @@ def test_tasks_start_processes(pool: str, tmp_path: Path) -> None:
     ):
         sent = {call: client.send_task(call[0], call[1:]) for call in EXPECTED}
         assert {call: result.get(timeout=40) for call, result in sent.items()} == EXPECTED
+        assert Path(f"/proc/{worker.pid}/comm").read_text().startswith("python"), "a green thread renamed the process"
         assert "Event loop" not in worker.output
         assert worker.output.count("received") == len(EXPECTED), "no child has run tasks"
 

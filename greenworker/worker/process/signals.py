@@ -209,7 +209,11 @@ class HandlerGuard:
             handler = signal.getsignal(signum)
             if signum not in self._signals and callable(handler) and handler is not _queued:
                 signal.signal(signum, handler)
-        os.register_at_fork(after_in_child=self._reset_in_child)
+        os.register_at_fork(
+            before=lambda: self._mask(signal.SIG_BLOCK),
+            after_in_parent=lambda: self._mask(signal.SIG_UNBLOCK),
+            after_in_child=self._reset_in_child,
+        )
 
     def uninstall(self) -> None:
         """Stop guarding, so that any code can install handlers again."""
@@ -220,6 +224,11 @@ class HandlerGuard:
     def _replace(self, module: Any, name: str, function: Any) -> None:
         self._originals[module, name] = getattr(module, name)
         setattr(module, name, function)
+
+    def _mask(self, how: int) -> None:
+        """Block signals during a fork. One that reached the child before its reset would shut the worker down."""
+        if self._pid >= 0:
+            signal.pthread_sigmask(how, self._signals)
 
     def _reset_in_child(self) -> None:
         """Restore normal signal handling in a forked child, whose signals must not reach our wakeup descriptor."""
@@ -239,6 +248,7 @@ class HandlerGuard:
                 signal.signal(signum, handler.function)
             elif handler is _queued:
                 signal.signal(signum, signal.default_int_handler if signum is signal.SIGINT else signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, self._signals)
 
     def _signal(self, signum: int, handler: Any) -> Any:
         installed = self._getsignal(signum)

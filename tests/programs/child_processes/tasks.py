@@ -1,6 +1,7 @@
 import concurrent.futures
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -78,6 +79,24 @@ def fork():
 def forked_and_returns():
     child = os.fork()
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) if child else "the child's"
+
+
+@app.task(name="shop.fork_and_terminate")
+def fork_and_terminate():
+    codes = set()
+    for _ in range(5):
+        child = os.fork()
+        if not child:
+            time.sleep(5)
+            os._exit(0)
+        os.kill(child, signal.SIGTERM)  # before the child has reset the worker's signal handlers
+        codes.add(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    return sorted(codes)
+
+
+@app.task(name="shop.start_method")
+def start_method():
+    return multiprocessing.get_start_method()
 
 
 @app.task(name="shop.shell")
