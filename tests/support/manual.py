@@ -156,7 +156,8 @@ class Reader:
         binaries = f"{Path(sys.executable).parent}:{ours['PATH']}"
         home = {"HOME": str(self.folder), "XDG_DATA_HOME": str(self.folder / "data")}
         terminal = {"TERM": "dumb", "NO_COLOR": "1"}
-        return {**ours, "PATH": binaries, **home, **terminal}
+        # Otherwise a page's pytest would spend its time deleting the temporary folders of earlier test runs.
+        return {**ours, "PATH": binaries, **home, **terminal, "PYTEST_DEBUG_TEMPROOT": str(self.folder)}
 
     def follow(self, page: Path) -> None:
         """Run every block of the page."""
