@@ -87,8 +87,8 @@ A task is *confirmed* once its `delay()` has returned. For power failures, see [
   changed its prefetch, as it does for ETAs.
 - While a RabbitMQ node is down, Celery's clients with `confirm_publish` may fail to send commands. Revokes and pauses
   may reach only the running workers, which is reported as an error.
-- A shutdown has 25 s to requeue unfinished tasks. With tens of thousands running in one process, that may not be enough
-  on Redis or the embedded broker. The rest are redelivered as after a crash.
+- A shutdown has 25 s to requeue unfinished tasks. With more than about 50,000 running in one process, that may not be
+  enough on Redis or the embedded broker. The rest are redelivered as after a crash.
 - Each CPU-bound task that a shutdown interrupts delays the exit by about 0.1 s.
 """  # noqa: E501 - rows of Markdown tables
 

@@ -105,7 +105,7 @@ def test_ten_thousand_tasks_asleep_at_once(
 @pytest.mark.full
 @pytest.mark.timeout(900)
 def test_a_hundred_thousand_tasks_asleep_at_once(scene: Scene, marks: Marks, broker: str, told: Told) -> None:
-    """Under 1.2 GB. All are put back when the worker is told to end at once."""
+    """Under 1.2 GB. A cold shutdown loses none: those that it has no time to requeue stay on the broker, unacked."""
     count = 100_000
     with scene.worker(worker={"concurrency": count, "prefetch_multiplier": 1}) as worker:
         scene.send("sleep_for_good", count=count)
@@ -114,7 +114,7 @@ def test_a_hundred_thousand_tasks_asleep_at_once(scene: Scene, marks: Marks, bro
         assert worker.stop(signal.SIGQUIT, timeout=200.0) == EXIT_PUT_BACK
     told(f"{broker}: {count} asleep at once: {peak / MEGABYTE:.0f} MB at the peak")
     assert peak < 1_200 * MEGABYTE
-    wait_until(lambda: scene.waiting() == count, 60.0, "all are back on the broker", scene.waiting)
+    wait_until(lambda: scene.waiting() + scene.held() == count, 60.0, "all are on the broker", scene.waiting)
 
 
 @pytest.mark.parametrize(

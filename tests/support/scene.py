@@ -242,6 +242,14 @@ class Scene:
         """Return the number of ready messages, which excludes prefetched ones."""
         return waiting_on(self.url, queue)
 
+    def held(self) -> int:
+        """Return the number of messages that stopped workers still hold, until their leases expire."""
+        if broker_of(self.url).driver == "amqp":
+            return 0  # RabbitMQ requeues them when the connection closes
+        if broker_of(self.url).driver == "redis":
+            return Keys(self.url).unacked
+        return _count_rows(self.url, "owner IS NOT NULL")
+
     def parked(self) -> int:
         """Return the number of messages that are delayed on the broker."""
         if broker_of(self.url).driver == "amqp":
