@@ -64,7 +64,8 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread. `scripts/bench --report` regenerates this page.
 
-- Figures are medians of up to {rounds} alternating rounds. Ratios carry over to other machines better than values.
+- The Django figures are {django_rounds}. The others are {rounds}.
+  Ratios carry over to other machines better than values.
 - Outside the Django project, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed` and the
@@ -94,13 +95,23 @@ def write() -> None:
 def _page(cells: Mapping[str, Measured]) -> str:
     measured = {name: cells[name] for name in CELLS if name in cells}
     django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
+    others = {name: cell for name, cell in measured.items() if name not in django}
     return TEXT.format(
         django="\n".join(_django_rows(django)),
         drawn=CELLS[DRAWN].title,
-        table="\n".join(_rows({name: cell for name, cell in measured.items() if name not in django})),
-        rounds=max(len(each.figures) for cell in measured.values() for each in cell.contenders.values()),
+        table="\n".join(_rows(others)),
+        django_rounds=_rounds(django),
+        rounds=_rounds(others),
         places=_places(measured),
     )
+
+
+def _rounds(measured: Mapping[str, Measured]) -> str:
+    counts = {len(each.figures) for cell in measured.values() for each in cell.contenders.values()} - {0}
+    most = max(counts, default=1)
+    if most == 1:
+        return "single measurements, which can vary by a quarter"
+    return f"medians of {'up to ' if len(counts) > 1 else ''}{most} alternating rounds"
 
 
 def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
