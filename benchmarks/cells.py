@@ -199,7 +199,7 @@ CELLS = {
     ),
     "sqlite-noop": Cell("Empty tasks on the embedded broker", partial(rates.empty_tasks, broker="embedded"), (OURS,)),
     "processes": Cell(
-        "Tasks a second that compute for 1 ms, in one process and in two, on each broker",
+        "Tasks per second that compute for 1 ms, in two processes (higher is better)",
         partial(rates.computing_tasks, brokers=BROKERS),
         (TWO_PROCESSES, ONE_PROCESS),
         [Goal(f"times the tasks/s of one process on {title}", two_over_one(title), least=1.85) for title in BROKERS],
@@ -286,7 +286,7 @@ CELLS = {
     "tracing": Cell(
         "Empty tasks on RabbitMQ, with OpenTelemetry's spans",
         rates.empty_tasks,
-        (OURS, TRACED),
+        (TRACED, OURS),
     ),
     "metrics": Cell(
         "`/metrics` scraped each second, with 200 task names in use",

@@ -110,7 +110,7 @@ def _rounds(measured: Mapping[str, Measured]) -> str:
     counts = {len(each.figures) for cell in measured.values() for each in cell.contenders.values()} - {0}
     most = max(counts, default=1)
     if most == 1:
-        return "single measurements, which can vary by a quarter"
+        return "single measurements, and so less precise"
     return f"medians of {'up to ' if len(counts) > 1 else ''}{most} alternating rounds"
 
 
@@ -142,7 +142,7 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         medians = cell.medians()
         if not medians:
             continue
-        ours, *others = medians
+        ours, *others = sorted(medians, key=lambda who: who != CELLS[name].contenders[0])
         units = list(medians[ours])
         by_size = units[0][0].isdigit()
         usual = CPU if CPU in units else units[-1 if by_size else 0]  # of several sizes, the largest
