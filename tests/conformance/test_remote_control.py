@@ -48,13 +48,14 @@ class Peer:
     client: celery.Celery
     folder: Path
     leftovers: Callable[[], set[str]]  # queues or keys on the broker
+    send_signal: Callable[[signal.Signals], None]
 
 
 @pytest.fixture(scope="module", params=["rabbitmq", "redis"])
 def peer(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Peer]:
     scene = open_module_scene(request.param)
-    with scene.celery_worker("peer", "-E"):
-        yield Peer(scene.url, scene.client, scene.celery, scene.folder, leftovers(request, scene.url))
+    with scene.celery_worker("peer", "-E") as worker:
+        yield Peer(scene.url, scene.client, scene.celery, scene.folder, leftovers(request, scene.url), worker.send)
 
 
 # --- names
@@ -153,7 +154,13 @@ def test_it_works_on_green_threads_where_many_ask_at_once(peer: Peer) -> None:
 def test_nothing_is_left_on_the_broker(peer: Peer) -> None:
     before = peer.leftovers()
     peer.app.control.ping([NODE])
-    peer.app.control.ping(timeout=0.001)  # ends before the answer comes
+    # The call must end before the worker begins to answer. On Redis, Celery looks up the reply queue and then pushes
+    # to it, which recreates a queue that was deleted in between.
+    peer.send_signal(signal.SIGSTOP)
+    try:
+        assert peer.app.control.ping(timeout=0.1) == []
+    finally:
+        peer.send_signal(signal.SIGCONT)
     peer.app.control.heartbeat()
     next(iter(peer.app.events()))
 
