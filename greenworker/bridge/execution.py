@@ -101,7 +101,7 @@ class CeleryExecutor(TaskExecutor):
             value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.tracer_request())
         except BaseException as exc:
             return stopped(request, run) or _escaped_outcome(request, exc)
-        request.reported = True
+        request.trace.reported = True
         if info is None:
             celery.on_success((False, text, runtime))
             return Succeeded(value)
@@ -116,7 +116,7 @@ class CeleryExecutor(TaskExecutor):
             value, info, runtime, _ = tracer.run(request)
         except BaseException as exc:
             return stopped(request, run) or _escaped_outcome(request, exc)
-        request.reported = True
+        request.trace.reported = True
         if info is None:
             return RETURNED_NONE if value is None else Succeeded(value)
         if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
@@ -142,7 +142,7 @@ def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
         status = human_status(_exit_code(exc)) if isinstance(exc, SystemExit) else type(exc).__name__
         exc = celery_errors.WorkerLostError(f"Worker exited prematurely: {status}.")
     einfo = _exception_info(exc)
-    request.reported = True
+    request.trace.reported = True
     request.celery.on_failure(einfo)
     return _outcome(request, exc, einfo.traceback)
 
@@ -164,8 +164,8 @@ def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
     """Return the outcome for an exception, taking into account whether Celery's Request rejected the message."""
     if isinstance(exc, celery_errors.Reject) and (exc.requeue or request.acks_late):  # otherwise it is a plain failure
         return Rejected(str(exc.reason), exc.requeue)
-    if request.requeue is not None:
-        return Rejected(str(exc), request.requeue)
+    if request.trace.requeue is not None:
+        return Rejected(str(exc), request.trace.requeue)
     if isinstance(exc, celery_errors.Retry):
         retry = Retry(str(exc), exc.exc, exc.when)
         retry.sent = True  # Task.retry has sent it
@@ -180,14 +180,14 @@ class CelerySettler(Settler):
 
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
-        if not request.reported:
+        if not request.trace.reported:
             outcome = _report_to_celery(request, outcome)
         super().settle(request, outcome)
 
     def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
         """Return the write of a plain task's record, if it has one. Celery's code has stored every other result."""
-        request = cast(CeleryRequest, request)
-        record, request.record = request.record, None
+        state = cast(CeleryRequest, request).trace
+        record, state.record = state.record, None
         return None if record is None else partial(self._write, record)
 
     def _write(self, record: Record, stored: Callable[[], None]) -> None:
@@ -196,8 +196,8 @@ class CelerySettler(Settler):
 
     def successors(self, request: Request) -> Sequence[Link]:
         """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
-        request = cast(CeleryRequest, request)
-        successors, request.successors = request.successors, ()
+        state = cast(CeleryRequest, request).trace
+        successors, state.successors = state.successors, ()
         return successors
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
@@ -206,7 +206,7 @@ class CelerySettler(Settler):
 
     def parts(self, request: Request, outcome: Outcome) -> list[TaskMessage]:
         """See Settler.parts. Celery's code misses some failures, so all are counted, even if for the second time."""
-        if self._chords is None or (type(outcome) is Succeeded and not cast(CeleryRequest, request).uncounted):
+        if self._chords is None or (type(outcome) is Succeeded and not cast(CeleryRequest, request).trace.uncounted):
             return []
         return super().parts(request, outcome)
 
@@ -237,13 +237,13 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
 
     Return the outcome that applies to the message, because the task's options may require a requeue.
     """
-    request.reported = True
+    request.trace.reported = True
     celery = request.celery
     match outcome:
         case TimedOut(limit):
             _report_timeout(celery, limit)
-            if request.requeue is not None:
-                return Rejected(f"its time limit of {limit:g} s was exceeded", request.requeue)
+            if request.trace.requeue is not None:
+                return Rejected(f"its time limit of {limit:g} s was exceeded", request.trace.requeue)
         case Revoked(reason):
             terminated = reason == "terminated"
             celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
@@ -254,10 +254,11 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             lost = "The worker stopped while the task was running, and its message had been acked early"
             with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
                 celery.on_failure(_exception_info(celery_errors.WorkerLostError(lost)))
-        case Failed(WorkerLostError() as lost):
-            celery.on_failure(_exception_info(celery_errors.WorkerLostError(*lost.args)))
-            if request.requeue is not None:
-                return Rejected(str(lost), request.requeue)
+        case Failed(error):
+            is_lost = isinstance(error, WorkerLostError)
+            celery.on_failure(_exception_info(celery_errors.WorkerLostError(*error.args) if is_lost else error))
+            if request.trace.requeue is not None:
+                return Rejected(str(error), request.trace.requeue)
         case Rejected(crashes=crashes) if crashes:
             # Avoid Celery's WorkerLostError, for which the task's options could requeue it forever.
             celery.on_failure(_exception_info(outcome.error))

@@ -8,6 +8,7 @@ replacement and a result that can be batched also go back to the worker, which s
 from __future__ import annotations
 
 import multiprocessing.util
+import pickle
 import threading
 from dataclasses import replace
 from os import getpid
@@ -16,10 +17,11 @@ from typing import Any, NamedTuple, cast
 
 from billiard.einfo import ExceptionInfo
 from celery.worker.request import Request as BaseRequest
+from kombu.entity import Queue
 
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import count_accepted
-from greenworker.bridge.requests import CeleryRequest, CeleryTask
+from greenworker.bridge.requests import CeleryRequest, CeleryTask, TraceState
 from greenworker.bridge.results.batched import document_writer
 from greenworker.bridge.results.store import CeleryResults, share_backend
 from greenworker.bridge.versions import reason_for_fallback
@@ -27,10 +29,9 @@ from greenworker.errors import WorkerLostError
 from greenworker.execution.links import Link
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
 from greenworker.execution.request import Request
-from greenworker.isolation.channel import RemoteValue
-from greenworker.isolation.handoff import Handoff
+from greenworker.isolation.channel import Packed, RemoteValue
+from greenworker.isolation.handoff import Handoff, handoff_failure
 from greenworker.protocol.display import bounded_repr
-from greenworker.results.record import Record
 
 IN_MESSAGE = frozenset({"args", "kwargs", "callbacks", "errbacks", "chain", "chord"})  # the child decodes these itself
 
@@ -42,12 +43,11 @@ class Failure(NamedTuple):
     traceback: str
 
 
-class TraceState(NamedTuple):
-    """What running a task has left in the child's CeleryRequest, whose attributes these are, and in Celery's."""
+class TraceReport(NamedTuple):
+    """What running a task has left in the child's CeleryRequest, and in Celery's Request."""
 
-    reported: bool
-    record: Record | None
-    successors: list[tuple[Link, Any]]  # each without its QueueSpec, and that queue's kombu Queue or name
+    trace: TraceState  # its successors lack their QueueSpecs, which are the worker's to make
+    queues: list[tuple[str, Any] | None]  # for each successor: its queue's name, and the kombu Queue if there is one
     calls: list[tuple[str, tuple[Any, ...]]]
     text: str | None  # the repr of the return value
 
@@ -101,27 +101,28 @@ class CeleryHandoff(Handoff):
         request.celery.on_accepted(pid, monotonic())
         return {key: value for key, value in request.celery.request_dict.items() if key not in IN_MESSAGE}
 
-    def conclude(self, request: Request, outcome: Outcome, state: TraceState | None) -> Outcome:
+    def conclude(self, request: Request, outcome: Outcome, state: TraceReport | None) -> Outcome:
         request = cast(CeleryRequest, request)
         request.runs_plainly = False
         if state is None:
             return outcome
-        request.reported, request.record = state.reported, state.record
-        request.successors = tuple(self._with_queue(link, queue) for link, queue in state.successors)
+        trace = request.trace = state.trace
+        trace.successors = tuple(map(self._with_queue, trace.successors, state.queues))
         for name, args in state.calls:
             args = tuple(_exception_info(each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
             if name != "on_success":
                 getattr(request.celery, name)(*args)
             elif args[0] or _has_own_request(request):
                 request.celery.on_success(args)
-        if request.requeue is not None and not isinstance(outcome, Rejected):
-            return Rejected(str(outcome.error), request.requeue)
+        if trace.requeue is not None and not isinstance(outcome, Rejected):
+            return Rejected(str(outcome.error), trace.requeue)
         return outcome if state.text is None else Succeeded(RemoteValue(state.text))
 
-    def _with_queue(self, link: Link, queue: Any) -> Link:
+    def _with_queue(self, link: Link, queue: tuple[str, Any] | None) -> Link:
         if queue is None:
             return link
-        spec = self.app.queue_spec(queue) if isinstance(queue, str) else self.app.declared_queue_spec(queue)
+        name, entity = queue
+        spec = self.app.declared_queue_spec(entity) if isinstance(entity, Queue) else self.app.queue_spec(name)
         return replace(link, outgoing=replace(link.outgoing, queue=spec))
 
     def crashed(self, request: Request, reason: str) -> Outcome:
@@ -139,6 +140,8 @@ class CeleryHandoff(Handoff):
             share_backend(celery, app.settings.results.connections)
         app.use_results(CeleryResults(celery))
         app.results_writer = document_writer(app, celery)  # never started: it only builds records
+        if app.results_writer is not None:
+            app.results_writer.chords = None  # a part is counted here, because its return value stays here
         for task in app.tasks.values():
             cast(CeleryTask, task).request_class = RecordingRequest
 
@@ -146,17 +149,21 @@ class CeleryHandoff(Handoff):
         if state is not None:
             cast(CeleryRequest, request).celery.request_dict.update(state)
 
-    def report(self, request: Request, outcome: Outcome) -> tuple[Outcome, TraceState]:
+    def report(self, request: Request, outcome: Outcome) -> tuple[Outcome, TraceReport | None]:
         request, text = cast(CeleryRequest, request), None
         if isinstance(outcome, Succeeded) and outcome.value is not None:
             outcome, text = Succeeded(None), bounded_repr(outcome.value)
-        successors = [
-            (replace(link, outgoing=replace(link.outgoing, queue=None)), spec and (spec.kombu_queue or spec.name))
-            for link in request.successors
-            for spec in [link.outgoing.queue]
-        ]
-        calls = request.celery.calls if request.has_celery_request else []
-        return outcome, TraceState(request.reported, request.record, successors, calls, text)
+        trace = request.trace
+        queues: list[tuple[str, Any] | None] = []
+        if links := trace.successors:
+            specs = [link.outgoing.queue for link in links]
+            queues = [None if spec is None else (spec.name, Packed(spec.kombu_queue)) for spec in specs]
+            trace.successors = tuple(replace(link, outgoing=replace(link.outgoing, queue=None)) for link in links)
+            try:
+                pickle.dumps(trace.successors)
+            except Exception as exc:  # the task may have put anything into their headers
+                return handoff_failure(request, exc), None
+        return outcome, TraceReport(trace, queues, request.celery.calls if request.has_celery_request else [], text)
 
 
 def _has_own_request(request: CeleryRequest) -> bool:

@@ -178,9 +178,9 @@ class PlainTracer:
         if writer is not None and not may_read_result(success) and not may_read_result(postrun):
             is_part = bool(request.message.chord)
             if not is_part or (writer.chords is not None and not self._is_sending_observed()):
-                request.record = writer.record(request, value) if stores else None
-                if request.record is not None or not stores:
-                    request.uncounted = is_part
+                request.trace.record = writer.record(request, value) if stores else None
+                if request.trace.record is not None or not stores:
+                    request.trace.uncounted = is_part
                     return
         self._task.backend.mark_as_done(request.id, value, request.celery_context, stores)
 

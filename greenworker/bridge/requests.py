@@ -11,7 +11,7 @@ import json
 import signal
 from collections.abc import Mapping
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import ref
@@ -46,45 +46,45 @@ class CeleryTask(Task):
     request_class: Any  # celery.worker.request.Request or the project's subclass
 
 
-class CeleryRequest(Request):
-    """A request with the extra state that the bridge needs.
+@dataclass(slots=True, eq=False)
+class TraceState:
+    """All that a run leaves for the settler besides its outcome, whichever tracer ran it and in whichever process.
+
+    A child process sends this to the worker whole, so what the settler needs belongs here and not in CeleryRequest.
 
     * ``reported``: Celery's code knows the outcome and has stored whatever it needs to.
-    * ``requeue``: None unless Celery's Request rejected the message, and then whether to requeue it. It also does so
-      for a result that cannot be stored (``results``).
-    * ``announced``: Celery's strategy has logged the message and sent task_received.
-    * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
-    * ``runs_plainly``: it is running without Celery's tracer (``plain``), from task_prerun until after task_postrun.
+    * ``requeue``: None unless Celery's Request rejected the message, and then whether to requeue it.
     * ``record``: the result for the settler to store (``results/batched``).
     * ``uncounted``: it has succeeded, and the settler is to count it as a part of its chord.
     * ``successors``: the task's retry, replacement or next step, for the settler to publish (``sending``).
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_celery",
-        "_celery_context",
-        "announced",
-        "record",
-        "reported",
-        "requeue",
-        "runs_plainly",
-        "start_limits",
-        "successors",
-        "uncounted",
-    )
+    reported: bool = False
+    requeue: bool | None = None
+    record: Record | None = None
+    uncounted: bool = False
+    successors: tuple[Link, ...] = ()
+
+
+class CeleryRequest(Request):
+    """A request with the extra state that the bridge needs. All but ``trace`` concerns only the current process.
+
+    * ``announced``: Celery's strategy has logged the message and sent task_received.
+    * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
+    * ``runs_plainly``: it is running without Celery's tracer (``plain``), from task_prerun until after task_postrun.
+    """
+
+    __slots__ = ("__weakref__", "_celery", "_celery_context", "announced", "runs_plainly", "start_limits", "trace")
 
     task: CeleryTask
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.reported = self.announced = self.runs_plainly = self.uncounted = False
-        self.requeue: bool | None = None
+        self.announced = self.runs_plainly = False
         self.start_limits: StartLimits | None = None
+        self.trace = TraceState()
         self._celery: Any = None
         self._celery_context: Any = None
-        self.record: Record | None = None
-        self.successors: tuple[Link, ...] = ()
 
     def __getattr__(self, name: str) -> Any:
         """Delegate to Celery's Request, for code that finds this object in ``celery.worker.state``."""
@@ -217,7 +217,7 @@ def _on_ack(logger: Any, errors: Any) -> None:
 def _on_reject(request: ref[CeleryRequest], logger: Any, errors: Any, requeue: bool) -> None:
     """Record a reject from Celery's Request. The weak reference avoids a cycle between the two requests."""
     if (found := request()) is not None:
-        found.requeue = requeue
+        found.trace.requeue = requeue
 
 
 def headers_of(message: TaskMessage, envelope: Envelope) -> Mapping[str, Any]:

@@ -134,7 +134,7 @@ class ProducerProxy:
         request = own_request(task_id) or BEFORE_NEXT_STEP.get()
         if request is not None:
             name = outgoing.envelope.headers.get("task", request.message.task)
-            request.successors = (*request.successors, Link(task_id, name, outgoing))
+            request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
             return
         try:
             outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)

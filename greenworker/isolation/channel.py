@@ -3,8 +3,8 @@
 A child has two sockets. It reads jobs from one. On the other it writes reports, and reads the exceptions that the
 worker wants raised in its task, each of which is followed by INTERRUPT_SIGNAL.
 
-Rule: an exception that a task raised always reaches the worker, with its class name and text, even if pickle cannot
-carry it.
+Rule: each of the project's objects in a report is pickled by itself (``Packed``), so that it cannot spoil the rest. An
+exception always reaches the worker with its class name and text, even if pickle cannot carry it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import pickle
 import signal
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from greenworker.execution.outcome import Outcome
@@ -24,6 +25,7 @@ from greenworker.protocol.message import Envelope, TaskMessage
 INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which tasks install their own handlers
 LENGTH = struct.Struct("Q")
 CHUNK_BYTES = 65_536
+MAX_ERROR_DEPTH = 4  # of exceptions within exceptions that are taken apart
 
 
 class Job(NamedTuple):
@@ -105,6 +107,68 @@ class RemoteValue:
         raise TypeError(f"cannot pickle {self._text}")
 
 
+class Packed:
+    """One of the project's objects, pickled by itself. ``data`` is None if it cannot be.
+
+    Unpickling this never fails. It gives the object, or else a RemoteValue, or for an exception a copy that is rebuilt
+    from its class, arguments and attributes. Pickle itself calls an exception's class with its ``args``, which fails or
+    garbles the text for many classes.
+    """
+
+    def __init__(self, value: Any, depth: int = 0) -> None:
+        self.data: bytes | None = None
+        with suppress(Exception):  # pickling runs the project's code
+            self.data = pickle.dumps(value)
+        if not isinstance(value, BaseException) or depth == MAX_ERROR_DEPTH:
+            self._reduced: tuple[Any, ...] = _unpack, (self.data, bounded_repr(value))
+            return
+        kind = type(value)
+        # None stands for the exception itself, which is among the arguments of Celery's Retry.
+        args = [None if each is value else (Packed(each, depth + 1),) for each in value.args]
+        attributes = {name: Packed(each, depth + 1) for name, each in vars(value).items()}
+        parts = _ErrorParts(Packed(kind), kind.__name__, kind.__module__, safe_str(value), args, attributes)
+        self._reduced = _unpack_error, (self.data, parts)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+
+class _ErrorParts(NamedTuple):
+    kind: Any
+    name: str
+    module: str
+    text: str
+    args: list[tuple[Any] | None]
+    attributes: dict[str, Any]
+
+
+def _unpack(data: bytes | None, text: str) -> Any:
+    with suppress(Exception):  # unpickling runs the project's code, and may import what only the child can
+        if data is not None:
+            return pickle.loads(data)
+    return RemoteValue(text)
+
+
+def _unpack_error(data: bytes | None, parts: _ErrorParts) -> BaseException:
+    """Return the first of these that has the right class and text: pickle's copy, a rebuilt one, and two stand-ins."""
+    error: BaseException = _unpack(data, "")
+    if type(error) is parts.kind and safe_str(error) == parts.text:
+        return error
+    members = {"__module__": parts.module, "__str__": lambda _: parts.text}
+    with suppress(Exception):  # the class is unknown here, or insists on arguments as ExceptionGroup does
+        error = _rebuild(parts.kind, parts)
+        return error if safe_str(error) == parts.text else _rebuild(type(parts.name, (parts.kind,), members), parts)
+    return _rebuild(type(parts.name, (Exception,), members), parts)
+
+
+def _rebuild(kind: Any, parts: _ErrorParts) -> BaseException:
+    """Create an exception without calling its ``__init__`` or its ``__setattr__``, which a frozen dataclass refuses."""
+    error: BaseException = kind.__new__(kind)
+    BaseException.__init__(error, *(error if each is None else each[0] for each in parts.args))
+    vars(error).update(parts.attributes)
+    return error
+
+
 def dumps_with_errors(value: Any) -> bytes:
     """Pickle a value that may contain exceptions and RemoteValues. Raise whatever pickle raises for other objects."""
     file = io.BytesIO()
@@ -113,41 +177,7 @@ def dumps_with_errors(value: Any) -> bytes:
 
 
 class _ErrorPickler(pickle.Pickler):
-    """Pickle calls an exception's class with its ``args``, which fails or garbles the text for many classes."""
-
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is RemoteValue:
             return RemoteValue, (repr(obj),)
-        if not isinstance(obj, BaseException) or _survives(obj):
-            return NotImplemented
-        kind = type(obj)
-        described = kind if _survives(kind) else (kind.__name__, kind.__module__, safe_str(obj))
-        attributes = {name: _portable(value) for name, value in vars(obj).items()}
-        # The args are part of the state, since they may contain the exception itself, as those of Celery's Retry do.
-        return _new_error, (described,), (tuple(map(_portable, obj.args)), attributes), None, None, _restore_error
-
-
-def _survives(value: Any) -> bool:
-    try:
-        copy = pickle.loads(pickle.dumps(value))
-        return not isinstance(value, BaseException) or (type(copy) is type(value) and str(copy) == str(value))
-    except Exception:  # pickling runs the project's code
-        return False
-
-
-def _portable(value: Any) -> Any:
-    return value if isinstance(value, BaseException) or _survives(value) else RemoteValue(bounded_repr(value))
-
-
-def _new_error(kind: Any) -> BaseException:
-    """Create an exception without calling its ``__init__``. ``kind`` is its class, or its name, module and text."""
-    if isinstance(kind, tuple):
-        name, module, text = kind
-        kind = type(name, (Exception,), {"__module__": module, "__str__": lambda _: text})
-    error: BaseException = kind.__new__(kind)
-    return error
-
-
-def _restore_error(error: BaseException, state: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
-    error.args, attributes = state
-    error.__setstate__(attributes)
+        return Packed(obj).__reduce__() if isinstance(obj, BaseException) else NotImplemented

@@ -24,13 +24,13 @@ from typing import Any
 
 from greenworker.base.clock import Timer, TimerEntry
 from greenworker.base.records import record
-from greenworker.errors import EncodeError, StopTask
+from greenworker.errors import StopTask
 from greenworker.execution.middleware import HookLists
-from greenworker.execution.outcome import Failed, Outcome, TimedOut
+from greenworker.execution.outcome import Outcome, TimedOut
 from greenworker.execution.request import Request
 from greenworker.isolation.channel import INTERRUPT_SIGNAL, Job, JobResult, Receiver, ReportKind, Usage, frame
 from greenworker.isolation.fork_server import ForkServer, kill_group
-from greenworker.isolation.handoff import Handoff
+from greenworker.isolation.handoff import Handoff, handoff_failure
 
 logger = logging.getLogger(__name__)
 
@@ -101,8 +101,7 @@ class ChildProcess:
             outcome = request.stopping or handoff.crashed(request, reason)
         except Exception as exc:  # pickle runs the project's code
             self._kill()
-            problem = f"its message or outcome cannot be passed between processes: {type(exc).__name__}: {exc}"
-            outcome = Failed(EncodeError(f"{problem}. Use plain values, or isolation = green"), "")
+            outcome = handoff_failure(request, exc)
         finally:
             self.has_job = False
             self._cancel_timers()

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import pickle
+import logging
 from typing import Any
 
 from greenworker.app.app import App
 from greenworker.errors import EncodeError, WorkerLostError
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
 from greenworker.execution.request import Request
-from greenworker.isolation.channel import RemoteValue
-from greenworker.protocol.display import bounded_repr
+from greenworker.isolation.channel import Packed
 from greenworker.protocol.serialization import decode, encode
 from greenworker.results.store import MAX_RESULT_DEPTH
+
+logger = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT = 10.0  # seconds for the states that a task has stored with ``update_state``
 
@@ -29,7 +30,7 @@ class Handoff:
         """Prepare a request for running in process ``pid``. Return the state that ``restore`` gets there."""
 
     def conclude(self, request: Request, outcome: Outcome, state: Any) -> Outcome:
-        """Return the request's final outcome. ``state`` comes from ``report``, and is None if the child died."""
+        """Return the request's final outcome. ``state`` comes from ``report``, and is None if no report arrived."""
         return outcome
 
     def crashed(self, request: Request, reason: str) -> Outcome:
@@ -55,21 +56,21 @@ class Handoff:
 
     def _portable(self, value: Any) -> Any:
         """Return a return value in a form that pickle accepts, and that is stored as the original would be."""
+        packed = Packed(value)
+        if packed.data is not None:
+            return packed
+        serializer = self.app.settings.results.serializer  # a defaultdict with a lambda, for one, is still valid JSON
         try:
-            return _Pickled(pickle.dumps(value))
-        except Exception:  # pickling runs the project's code. A defaultdict with a lambda, for one, is still valid JSON
-            serializer = self.app.settings.results.serializer
-            try:
-                return decode(*encode(value, serializer), (serializer,), MAX_RESULT_DEPTH)
-            except EncodeError:
-                return RemoteValue(bounded_repr(value))
+            return decode(*encode(value, serializer), (serializer,), MAX_RESULT_DEPTH)
+        except EncodeError:
+            return packed
 
 
-class _Pickled:
-    """A value that is already pickled. It is unpickled as that value."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (self._data,)
+def handoff_failure(request: Request, exc: Exception) -> Outcome:
+    """Log that a task's job or report cannot be pickled or unpickled, and return the task's outcome."""
+    problem = (
+        f"its message or outcome cannot be passed between processes: {type(exc).__name__}: {exc}. Use plain values, or "
+        "isolation = green"
+    )
+    logger.error("Task %s failed: %s", request, problem)
+    return Failed(EncodeError(problem), "")
