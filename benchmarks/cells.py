@@ -166,6 +166,19 @@ CELLS = {
         pools=DJANGO_POOLS[1:],  # two children would do ten tasks a second
     ),
     "django-orm": django_cell("One ORM update", "update", 0.35, 3.5),
+    "django-raw": Cell(
+        "One update in raw SQL",
+        partial(django_tasks.backlog, task="update_raw", share=0.2),
+        (DJANGO, DJANGO_POOLS[0]),
+        (Goal("times the tasks/s of prefork", over_best_celery, least=1),),
+    ),
+    "django-receiver": django_cell(
+        "The webhook, with a connection_created receiver that runs SQL",
+        "deliver_with_receiver",
+        0.15,
+        0.5,  # 20 connections against prefork's 32
+        pools=DJANGO_POOLS[1:2],
+    ),
     "django-empty": django_cell("An empty task", "empty", 1, 6),
     "django-chain": django_workflow_cell("Chains of three empty tasks", django_tasks.chain_of_three, 3),
     "django-chord": django_workflow_cell("Chords of 50 empty tasks", django_tasks.chord_of_fifty, 4),

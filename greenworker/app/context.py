@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Protocol
 
+from greenworker.base.current import CURRENT as ANY_CURRENT
 from greenworker.protocol.locks import without_lock
 from greenworker.protocol.message import Envelope, TaskMessage, decode_again
 
@@ -136,7 +137,7 @@ class HasContext(Protocol):
         """Return the context, which is the same object on every call."""
 
 
-CURRENT: ContextVar[HasContext | None] = ContextVar("greenworker_task", default=None)
+CURRENT: ContextVar[HasContext | None] = ANY_CURRENT
 
 
 def current_context() -> TaskContext | None:

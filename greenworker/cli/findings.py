@@ -156,6 +156,10 @@ def _check_connections(facts: Facts) -> Issues:
     if total >= MAX_CONNECTIONS:
         text = f"The workers may open {total:,} connections to Django's database; PostgreSQL's default limit is 100"
         yield WARNING, text, "lower concurrency or [worker] database_connections, use a pool, or raise max_connections"
+    unshared = {pair for node in facts.values() for pair in node.get("unshared_databases", {}).items()}
+    for alias, cause in sorted(unshared):
+        text = f"Each task keeps its connection to database {alias!r}, which caps the concurrency, because of {cause}"
+        yield WARNING, text, "raise [worker] database_connections, or move session settings to the database's OPTIONS"
     failures = [group for node in facts.values() for group in node["failures"]]
     for sign, fix in _EXHAUSTED.items():
         if groups := [group for group in failures if sign in (group["error"] or "").lower()]:

@@ -126,7 +126,9 @@ def _run(
     )
     if uses_django():  # after the fork server has started: its children use plain connections
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
-        share_connections(backend, size, controller.isolation.child_count)
+        share_connections(
+            backend, size, controller.isolation.child_count, share=settings.worker.share_database_connections
+        )
     finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
         announce(banner(controller))

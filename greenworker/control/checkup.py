@@ -10,6 +10,7 @@ from typing import Any
 from greenworker.control.node import Node
 from greenworker.green.patching import blocking_drivers
 from greenworker.isolation.profiles import isolation_modes
+from greenworker.middleware.django_connections import session_touchers
 from greenworker.middleware.release import uses_django
 
 MAX_TASKS = 500
@@ -23,6 +24,7 @@ def facts(node: Node) -> dict[str, Any]:
         "file_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "open_files": len(list(Path("/proc/self/fd").iterdir())),
         "database_connections": _database_connections(node),
+        "unshared_databases": session_touchers(),
         "blocking_drivers": [str(finding) for finding in blocking_drivers(node.settings.worker.pool)],
         "consumer_timeout": min((each / 1000 for each in timeouts if isinstance(each, int)), default=None),
         "tasks": _tasks(node),
@@ -38,11 +40,9 @@ def _database_connections(node: Node) -> int | None:
     if not servers:
         return None
     pools = [each.get("OPTIONS", {}).get("pool") for each in servers]
-    limit = worker.slots.maximum
+    limit = max(1, worker.database_connections // (worker.processes or 1))
     if all(pools):  # the defaults are psycopg_pool's
         limit = max(4 if pool is True else pool.get("max_size") or pool.get("min_size", 4) for pool in pools)
-    elif hasattr(node.app, "celery"):
-        limit = max(1, worker.database_connections // (worker.processes or 1))
     return min(limit, worker.slots.maximum)
 
 

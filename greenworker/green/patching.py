@@ -28,6 +28,7 @@ PATCHED_MODULES = (
 # A library's module, and the function in ``green/libraries`` that patches it.
 PATCHED_LIBRARIES = {
     "psycopg2": "postgres:install",
+    "psycopg": "transactions:patch_psycopg",
     "MySQLdb.connections": "mysql:install",
     "sqlite3": "sqlite:install",
     "grpc": "grpcio:install",

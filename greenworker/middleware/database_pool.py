@@ -7,6 +7,9 @@ Invariants:
 
 * A permit covers one connection to each database. A task that uses two databases waits once, before it holds any
   connection, so two tasks can never deadlock on each other.
+* The limit admits tasks, not threads, because a task that holds a connection may be waiting for its own threads. Those
+  share as many extra permits again. When these are taken, one task at a time gets RESERVE more: spread over many tasks,
+  they could leave each of them one short.
 * Older tasks are served first. In plain FIFO order, each query of a task would queue behind a thousand other tasks, and
   all of them would finish late.
 * Tasks that hold permits may be waiting for a task that has none. So if no permit has changed hands for STALL_TIMEOUT,
@@ -25,11 +28,12 @@ import threading
 import time
 import traceback
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import ref
 
+from greenworker.base.current import current_run
 from greenworker.green.base import Backend
 
 logger = logging.getLogger(__name__)
@@ -37,10 +41,15 @@ logger = logging.getLogger(__name__)
 WAIT_TIMEOUT = 300.0  # seconds to wait for a permit; a late task is better than a failed one
 LONG_WAIT, WARNING_INTERVAL = 10.0, 60.0  # seconds: the wait that triggers a warning, and the gap between warnings
 STALL_TIMEOUT = 3.0  # seconds without a permit changing hands after which a deadlock is assumed
+RESERVE = 40  # permits; enough for a ThreadPoolExecutor, and in all still below PostgreSQL's default of 100 connections
+THREAD_TIMEOUT = 10.0  # seconds that a thread waits at the ceiling, if the other threads of its task release nothing
 MAX_HEAD_START = 10.0  # seconds by which a task's age counts, so that long tasks cannot starve new ones
 CHECK_INTERVAL = 1.0  # seconds between checks for stalls, for exited threads and for connections to close
+RETRY_DELAY, BACKOFF = 0.1, 10.0  # seconds after a server's refusal: until the next attempt, and with a lower limit
 MAX_IDLE = 30.0  # seconds; shorter than the idle timeouts of firewalls and proxies
 MAX_AGE = 600.0  # seconds; after that a connection is reopened, and follows a changed DNS name
+
+ENDED_TASKS = "ended tasks"  # the key of all threads that have outlived their tasks, as in a module's thread pool
 
 
 @dataclass(eq=False, slots=True)
@@ -48,10 +57,11 @@ class Session:
     """An open connection of the database driver."""
 
     connection: Any
+    alias: str
     address: dict[str, Any]  # host, database, user and so on; a project may change them at run time
+    isolation_level: object  # Django's PostgreSQL backend notes it only when it opens a connection
     opened_at: float = field(default_factory=time.monotonic)
     idle_since: float = 0.0
-    setup: list[Any] | None = None  # the SQL that ran after connecting; None if it is new or has been reset
     last_user: object = None
 
     def close(self) -> None:
@@ -67,7 +77,8 @@ class Permit:
     def __init__(self, owner: ref[object]) -> None:
         """``owner`` is a weak reference to an object that only the thread holds."""
         self.owner = owner
-        self.holders: set[Any] = set()  # the thread's Django connections that hold a session
+        self.holders: dict[Any, Hashable] = {}  # the thread's Django connections that hold a session, and their servers
+        self.borrower = Borrower(None)  # set by ``acquire``
         self.first_used_at = 0.0  # monotonic time of the current task's first query, or 0
         self.for_logging = False
 
@@ -86,6 +97,17 @@ class Waiter:
     since: float
     permit: Permit = field(compare=False)
     granted: threading.Event = field(compare=False, default_factory=lambda: threading.Event())  # noqa: PLW0108 - patched
+    is_waiting: bool = field(compare=False, default=True)
+
+
+@dataclass(eq=False, slots=True)
+class Borrower:
+    """A task with its threads, or a thread that works for no task. It is admitted while it has a permit."""
+
+    key: Any  # the task's run, ENDED_TASKS, or the thread's permit
+    permits: set[Permit] = field(default_factory=set)
+    waiters: list[Waiter] = field(default_factory=list)
+    released_at: float = 0.0
 
 
 class DatabasePool:
@@ -94,22 +116,32 @@ class DatabasePool:
     def __init__(
         self, backend: Backend, limit: Callable[[], int], overflow: int, timeout: float = WAIT_TIMEOUT
     ) -> None:
-        """``limit`` returns the number of permits. ``overflow`` more are allowed during a stall."""
+        """``limit`` returns the number of tasks to admit. ``overflow`` more are allowed during a stall."""
         self._limit = limit
         self._overflow = overflow
-        self._timeout = timeout
+        self.timeout = timeout
         self._make_poll = backend.original("select", "poll")
         self._local = LocalPermit()
         self._warn_at: dict[str, float] = {}  # message -> monotonic time before which it is not repeated
         self._inherited: list[object] = []
         # Guards the rest. No greenlet switches while holding it. Reentrant, as the garbage collector closes cursors.
         self._lock = backend.original("_thread", "RLock")()
-        self._acquired: set[Permit] = set()
-        self._waiters: list[Waiter] = []  # a heap
         self._changed_at = 0.0  # monotonic time when a task last acquired or released a permit
-        self._idle: dict[str, deque[Session]] = defaultdict(deque)  # by alias, the longest idle first
-        self._is_trimming = False
+        self._backoff = (0.0, 0)  # until when a server's refusal lowers the limit, and to what
+        self._closed_at: dict[Hashable, float] = {}  # by server: when a session was last closed
+        self._reset()
         os.register_at_fork(after_in_child=self._forget_parent)
+
+    def _reset(self) -> None:
+        self._is_maintaining = False
+        self._acquired: set[Permit] = set()
+        self._borrowers: dict[Any, Borrower] = {}  # those with permits or waiters, by key
+        self._admitted: set[Borrower] = set()
+        self._has_reserve: Borrower | None = None
+        self._queue: list[Waiter] = []  # a heap, for admission; entries that no longer wait for that are skipped
+        self._idle: dict[Hashable, deque[Session]] = defaultdict(deque)  # by server, the longest idle first
+
+    # --- permits
 
     @property
     def permit(self) -> Permit:
@@ -118,25 +150,32 @@ class DatabasePool:
 
     def acquire(self, permit: Permit) -> None:
         """Block until ``permit`` is acquired. Raise Django's OperationalError on timeout."""
-        now = time.monotonic()
+        if permit in self._acquired:
+            return
+        if not self._is_maintaining:
+            self._is_maintaining = True
+            threading.Thread(target=self._maintain, name="database pool", daemon=True).start()
+        now, run = time.monotonic(), current_run()
+        key = permit if run is None else ENDED_TASKS if run.ended else run
         permit.first_used_at = permit.first_used_at or now
         with self._lock:
-            if permit in self._acquired:
-                return
-            if not self._waiters and len(self._acquired) < self._limit():
-                self._acquired.add(permit)
-                self._changed_at = now
+            if key not in self._borrowers and not self._queue and len(self._admitted) < self._task_limit():
+                permit.borrower = self._borrower(key)
+                self._give(permit)
                 return
             permit.for_logging = in_logging_handler()
+            permit.borrower = borrower = self._borrower(permit if permit.for_logging else key)
             rank = -math.inf if permit.for_logging else max(permit.first_used_at, now - MAX_HEAD_START)
-            waiter = Waiter(rank, now, permit)
-            heapq.heappush(self._waiters, waiter)
+            borrower.waiters.append(waiter := Waiter(rank, now, permit))
+            self._update(borrower)
         try:
             self._wait(waiter)
         except BaseException:
             with self._lock:
-                self._waiters = [each for each in self._waiters if each is not waiter]
-                heapq.heapify(self._waiters)
+                if waiter.is_waiting:
+                    waiter.is_waiting = permit.for_logging = False
+                    permit.borrower.waiters = [each for each in permit.borrower.waiters if each is not waiter]
+                    self._update(permit.borrower)
             self.release(permit)
             raise
 
@@ -145,31 +184,179 @@ class DatabasePool:
         with self._lock:
             if not permit.holders and permit in self._acquired:
                 self._acquired.remove(permit)
+                permit.borrower.permits.remove(permit)
+                permit.borrower.released_at = time.monotonic()
                 if not permit.for_logging:
-                    self._changed_at = time.monotonic()
+                    self._changed_at = permit.borrower.released_at
                 permit.for_logging = False
+                self._update(permit.borrower)
                 self._grant()
 
-    def take(self, alias: str) -> Session | None:
-        """Return the most recently used idle session. The caller must have a permit."""
-        with self._lock:
-            idle = self._idle[alias]
-            return idle.pop() if idle else None
+    def _borrower(self, key: Any) -> Borrower:
+        return self._borrowers.get(key) or self._borrowers.setdefault(key, Borrower(key))
 
-    def put(self, alias: str, session: Session) -> None:
-        """Keep a clean session for the next task, or close it if there are enough. It must have no holder by now."""
+    def _task_limit(self) -> int:
+        until, lowered = self._backoff
+        return min(lowered, self._limit()) if time.monotonic() < until else self._limit()
+
+    def _update(self, borrower: Borrower) -> None:
+        """Queue a borrower that holds nothing for admission, or forget it if it wants nothing. Call with the lock."""
+        if borrower is self._has_reserve and len(borrower.permits) <= 1:
+            self._has_reserve = None
+        if not borrower.permits:
+            self._admitted.discard(borrower)
+            if borrower.waiters:
+                heapq.heappush(self._queue, borrower.waiters[0])
+            else:
+                del self._borrowers[borrower.key]
+
+    def _give(self, permit: Permit) -> None:
+        self._acquired.add(permit)
+        self._admitted.add(permit.borrower)
+        permit.borrower.permits.add(permit)
+        if not permit.for_logging:
+            self._changed_at = time.monotonic()
+
+    def _grant(self) -> None:
+        """Hand permits to as many waiters as the limits allow. Call with the lock."""
+        while self._queue:
+            first = self._queue[0]
+            if first.is_waiting and not first.permit.borrower.permits:
+                if first.permit.for_logging:
+                    extra = self._overflow and self._overflow + 1
+                else:
+                    extra = self._overflow if self._is_stalled(first) else 0
+                if len(self._admitted) >= self._task_limit() + extra:
+                    break
+                self._wake(first.permit.borrower)
+            heapq.heappop(self._queue)
+        for borrower in [each for each in self._admitted if each.waiters]:
+            while borrower.waiters:
+                extras = len(self._acquired) - len(self._admitted)
+                if extras >= self._limit():
+                    self._has_reserve = self._has_reserve or borrower
+                    if self._has_reserve is not borrower or extras >= self._limit() + RESERVE:
+                        break
+                self._wake(borrower)
+
+    def _wake(self, borrower: Borrower) -> None:
+        waiter = borrower.waiters.pop(0)
+        waiter.is_waiting = False
+        self._give(waiter.permit)
+        waiter.granted.set()
+
+    def _wait(self, waiter: Waiter) -> None:
+        while True:
+            self._reclaim()
+            with self._lock:
+                is_stalled = self._is_stalled(waiter) and not waiter.permit.borrower.permits
+                self._grant()
+            if is_stalled:
+                self._warn(
+                    "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
+                    "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
+                    "[worker] database_connections or the size of Django's pool",
+                    *(self._limit(), STALL_TIMEOUT, self._waiting(), self._overflow),
+                )
+            if waiter.granted.wait(min(CHECK_INTERVAL, self.timeout)):
+                break
+            if problem := self._timed_out(waiter):
+                raise sys.modules["django.db"].OperationalError(problem)
+        if (waited := time.monotonic() - waiter.since) > LONG_WAIT:
+            text = "A task waited %.0f s for a database connection: all %d are in use and %d more task(s) are waiting"
+            self._warn(text, waited, self._task_limit(), self._waiting())
+
+    def _timed_out(self, waiter: Waiter) -> str | None:
+        """Return the error message for a waiter that must give up."""
+        now, borrower = time.monotonic(), waiter.permit.borrower
+        if borrower is self._has_reserve and now - max(waiter.since, borrower.released_at) >= THREAD_TIMEOUT:
+            return (
+                f"expected a database connection for a thread, but the other threads of its task hold "
+                f"{len(borrower.permits)}, and all tasks' threads may hold {self._limit() + RESERVE} extra. A thread "
+                "keeps its connection after raw SQL: start fewer threads, call connection.close() in them, or raise "
+                "[worker] database_connections."
+            )
+        if now - waiter.since >= self.timeout:
+            return (
+                f"expected a database connection within {self.timeout:g} s, but {len(self._admitted)} other "
+                f"task(s) held theirs and {max(0, self._waiting() - 1)} more are waiting. Tasks hold connections "
+                "during transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections."
+            )
+        return None
+
+    def _waiting(self) -> int:
+        return len(self._borrowers) - len(self._admitted)
+
+    def _is_stalled(self, waiter: Waiter) -> bool:
+        return time.monotonic() - max(waiter.since, self._changed_at) >= STALL_TIMEOUT
+
+    def _reclaim(self) -> None:
+        """Close the sessions of threads that have exited, and count all threads of ended tasks as one task."""
+        with self._lock:
+            abandoned = [permit for permit in self._acquired if permit.owner() is None]
+            for borrower in [each for each in self._admitted if getattr(each.key, "ended", False)]:
+                heir = self._borrower(ENDED_TASKS)
+                for permit in (*borrower.permits, *(waiter.permit for waiter in borrower.waiters)):
+                    permit.borrower = heir
+                heir.permits |= borrower.permits
+                heir.waiters += borrower.waiters
+                self._admitted.add(heir)
+                borrower.permits, borrower.waiters = set(), []
+                self._update(borrower)
+        for permit in abandoned:
+            for connection in list(permit.holders):
+                connection.discard_session()
+
+    def back_off(self, permit: Permit, server: Hashable) -> bool:
+        """Make room after ``server`` has refused a connection. Return False if waiting for our own would not help."""
+        now = time.monotonic()
+        with self._lock:
+            idle = self._idle[server].popleft() if self._idle[server] else None
+            if idle is None:
+                # A server takes a moment to notice that a session was closed.
+                if not self._lent(server) and now - self._closed_at.get(server, -math.inf) > CHECK_INTERVAL:
+                    return False
+                others = len(self._admitted - {permit.borrower})
+                self._backoff = (now + BACKOFF, max(1, min(others, self._task_limit())))
+        if idle is None:
+            self._warn(
+                "The database refused a connection, so tasks wait for those that this worker has. Lower [worker] "
+                "database_connections (%d), or raise the server's max_connections",
+                self._limit(),
+            )
+        else:
+            idle.close()
+            self.note_closed(server)
+        self.release(permit)
+        time.sleep(RETRY_DELAY)
+        return True
+
+    # --- sessions
+
+    def take(self, server: Hashable, alias: str) -> Session | None:
+        """Return the most recently used idle session of ``alias``. The caller must have a permit."""
+        with self._lock:
+            idle = self._idle[server]
+            session = next((each for each in reversed(idle) if each.alias == alias), None)
+            if session is not None:
+                idle.remove(session)
+            return session
+
+    def put(self, server: Hashable, session: Session) -> None:
+        """Keep an untouched session for the next task. A server has at most as many idle ones as the limit."""
         now = session.idle_since = time.monotonic()
         with self._lock:
-            idle = self._idle[alias]
-            keep = not self._is_over_limit(alias, len(idle) + 1) and now - session.opened_at < MAX_AGE
-            must_start = keep and not self._is_trimming
-            if keep:
+            idle = self._idle[server]
+            if now - session.opened_at < MAX_AGE:
                 idle.append(session)
-                self._is_trimming = True
-        if not keep:
-            session.close()
-        elif must_start:
-            threading.Thread(target=self._trim, name="database pool", daemon=True).start()
+                if len(idle) <= self._limit():
+                    return
+                session = idle.popleft()
+        session.close()
+        self.note_closed(server)
+
+    def note_closed(self, server: Hashable) -> None:
+        self._closed_at[server] = time.monotonic()
 
     def has_input(self, descriptor: int) -> bool:
         """Return whether a socket is readable. On an idle connection, that is the server's goodbye."""
@@ -177,87 +364,40 @@ class DatabasePool:
         poll.register(descriptor, 1)  # POLLIN, which eventlet removes from select
         return bool(poll.poll(0))
 
-    def _wait(self, waiter: Waiter) -> None:
-        while True:
-            with self._lock:
-                abandoned = [permit for permit in self._acquired if permit.owner() is None]
-                is_stalled = self._is_stalled(waiter)
-                self._grant()
-            for permit in abandoned:  # their threads exited without closing them
-                for connection in list(permit.holders):
-                    connection.discard_session()
-            if is_stalled:
-                self._warn(
-                    "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
-                    "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
-                    "[worker] database_connections or the size of Django's pool",
-                    *(self._limit(), STALL_TIMEOUT, len(self._waiters), self._overflow),
-                )
-            is_granted = waiter.granted.wait(min(CHECK_INTERVAL, self._timeout))
-            waited = time.monotonic() - waiter.since
-            if is_granted:
-                break
-            if waited >= self._timeout:
-                raise sys.modules["django.db"].OperationalError(
-                    f"expected a database connection within {self._timeout:g} s, but {len(self._acquired)} other "
-                    f"task(s) held theirs and {len(self._waiters) - 1} more are waiting. Tasks hold connections during "
-                    "transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections."
-                )
-        if waited > LONG_WAIT:
-            text = "A task waited %.0f s for a database connection: all %d are in use and %d more task(s) are waiting"
-            self._warn(text, waited, self._limit(), len(self._waiters))
+    def _lent(self, server: Hashable) -> int:
+        return sum(each == server for permit in self._acquired for each in tuple(permit.holders.values()))
 
-    def _grant(self) -> None:
-        """Hand permits to as many waiters as the limit allows. Call with the lock."""
-        while self._waiters:
-            first = self._waiters[0]
-            if first.permit.for_logging:
-                extra = self._overflow and self._overflow + 1
-            else:
-                extra = self._overflow if self._is_stalled(first) else 0
-            if len(self._acquired) >= self._limit() + extra:
-                return
-            heapq.heappop(self._waiters)
-            self._acquired.add(first.permit)
-            if not first.permit.for_logging:
-                self._changed_at = time.monotonic()
-            first.granted.set()
-
-    def _is_over_limit(self, alias: str, idle: int) -> bool:
-        """A permit that was granted a moment ago does not count: its session is still among the ``idle`` ones."""
-        if idle + len(self._acquired) <= self._limit():
-            return False
-        lent = sum(holder.alias == alias for permit in self._acquired for holder in tuple(permit.holders))
-        return idle + lent > self._limit()
-
-    def _is_stalled(self, waiter: Waiter) -> bool:
-        return time.monotonic() - max(waiter.since, self._changed_at) >= STALL_TIMEOUT
-
-    def _warn(self, text: str, *args: object) -> None:
-        """Log from another thread, because a handler may be locked by a waiting task or need a connection itself."""
-        now = time.monotonic()
-        if now >= self._warn_at.get(text, 0.0):
-            self._warn_at[text] = now + WARNING_INTERVAL
-            threading.Thread(target=logger.warning, args=(text, *args), name="database warning", daemon=True).start()
-
-    def _trim(self) -> None:
-        """Close sessions that have been idle for long, or that child processes have displaced, until none is left."""
+    def _maintain(self) -> None:
+        """Close sessions that are abandoned, long idle, or unused and over the limit, until the pool is empty."""
         more = True
         while more:
             time.sleep(CHECK_INTERVAL)
-            surplus, oldest = [], time.monotonic() - MAX_IDLE
+            self._reclaim()
+            surplus, now = [], time.monotonic()
             with self._lock:
-                for alias, idle in self._idle.items():
-                    while idle and (idle[0].idle_since < oldest or self._is_over_limit(alias, len(idle))):
+                for server, idle in self._idle.items():
+                    room = self._limit() - self._lent(server)
+                    while idle and now - idle[0].idle_since >= (CHECK_INTERVAL if len(idle) > room else MAX_IDLE):
                         surplus.append(idle.popleft())
-                more = self._is_trimming = any(self._idle.values())
+                more = self._is_maintaining = bool(self._borrowers) or any(self._idle.values())
             for session in surplus:
                 session.close()
+
+    def _warn(self, text: str, *args: object) -> None:
+        now = time.monotonic()
+        if now >= self._warn_at.get(text, 0.0):
+            self._warn_at[text] = now + WARNING_INTERVAL
+            warn_from_thread(text, *args)
 
     def _forget_parent(self) -> None:
         """In a process that a task has forked, neither use the parent's connections nor let their finalizers run."""
         self._inherited += [self._idle, self._acquired]
-        self._idle, self._acquired, self._waiters = defaultdict(deque), set(), []
+        self._reset()
+
+
+def warn_from_thread(text: str, *args: object) -> None:
+    """Log from another thread, because a handler may be locked by a waiting task or need a connection itself."""
+    threading.Thread(target=logger.warning, args=(text, *args), name="database warning", daemon=True).start()
 
 
 def in_logging_handler() -> bool:

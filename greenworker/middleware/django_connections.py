@@ -3,13 +3,15 @@
 Django keeps a connection per thread, and therefore per green thread. A thousand tasks would open a thousand, while
 PostgreSQL allows a hundred by default, and each new one costs it several milliseconds of CPU time.
 
-Invariants:
+Rules:
 
-* A session goes back only if its task cannot notice: not in a transaction, and not while a cursor is open.
-* Raw SQL may leave a lock, a setting or a temporary table behind. It *pins* the session until the connection is closed,
-  normally at the end of the task, and the session is then reset or closed.
-* As with Django's own pool, ``connection_created`` is sent whenever a task gets another session. If the receivers' SQL
-  fails there, or differs from what they ran for the previous task, the task gets a new session instead.
+* Only a session that nothing but the ORM has *touched* is shared, and only outside transactions and open cursors. Raw
+  SQL, the driver's connection, an execute wrapper, a session function, a third-party backend that handles the driver's
+  objects, and any SQL from a ``connection_created`` receiver all touch it. When in doubt, it is touched.
+* Nothing is reset: ``DISCARD ALL`` does not restore a new session's state, and backends remember what they have set. A
+  touched session stays with its task, leaves through the public ``close``, and is closed, as in Celery.
+* A soft time limit never replaces a touched session or ends a transaction, unless the task gets an error for it.
+* As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
 """
 
 from __future__ import annotations
@@ -22,11 +24,19 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from types import FrameType
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet, ref
+from weakref import WeakSet
 
 from greenworker.green.base import Backend
-from greenworker.middleware.database_pool import WAIT_TIMEOUT, DatabasePool, Permit, Session, in_logging_handler
+from greenworker.middleware.database_pool import (
+    WAIT_TIMEOUT,
+    DatabasePool,
+    Permit,
+    Session,
+    in_logging_handler,
+    warn_from_thread,
+)
 
 if TYPE_CHECKING:
     DatabaseWrapper = Any
@@ -38,31 +48,83 @@ logger = logging.getLogger(__name__)
 DEFAULT_POOL_SIZE = 4  # psycopg_pool's default size for Django's own pool
 OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
 PING_AFTER = 1.0  # seconds of idleness after which a session is tested before it is used
-CANCEL_TIMEOUT = 2.0  # seconds
+CANCEL_TIMEOUT, CANCEL_INTERVAL = 2.0, 0.005  # seconds
+MIN_STREAK = 10  # sessions in a row that the same code must touch to be reported
 
 SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty
+IDLE, ACTIVE, IN_ERROR = 0, 1, 3  # libpq's transaction statuses
+TOO_MANY_CONNECTIONS = re.compile(  # drivers give no error code for a failure to connect
+    "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
+    re.IGNORECASE,
+)
 
-# The modules whose cursors leave nothing behind in the session: the ORM, savepoints, quoting and the database cache.
+# The modules whose cursors leave nothing behind in the session: the ORM, savepoints, quoting, type look-ups, the cache.
 ORM_MODULES = frozenset(
     {
         "django.db.models.sql.compiler",
         "django.db.backends.base.base",
         "django.db.backends.postgresql.psycopg_any",
+        "django.contrib.postgres.signals",
         "django.core.cache.backends.db",
     }
 )
-# The packages that use the driver's connection without changing its session
-TRUSTED_PACKAGES = ("django.db.", "django.contrib.", "celery.fixups.", "sentry_sdk.", "greenworker.")
-# How an ORM expression can change the session
-SESSION_FUNCTIONS = re.compile("advisory_lock|set_config|ADVISORY_LOCK|SET_CONFIG|GET_LOCK|get_lock")
+# The modules that set up all sessions alike while connecting
+SETUP_MODULES = ("django.db.backends.", "django.contrib.")
+# The packages that use the driver's objects without changing the session
+TRUSTED_PACKAGES = ("django.db.", "django.contrib.", "django_prometheus.", "celery.fixups.", "sentry_sdk.")
+# A backend that overrides one of these gets the driver's connection or cursor, on which its SQL cannot be seen.
+DRIVER_METHODS = (
+    *("get_new_connection", "_configure_connection", "_configure_timezone", "_configure_role", "create_cursor"),
+    *("cursor", "_cursor", "chunked_cursor", "_prepare_cursor", "make_cursor", "make_debug_cursor"),
+)
+# Parts of the names of SQL functions that change the session, or read what earlier statements have left in it
+SESSION_FUNCTIONS = (
+    *("advisory_lock", "set_config", "nextval", "currval", "lastval", "setval", "setseed", "set_limit", "dblink_"),
+    *("get_lock", "last_insert_id", "found_rows", ":=", "dbms_session"),
+)
+BY_SETTING = "share_database_connections = no"
+
+
+class TouchLog:
+    """Finds the code that touches every session of a database, and so caps how many tasks can use it at once."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._streaks: dict[str, tuple[str | None, int]] = {}  # by alias: the latest sessions' toucher, and how many
+        self._logged: set[str] = set()
+
+    def add(self, alias: str, toucher: str | None) -> None:
+        """Record a session that has left a task. ``toucher`` is None if it can be shared."""
+        previous, count = self._streaks.get(alias, (None, 0))
+        count = count + 1 if toucher == previous else 1
+        self._streaks[alias] = toucher, count
+        if count == MIN_STREAK and toucher and toucher != BY_SETTING and toucher not in self._logged:
+            self._logged.add(toucher)
+            warn_from_thread(
+                "Connections to database %r are not shared, because of %s. Each task keeps its own until it ends, so "
+                "at most %d can use the database at once. Raise [worker] database_connections if that is too few",
+                *(alias, toucher, self._limit),
+            )
+
+    def touchers(self) -> dict[str, str]:
+        """Return what has touched all of the latest sessions, by alias."""
+        streaks = tuple(self._streaks.items())
+        return {alias: by for alias, (by, count) in streaks if by and by != BY_SETTING and count >= MIN_STREAK}
+
+
+def session_touchers() -> dict[str, str]:
+    """Return ``TouchLog.touchers`` for this process's pool, if it has one."""
+    log = getattr(getattr(sys.modules.get("django.db"), "connections", None), "greenworker_touch_log", None)
+    return {} if log is None else log.touchers()
 
 
 def share_connections(
-    backend: Backend, size: int, children: Callable[[], int] = int, timeout: float = WAIT_TIMEOUT
+    backend: Backend, size: int, children: Callable[[], int] = int, timeout: float = WAIT_TIMEOUT, *, share: bool = True
 ) -> None:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
-    The calling thread keeps plain connections: it runs the consumer, and must never wait.
+    The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
+    the limit applies, but every session counts as touched.
     """
     db = sys.modules["django.db"]
     own_sizes = [_own_pool_size(database["OPTIONS"]) for database in db.connections.settings.values()]
@@ -71,12 +133,19 @@ def share_connections(
         children = int
     overflow = 0 if any(own_sizes) else max(1, count // OVERFLOW_DIVISOR)  # Django's own pool cannot overflow
     pool = DatabasePool(backend, lambda: max(1, count - children()), overflow, timeout)
+    log = db.connections.greenworker_touch_log = TouchLog(count)
     main_thread = threading.get_ident()
 
     @functools.cache
     def pooled(plain: type) -> type:
-        # Django sends connection_created with ``self.__class__``, and receivers may have subscribed to the plain class.
-        members = {"__module__": plain.__module__, "__class__": property(lambda _: plain), "shared_pool": pool}
+        members = {
+            "__module__": plain.__module__,
+            # Django sends connection_created with ``self.__class__``, and receivers subscribe to the plain class.
+            "__class__": property(lambda _: plain),
+            "shared_pool": pool,
+            "touch_log": log,
+            "always_touched_by": _custom_backend(plain) if share else BY_SETTING,
+        }
         return type(plain.__name__, (PooledConnection, plain), members)
 
     def create_connection(alias: str) -> Any:
@@ -97,63 +166,83 @@ def _own_pool_size(options: Mapping[str, Any]) -> int | None:
     return sizes.get("max_size") or sizes.get("min_size") or DEFAULT_POOL_SIZE
 
 
+def _custom_backend(plain: type) -> str | None:
+    """Describe the third-party code in a backend that handles the driver's objects, if there is any."""
+    methods = (vars(cls)[name] for cls in plain.__mro__ for name in DRIVER_METHODS if name in vars(cls))
+    modules = (str(getattr(method, "__module__", plain.__module__)) for method in methods)
+    return next((f"the backend {each}" for each in modules if not each.startswith(TRUSTED_PACKAGES)), None)
+
+
 @dataclass(slots=True)
 class Lease:
     """What a connection has borrowed, and what it has done with it."""
 
     connection: Any = None  # the driver's; Django keeps one that was closed in an atomic block until the block exits
     session: Session | None = None  # None with the backend's own pool
-    setup: list[Any] | None = None  # while connecting, the SQL run so far
-    is_busy: bool = False  # the backend's code is running, and may do as it likes with the driver's connection
-    is_pinned: bool = False
-    needs_reset: bool = False
-    must_close: bool = False  # no reset would help
+    is_busy: bool = False  # it is being opened or closed
+    touched_by: str | None = None  # the first cause, in words for the log
+    is_pinned: bool = False  # it stays until ``close``
+    was_interrupted: bool = False
 
 
 class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     """A mixin for a Django backend's DatabaseWrapper."""
 
     shared_pool: DatabasePool
+    touch_log: TouchLog
+    always_touched_by: str | None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._lease = Lease()
         self._permit: Permit = self.shared_pool.permit
         self._open_cursors: WeakSet[Any] = WeakSet()
         self._user: object = None  # a token that lasts from the first query until ``close``
-        self._is_initialized = self._is_making_cursor = False
+        self._is_initialized = False
         super().__init__(*args, **kwargs)
-        self.execute_wrappers.append(self._execute)
 
     @property
     def connection(self) -> Any:
-        """The driver's connection. If the project's code asks for it, the session is pinned."""
-        caller = sys._getframe(1).f_globals.get("__name__", "")
-        if not caller.startswith(TRUSTED_PACKAGES) and self._user is not None and not self._lease.is_busy:
-            self.ensure_connection()
-            self._pin()
-            # Other code than the backend may change the driver's object too: its notice handlers, for example.
-            self._lease.must_close |= all(each.__module__ != caller for each in type(self).__mro__)
+        """The driver's connection. If the project's code asks for it, the session is touched."""
+        caller = sys._getframe(1)
+        if not caller.f_globals.get("__name__", "").startswith(TRUSTED_PACKAGES):
+            if self._user is not None and not self._lease.is_busy:
+                self.ensure_connection()
+            if self._lease.connection is not None:
+                self._touch(f"the use of the driver's connection in {_describe(caller)}")
         return self._lease.connection
 
     @connection.setter
     def connection(self, value: Any) -> None:
         self._lease.connection = value
 
+    def _touch(self, cause: str) -> None:
+        lease = self._lease
+        lease.touched_by = lease.touched_by or cause
+        # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
+        lease.is_pinned = lease.is_pinned or not (self._permit.for_logging and in_logging_handler())
+
     # --- borrowing
 
     def connect(self) -> None:
-        self.shared_pool.acquire(self._permit)
-        self._permit.holders.add(self)
-        self._user = self._user or object()
-        try:
-            while (session := self.shared_pool.take(self.alias)) is not None:
-                if self._reuse(session):
-                    return
-                session.close()
-            self._open(Lease(is_busy=True))
-        except BaseException:
-            self.discard_session()
-            raise
+        pool, settings = self.shared_pool, self.settings_dict
+        server = self.vendor, settings["HOST"], str(settings["PORT"])
+        deadline = time.monotonic() + pool.timeout
+        while True:
+            pool.acquire(self._permit)
+            self._permit.holders[self] = server
+            self._user = self._user or object()
+            try:
+                while (session := pool.take(server, self.alias)) is not None:
+                    if self._reuse(session):
+                        return
+                    session.close()
+                self._open(Lease(is_busy=True))
+                return
+            except BaseException as exc:
+                is_refused = self._lease.connection is None and TOO_MANY_CONNECTIONS.search(str(exc))
+                self.discard_session()
+                if not (is_refused and time.monotonic() < deadline and pool.back_off(self._permit, server)):
+                    raise
 
     def _reuse(self, session: Session) -> bool:
         """Connect with an idle session. Return False if it is dead or does not suit this task."""
@@ -169,20 +258,23 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
                 return True
             if session.address != _address(self.get_connection_params()):
                 return False
-            previous = session.setup
             self._open(lease)
         except (sys.modules["django.db"].Error, self.Database.Error) as exc:
             logger.debug("Cannot reuse a connection to database %r: %r", self.alias, exc)
             return False
-        return previous is None or previous == session.setup
+        return True
 
     def _open(self, lease: Lease) -> None:
         """Run Django's ``connect``, which opens a session unless ``lease`` has one."""
-        self._lease, lease.setup = lease, []
+        self._lease = lease
+        if self.always_touched_by:
+            self._touch(self.always_touched_by)
+        elif any(option.endswith("_factory") for option in self.settings_dict["OPTIONS"]):
+            self._touch("the cursor or connection factory in its OPTIONS")
         super().connect()
         if lease.session is not None:
-            lease.session.setup, lease.session.last_user = lease.setup, self._user
-        lease.setup, lease.is_busy = None, False
+            lease.session.last_user = self._user
+        lease.is_busy = False
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         lease = self._lease
@@ -190,16 +282,18 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             return super().get_new_connection(conn_params)
         if lease.session is None:
             address = _address(conn_params)  # first, because some backends remove what they use
-            lease.session = Session(super().get_new_connection(conn_params), address)
+            connection = super().get_new_connection(conn_params)
+            lease.session = Session(connection, self.alias, address, getattr(self, "isolation_level", None))
+        elif self.vendor == "postgresql":
+            self.isolation_level = lease.session.isolation_level
         return lease.session.connection
 
     def init_connection_state(self) -> None:
         """Run once for each session, and once for each connection. With MySQL it costs a round trip."""
-        lease = self._lease
-        if lease.session is None or lease.session.setup is None or not self._is_initialized:
-            setup, lease.setup = lease.setup, None
+        session = self._lease.session
+        if session is None or session.last_user is None or not self._is_initialized:
             super().init_connection_state()
-            lease.setup, self._is_initialized = setup, True
+            self._is_initialized = True
 
     def get_autocommit(self) -> bool:
         if self._lease.connection is None and self.settings_dict["AUTOCOMMIT"]:
@@ -220,63 +314,79 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     # --- using
 
     def cursor(self) -> Any:
-        return self._track(super().cursor, sys._getframe(1).f_globals.get("__name__"))
+        return self._track(super().cursor(), sys._getframe(1))
 
     def chunked_cursor(self) -> Any:
-        return self._track(super().chunked_cursor, sys._getframe(1).f_globals.get("__name__"))
+        return self._track(super().chunked_cursor(), sys._getframe(1))
 
-    def _track(self, make: Callable[[], Any], caller: str | None) -> Any:
-        was_making, self._is_making_cursor = self._is_making_cursor, True
-        try:
-            cursor = make()
-        finally:
-            self._is_making_cursor = was_making
-        if not self._lease.is_busy and not was_making:
-            if caller not in ORM_MODULES:
-                self._pin()
+    def _track(self, cursor: Any, caller: FrameType) -> Any:
+        module = caller.f_globals.get("__name__", "")
+        if self._lease.is_busy:
+            if not module.startswith(SETUP_MODULES):
+                self._touch(f"SQL while connecting, from {_describe(caller)}")
+            return cursor
+        if module not in ORM_MODULES:
+            self._touch(f"raw SQL in {_describe(caller)}")
+        if cursor not in self._open_cursors:  # ``chunked_cursor`` may have called ``cursor``
             self._open_cursors.add(cursor)
-            cursor.close = functools.partial(self._close_cursor, cursor.close, ref(cursor))
+            # Not an execute wrapper of our own: projects test, replace and pop that list.
+            cursor.execute = functools.partial(self._execute, cursor.execute)
+            cursor.executemany = functools.partial(self._execute, cursor.executemany)
+            cursor.close = functools.partial(self._close_cursor, cursor)
         return cursor
 
-    def _close_cursor(self, close: Callable[[], None], cursor: ref[Any]) -> None:
-        close()
-        if cursor() not in self._open_cursors:
-            return
-        self._open_cursors.remove(cursor())
-        if self.shared_pool.permit is self._permit:  # the garbage collector closes abandoned iterators anywhere
-            self._give_back()
+    def _close_cursor(self, cursor: Any) -> None:
+        del cursor.execute, cursor.executemany, cursor.close  # reference cycles, which would keep the rows in memory
+        cursor.close()
+        if cursor in self._open_cursors:
+            self._open_cursors.remove(cursor)
+            if self.shared_pool.permit is self._permit:  # the garbage collector closes abandoned iterators anywhere
+                self._give_back()
 
-    def _pin(self) -> None:
-        lease = self._lease
-        lease.needs_reset = True
-        # A logging handler must not keep its extra permit for the rest of the task.
-        lease.is_pinned = lease.is_pinned or not in_logging_handler()
-
-    def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, *arguments: Any) -> Any:
-        lease = self._lease
-        if lease.setup is not None:
-            lease.setup.append((sql, params))
-        elif not lease.is_busy and (self._is_making_cursor or SESSION_FUNCTIONS.search(str(sql))):
-            self._pin()  # django-tenants, for one, sets the search path while it makes a cursor
+    def _execute(self, execute: Callable[..., Any], sql: Any, *args: Any, **kwargs: Any) -> Any:
+        if self.execute_wrappers:
+            wrapper = self.execute_wrappers[0]
+            wrapper = wrapper if hasattr(wrapper, "__qualname__") else type(wrapper)
+            self._touch(f"the execute wrapper {wrapper.__module__}.{wrapper.__qualname__}")
+        elif not self._lease.is_pinned:
+            text = str(sql).lower()
+            for name in SESSION_FUNCTIONS:
+                if name in text:
+                    self._touch(f"a query with {name!r} in it")
         try:
-            return execute(sql, params, *arguments)
+            return execute(sql, *args, **kwargs)
         except BaseException as exc:
-            if not isinstance(exc, Exception) or type(exc).__name__ == "SoftTimeLimitExceeded":  # ours or Celery's
+            if not isinstance(exc, Exception) or self._status() == ACTIVE:  # a time limit, for one
                 self._cancel_query()
             raise
 
+    def _status(self) -> int | None:
+        """Return PostgreSQL's transaction status, if the driver has one."""
+        return getattr(getattr(self._lease.connection, "info", None), "transaction_status", None)
+
     def _cancel_query(self) -> None:
-        """Stop an interrupted query, and close the session, because a reply is still pending."""
-        lease = self._lease
-        lease.must_close = True
+        """Stop an interrupted query, and read its reply. If that fails, the session's next use raises an error."""
+        connection, self._lease.was_interrupted = self._lease.connection, True
+        if not hasattr(connection, "cancel_safe"):  # psycopg 3; with the other drivers, the call has ended
+            return
         try:
-            if hasattr(lease.connection, "cancel_safe"):  # psycopg 3; the threaded drivers have cancelled it already
-                lease.connection.cancel_safe(timeout=CANCEL_TIMEOUT)
+            connection.cancel_safe(timeout=CANCEL_TIMEOUT)
+            deadline, pgconn = time.monotonic() + CANCEL_TIMEOUT, connection.pgconn
+            while pgconn.transaction_status == ACTIVE and time.monotonic() < deadline:
+                time.sleep(CANCEL_INTERVAL)
+                pgconn.consume_input()
+                if not pgconn.is_busy():
+                    pgconn.get_result()
         except self.Database.Error as exc:
             logger.warning("Cannot cancel an interrupted query on database %r: %s", self.alias, exc)
-        finally:
-            if not lease.is_busy:
-                self.close()
+
+    def commit(self) -> None:
+        if self._lease.was_interrupted and self._status() == IN_ERROR:  # PostgreSQL would roll back without a word
+            raise sys.modules["django.db"].OperationalError(
+                "cannot commit: a time limit has interrupted a query, which aborts its transaction. To keep the "
+                "earlier changes, put that query in an atomic block of its own, and catch the limit outside it."
+            )
+        super().commit()
 
     # --- returning
 
@@ -294,7 +404,11 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         """Return the session, unless the task could notice."""
         lease = self._lease
         in_use = lease.is_busy or lease.is_pinned or self._open_cursors or self.in_atomic_block or not self.autocommit
-        if lease.connection is not None and not in_use:
+        if lease.connection is None or in_use:
+            return
+        if lease.touched_by:
+            self.close()
+        else:
             self._close()
 
     def close(self) -> None:
@@ -304,46 +418,27 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def _close(self) -> None:
         lease = self._lease
         lease.is_busy = True
+        self.touch_log.add(self.alias, lease.touched_by)
         try:
-            if lease.session is None:
-                if not (lease.needs_reset or lease.must_close) or self._clean():  # the backend's pool checks the rest
+            if not self._can_share():
+                if lease.session is not None:
                     super()._close()
-                    lease.connection = None
-            elif self._clean():
+                    lease.session = None
+            elif lease.session is None:
+                super()._close()  # into the backend's pool
+                lease.connection = None
+            else:
                 session, lease.session, lease.connection = lease.session, None, None
-                self._permit.holders.discard(self)
-                self.shared_pool.put(self.alias, session)
+                self.shared_pool.put(self._permit.holders.pop(self), session)
         finally:
             self.discard_session()
 
-    def _clean(self) -> bool:
-        """Make the session fit for another task. Return False if it must be closed instead."""
+    def _can_share(self) -> bool:
         lease = self._lease
-        if lease.must_close or self.errors_occurred or self.in_atomic_block or not self.autocommit:
+        if lease.touched_by or lease.was_interrupted or self.errors_occurred or lease.connection is None:
             return False
-        is_postgresql = self.vendor == "postgresql"
-        status = getattr(getattr(lease.connection, "info", None), "transaction_status", None)
-        if lease.connection is None or (is_postgresql and status != 0):  # not idle, or a proxy from some other pool
-            return False
-        if not lease.needs_reset and not self._open_cursors:
-            return True
-        # Another backend may have set something up when it connected, which a reset would undo.
-        is_stock = self.__class__.get_new_connection.__module__.startswith("django.")
-        if not (is_postgresql and is_stock and (lease.session is not None or hasattr(self, "_configure_connection"))):
-            return False
-        try:
-            for cursor in list(self._open_cursors):  # or they would still work, in another task's session
-                cursor.close()
-            with lease.connection.cursor() as cursor:
-                cursor.execute("DISCARD ALL")
-            if lease.session is None:
-                self._configure_connection(lease.connection)  # Django's pool does this only for new connections
-            else:
-                lease.session.setup = lease.session.last_user = None
-        except self.Database.Error as exc:
-            logger.debug("Cannot reset a connection to database %r: %r", self.alias, exc)
-            return False
-        return True
+        is_idle = self.vendor != "postgresql" or self._status() == IDLE
+        return is_idle and self.autocommit and not self.in_atomic_block and not self._open_cursors
 
     def discard_session(self) -> None:
         """Close the session if there still is one, and release the permit. Any thread may call this."""
@@ -352,14 +447,23 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         try:
             if lease.session is not None:
                 lease.session.close()
-            elif connection is not None:
+            elif connection is not None and getattr(self, "pool", None):
                 connection.close()
                 super()._close()  # the backend's pool replaces it
         finally:
             self._lease = Lease(connection if self.in_atomic_block else None)
             self._open_cursors.clear()
-            self._permit.holders.discard(self)
+            server = self._permit.holders.pop(self, None)
+            if connection is not None:
+                self.shared_pool.note_closed(server)
             self.shared_pool.release(self._permit)
+
+
+def _describe(frame: FrameType) -> str:
+    """Name the innermost function on the stack that is not Django's, and so probably the project's."""
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("django."):
+        frame = frame.f_back
+    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
 
 
 def _address(parameters: Mapping[str, Any]) -> dict[str, Any]:

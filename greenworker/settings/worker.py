@@ -196,8 +196,14 @@ class WorkerSettings:
     database_connections: int = setting(
         20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
-        "Size of the connection pool for each Django database. Tasks borrow a connection for a query or a transaction, "
-        "and wait if none is free. If none is released for 3 s, 20% more are allowed, plus one for logging.",
+        "How many tasks may hold connections to Django's databases at once. They borrow one for a query or a "
+        "transaction, and wait if none is free. See docs/connections.md for the extra ones of threads and stalls.",
+    )
+    share_database_connections: bool = setting(
+        True,
+        Boolean(),
+        "With no, each task opens its own Django connections and keeps them until it ends, as in Celery. Use that if "
+        "ORM queries leave state in the session, as in create() followed by SELECT lastval().",
     )
     steps: tuple[str, ...] = setting(
         (),

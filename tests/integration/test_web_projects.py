@@ -34,6 +34,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
     skip_or_fail(request, postgres_support.missing())
     with Postgres(CONNECTIONS) as server:
         server.execute("CREATE DATABASE archive OWNER shop")
+        server.execute("CREATE ROLE refused LOGIN CONNECTION LIMIT 0")
         environ = {**os.environ, **django_environ(server, "")}
         subprocess.run([sys.executable, "-m", "shop.create_tables"], env=environ, check=True, timeout=30.0)
         yield server
@@ -99,7 +100,8 @@ def test_django_tasks_share_connections(
     environ = django_environ(server, "redis://nowhere", **database)
     with make_worker(tmp_path, None, min(count, 1_000), environ, ["-C", str(imported)]) as worker:
         assert send(client, "shop.tasks.forget_transaction", 2 * SHARED).join(timeout=40.0) == [1] * 2 * SHARED
-        assert client.send_task("shop.tasks.count_slowly", soft_time_limit=0.5).get(timeout=20.0) == 0
+        seconds = 2 if "driver" in database else 60  # as in prefork, psycopg2 finishes its query first
+        assert client.send_task("shop.tasks.count_slowly", (seconds,), soft_time_limit=0.5).get(timeout=20.0) == 0
         results = send(client, "shop.tasks.place_order", count, page=0.2)
         assert 0 < most_connections(worker, server, results) <= SHARED
         assert results.join(timeout=300.0) == list(range(count))

@@ -1,7 +1,11 @@
 """The measured tasks. Each gets the primary key of a row."""
 
+from typing import Any
+
 import requests
 from celery import shared_task
+from django.db import connection
+from django.db.backends.signals import connection_created
 
 from benchmarks.apps.shop.models import Webhook
 from benchmarks.work import tally
@@ -14,6 +18,26 @@ def deliver(pk: int) -> int:
     webhook.save(update_fields=["status"])
     tally.end()
     return webhook.status
+
+
+def set_timeout(connection: Any, **kwargs: Any) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("SET statement_timeout = 30000")
+
+
+@shared_task(name="deliver_with_receiver")
+def deliver_with_receiver(pk: int) -> int:
+    connection_created.connect(set_timeout)  # here, so that it affects no other benchmark
+    return deliver.run(pk)
+
+
+@shared_task(name="update_raw")
+def update_raw(pk: int) -> int:
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE shop_webhook SET status = %s WHERE id = %s", (pk, pk))
+        rows = cursor.rowcount
+    tally.end(rows)
+    return rows
 
 
 @shared_task(name="update")

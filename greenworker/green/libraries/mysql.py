@@ -7,10 +7,27 @@ from functools import partial, wraps
 from operator import attrgetter
 from typing import Any
 
+from MySQLdb import OperationalError
 from MySQLdb.connections import Connection
 from MySQLdb.cursors import BaseCursor, CursorUseResultMixIn
 
 from greenworker.green.libraries.threads import DriverThreads, Session, in_session
+
+
+class MySQLSession(Session):
+    def in_transaction(self, connection: Any) -> bool:
+        """The driver does not say, so this misses a BEGIN in autocommit mode."""
+        has_queried = getattr(connection, "greenworker_has_queried", False)
+        return bool(has_queried and connection.open and not connection.get_autocommit())
+
+
+def _noting(method: Any, has_queried: bool) -> Any:
+    @wraps(method)
+    def noting(self: Any, /, *args: Any) -> Any:
+        self.greenworker_has_queried = has_queried
+        return method(self, *args)
+
+    return noting
 
 
 def install(threads: DriverThreads) -> None:
@@ -20,9 +37,13 @@ def install(threads: DriverThreads) -> None:
     @wraps(original)
     def connect(self: Any, /, *args: Any, **kwargs: Any) -> None:
         threads.connect(partial(original, self, *args, **kwargs))
-        self.greenworker_session = Session(threads, partial(_cancel, partial(Connection, *args, **kwargs)))
+        self.greenworker_session = MySQLSession(
+            threads, partial(_cancel, partial(Connection, *args, **kwargs)), OperationalError
+        )
 
     Connection.__init__ = connect
+    for name, is_open in ("query", True), ("commit", False), ("rollback", False):
+        setattr(Connection, name, _noting(getattr(Connection, name), is_open))
     for name in "query", "store_result", "commit", "rollback", "ping", "autocommit", "select_db":
         setattr(Connection, name, in_session(getattr(Connection, name)))
     Connection.close = in_session(Connection.close, blocks=False)

@@ -18,6 +18,7 @@ from psycopg2 import extensions
 
 from greenworker.green.libraries.subclasses import with_base
 from greenworker.green.libraries.threads import DriverThreads, Session, in_session
+from greenworker.green.libraries.transactions import is_open
 
 COPY_ROWS = 100  # rows that COPY TO hands to the hub at a time
 
@@ -39,6 +40,9 @@ def install(threads: DriverThreads) -> None:
 class PostgresSession(Session):
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
         return super().call(connection, function, blocks=blocks and extensions.get_wait_callback() is None)
+
+    def in_transaction(self, connection: Any) -> bool:
+        return not connection.closed and is_open(connection.get_transaction_status())
 
 
 def _cancel(connection: Any) -> None:
@@ -76,7 +80,11 @@ class Connection(extensions.connection):  # type: ignore[misc]
             self.threads.connect(connect)
         else:
             connect()
-        self.greenworker_session = PostgresSession(self.threads, _cancel)
+        self.greenworker_session = PostgresSession(self.threads, _cancel, psycopg2.OperationalError)
+
+    def __enter__(self) -> Any:
+        self.greenworker_session.owner.enter()  # psycopg2 refuses to enter twice
+        return super().__enter__()
 
     def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
         ours = Cursor if name is None else ServerCursor

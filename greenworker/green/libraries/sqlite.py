@@ -11,13 +11,14 @@ import re
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from itertools import chain, islice
 from typing import Any
 
 from greenworker.green.libraries.subclasses import with_base
 from greenworker.green.libraries.threads import DriverThreads
+from greenworker.green.libraries.transactions import TransactionOwner
 
 MIN_DELAY, MAX_DELAY = 0.001, 0.2  # seconds between attempts
 SPECIAL = re.compile(r"\b(returning|busy_timeout)\b", re.IGNORECASE)
@@ -45,6 +46,7 @@ class Connection(sqlite3.Connection):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self._owner = TransactionOwner(self.threads.can_wait, sqlite3.OperationalError)
         self.take_over_timeout()
 
     def take_over_timeout(self) -> None:
@@ -54,6 +56,15 @@ class Connection(sqlite3.Connection):
         cursor.execute("PRAGMA busy_timeout = 0")
 
     def when_unlocked(self, call: Callable[[], Any]) -> Any:
+        """Return ``call()``, once no other task has a transaction on this connection and the database is not locked."""
+        self._owner.enter()
+        try:
+            return self._retry(call)
+        finally:
+            with suppress(sqlite3.ProgrammingError):  # it is closed
+                self._owner.leave(self.in_transaction)
+
+    def _retry(self, call: Callable[[], Any]) -> Any:
         """Return ``call()``. The timeout starts again whenever another waiter is served, so a backlog does not fail."""
         try:
             return call()
@@ -108,15 +119,18 @@ class Connection(sqlite3.Connection):
     def commit(self) -> None:
         self.when_unlocked(super().commit)
 
+    def rollback(self) -> None:
+        self.when_unlocked(super().rollback)
+
     def __exit__(self, *exc_info: Any) -> Any:
         if exc_info[0] is None:
             try:
                 Connection.commit(self)
             except BaseException:
-                super().rollback()
+                Connection.rollback(self)
                 raise
             return False
-        return super().__exit__(*exc_info)
+        return self.when_unlocked(partial(super().__exit__, *exc_info))
 
 
 class Cursor(sqlite3.Cursor):

@@ -5,6 +5,7 @@ Rules:
 * Every call gets a thread at once. With a fixed number, the waiters for a database lock could take them all and keep
   its holder from committing. A connection makes one call at a time, so there are no more threads than connections.
 * An interrupted call has left its connection by the time that the exception reaches the task.
+* A soft time limit waits for the call, as in prefork. Cancelling would abort the transaction of a task that goes on.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from greenlet import getcurrent
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend, HubCaller
 from greenworker.green.block_timer import call_uncounted
+from greenworker.green.libraries.transactions import TransactionOwner
 
 logger = logging.getLogger(__name__)
 
@@ -126,26 +128,40 @@ class ThreadCall:
 class Session:
     """Makes the calls of one connection, one at a time. Any greenlet may use it."""
 
-    def __init__(self, threads: DriverThreads, cancel: Callable[[Any], object]) -> None:
+    def __init__(self, threads: DriverThreads, cancel: Callable[[Any], object], error: type[Exception]) -> None:
         """``cancel(connection)`` asks the server to end the current query. It is called in a thread."""
         self.threads = threads
         self._cancel = cancel
         self._lock = threading.RLock()
+        self.owner = TransactionOwner(threads.can_wait, error)
+
+    def in_transaction(self, connection: Any) -> bool:
+        raise NotImplementedError
 
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
         """Return ``function()``. Unless it ``blocks``, it needs no thread, and only waits for the call before it."""
         if not self.threads.can_wait():
             return call_uncounted(function) if blocks else function()
+        self.owner.enter()
         with self._lock:
-            if not blocks:
-                return function()
-            call = self.threads.start(function)
+            try:
+                return self._call_in_thread(connection, function) if blocks else function()
+            finally:
+                self.owner.leave(self.in_transaction(connection))
+
+    def _call_in_thread(self, connection: Any, function: Callable[[], Any]) -> Any:
+        call = self.threads.start(function)
+        try:
             try:
                 call.wait()
-            except BaseException:  # a time limit, a revoke or a shutdown
-                if call.running.locked():
-                    self._stop(connection, call)
+            except Exception:  # a soft time limit
+                call.wait()
+                call.result()  # an error goes first, because it has aborted the transaction
                 raise
+        except BaseException:  # also a hard time limit, a revoke or a shutdown
+            if call.running.locked():
+                self._stop(connection, call)
+            raise
         return call.result()
 
     def _stop(self, connection: Any, call: ThreadCall) -> None:

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.support.patched import POOL
 
 
-class Limit(Exception):
-    """Stands for a time limit."""
+class Limit(BaseException):
+    """Stands for a hard time limit."""
 
 
 def concurrently(function, count):

@@ -13,8 +13,9 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -23,21 +24,25 @@ from greenworker.green.patching import patch
 patch(sys.argv[1])
 sys.path.insert(0, str(Path(__file__).with_name("with_django")))
 
+from concurrent.futures import ThreadPoolExecutor
+
 import django
 import pytest
 
 django.setup()
 
-from django.db import OperationalError, connection, transaction
+from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.models.expressions import RawSQL
 from shop.models import Order
 
+from greenworker.base.current import CURRENT
 from greenworker.green.backends import get_backend
 from greenworker.middleware import database_pool
-from greenworker.middleware.django_connections import share_connections
+from greenworker.middleware.django_connections import MIN_STREAK, session_touchers, share_connections
 from greenworker.middleware.release import close_django_connections
+from greenworker.pool.slots import ENDED, JobRun
 from tests.support.polling import wait_until
 
 PERMITS = 2
@@ -45,6 +50,7 @@ TIMEOUT = 20.0  # seconds to wait for anything that must happen
 REFUSED = 0.3  # seconds to wait for a permit that must not be granted
 HAS_OWN_POOL = bool(connection.settings_dict["OPTIONS"].get("pool"))
 database_pool.CHECK_INTERVAL = 0.05
+get_backend(sys.argv[1]).install_context_inheritance()
 
 
 def share(timeout: float) -> None:
@@ -288,16 +294,128 @@ def no_task_sees_the_session_state_of_another() -> None:
         wait_until(lambda: as_task(lambda: evaluate(state)) == clean)  # a closed session takes a moment to unlock
 
 
-def raw_sql_costs_no_new_session() -> None:
+def a_touched_session_is_closed_and_not_reset() -> None:
+    """After DISCARD ALL, a setting that was once made is empty instead of NULL."""
+
+    def set_tenant(execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+        context["cursor"].cursor.execute("SET app.tenant = 'a'")
+        return execute(sql, params, many, context)
+
+    def with_a_wrapper() -> None:
+        assert not connection.execute_wrappers
+        with connection.execute_wrapper(set_tenant):
+            Order.objects.count()
+
+    changes = (
+        with_a_wrapper,
+        lambda: run_sql("SET app.tenant = 'a'"),
+        lambda: evaluate("Set_Config('app.tenant', 'a', false)"),
+    )
+    tenant = "current_setting('app.tenant', true)"
     share(TIMEOUT)
-    pids = {as_task(lambda: (run_sql("SELECT 1"), evaluate("pg_backend_pid()")))[1] for _ in range(3 * PERMITS)}
-    assert len(pids) <= PERMITS
+    for change in changes:
+        assert as_task(lambda change=change: (change(), as_task(lambda: evaluate(tenant)), evaluate(tenant)))[1:] == (
+            None,
+            "a",
+        )
+        assert [as_task(lambda: evaluate(tenant)) for _ in range(2 * PERMITS)] == [None] * 2 * PERMITS
+
+
+class TenantBackend(DatabaseWrapper):
+    """Sets up each session through the driver's object, where Django does not see it."""
+
+    local = threading.local()
+
+    def get_new_connection(self, conn_params: Any) -> Any:
+        new = super().get_new_connection(conn_params)
+        new.cursor().execute(f"SET app.tenant = '{self.local.tenant}'")
+        new.commit()
+        return new
+
+
+def a_backend_that_gets_the_drivers_connection_shares_nothing() -> None:
+    def as_tenant(name: str) -> Any:
+        TenantBackend.local.tenant = name
+        return evaluate("current_setting('app.tenant')")
+
+    share(TIMEOUT)
+    with mock.patch.object(django.db.backends.postgresql.base, "DatabaseWrapper", TenantBackend):
+        assert [as_task(lambda name=name: as_tenant(name)) for name in "abab"] == [*"abab"]
+
+
+def what_touches_every_session_is_named() -> None:
+    def set_timeout() -> None:
+        run_sql("SET statement_timeout = 60000")
+
+    share(TIMEOUT)
+    with receiver(set_timeout):
+        for _ in range(MIN_STREAK):
+            assert session_touchers() == {}
+            as_task(Order.objects.count)
+    assert session_touchers() == {"default": "SQL while connecting, from __main__.run_sql"}
+    as_task(Order.objects.count)
+    assert session_touchers() == {}
+
+
+def idle_sessions_are_counted_per_server() -> None:
+    settings = {**connection.settings_dict, "OPTIONS": {"application_name": "aliases"}}
+    aliases = {f"alias{number}": settings for number in range(120)}
+    share(TIMEOUT)
+    with mock.patch.dict(connections.settings, aliases):
+        as_task(lambda: [Order.objects.using(alias).count() for alias in aliases])
+    wait_until(lambda: evaluate("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'aliases'") <= PERMITS)
+
+
+def a_refusal_is_an_error_if_no_connection_is_ours() -> None:
+    share(TIMEOUT)
+    with (
+        mock.patch.dict(connection.settings_dict, USER="refused"),
+        pytest.raises(OperationalError, match="too many connections"),
+    ):
+        as_task(Order.objects.count)
+
+
+@contextmanager
+def running_task() -> Iterator[None]:
+    """Make the threads that start within the block belong to one task."""
+    run = JobRun(None, None, None)
+    token = CURRENT.set(SimpleNamespace(run=run))
+    try:
+        yield
+    finally:
+        CURRENT.reset(token)
+        run.state = ENDED
+
+
+@mock.patch.multiple(database_pool, RESERVE=3, THREAD_TIMEOUT=REFUSED)
+def the_connections_of_threads_have_a_ceiling() -> None:
+    def nested(depth: int) -> None:
+        run_sql("SELECT 1")
+        if depth > 1:
+            as_task(lambda: nested(depth - 1))
+
+    share(TIMEOUT)
+    with running_task():
+        as_task(lambda: nested(1 + PERMITS + 3))
+        with pytest.raises(OperationalError, match="other threads of its task hold 6"):
+            as_task(lambda: nested(1 + PERMITS + 3 + 1))
+
+
+def threads_that_outlive_their_tasks_count_as_one() -> None:
+    """A thread pool in a module keeps its threads, and those keep their connections."""
+    share(5 * REFUSED)
+    with ExitStack() as stack:
+        for _ in range(PERMITS):
+            with running_task():
+                stack.enter_context(ThreadPoolExecutor(1)).submit(run_sql, "SELECT 1").result()
+        assert not is_refused()
 
 
 def a_cursor_does_not_outlive_its_task() -> None:
     share(TIMEOUT)
     cursor = as_task(lambda: connection.cursor())  # noqa: PLW0108 - the other thread's connection
-    assert cursor.closed
+    with pytest.raises(django.db.Error, match="closed"):
+        cursor.execute("SELECT 1")
 
 
 def receivers_set_up_each_task_that_gets_a_session() -> None:
@@ -416,7 +534,8 @@ SCENES = [
     idle_connections_are_returned,
     sessions_stay_open,
     no_task_sees_the_session_state_of_another,
-    raw_sql_costs_no_new_session,
+    a_touched_session_is_closed_and_not_reset,
+    what_touches_every_session_is_named,
     a_cursor_does_not_outlive_its_task,
     older_tasks_finish_first,
     connections_in_use_are_kept,
@@ -432,6 +551,11 @@ if not HAS_OWN_POOL:
         a_forked_process_opens_its_own_session,
         a_logging_handler_that_writes_to_the_database,
         the_overflow_is_bounded,
+        a_backend_that_gets_the_drivers_connection_shares_nothing,
+        idle_sessions_are_counted_per_server,
+        a_refusal_is_an_error_if_no_connection_is_ours,
+        the_connections_of_threads_have_a_ceiling,
+        threads_that_outlive_their_tasks_count_as_one,
     ]
 
 

@@ -37,10 +37,10 @@ def forget_transaction(number):
 
 
 @shared_task
-def count_slowly():
+def count_slowly(seconds=60):
     """Use the ORM after a soft time limit has interrupted a query inside a transaction."""
     try:
         with transaction.atomic(), connection.cursor() as cursor:
-            cursor.execute("SELECT pg_sleep(60)")
+            cursor.execute("SELECT pg_sleep(%s)", (seconds,))
     except SoftTimeLimitExceeded:
         return Order.objects.filter(number=-1).count()

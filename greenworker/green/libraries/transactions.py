@@ -1,0 +1,110 @@
+"""Keeps tasks that use one connection, such as one opened in ``worker_process_init``, out of each other's transactions.
+
+Rule: from its first call until its transaction or its run ends, a connection belongs to one task, and others wait. That
+is the order in which a prefork process would run them.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from greenworker.base.current import CurrentRun, current_run
+
+TIMEOUT = 300.0  # seconds for which the first in line waits
+POLL_INTERVAL = 0.02  # seconds; nothing signals the end of a task that has left its transaction open
+QUEUE_INTERVAL = 5.0  # seconds between checks whether another thread of the waiting task has got the connection
+
+
+class TransactionOwner:
+    """The task that a connection belongs to. Surround each call of the driver with ``enter`` and ``leave``."""
+
+    def __init__(self, can_wait: Callable[[], bool], error: type[Exception]) -> None:
+        self._can_wait = can_wait
+        self._error = error
+        self._is_global = current_run() is None  # it was opened outside any task
+        self._owner: CurrentRun | None = None
+        self._queue = threading.Lock()  # held by the first in line
+        self._released: threading.Event | None = None
+
+    def enter(self) -> None:
+        """Wait until the connection belongs to the calling task. Raise the driver's OperationalError on timeout."""
+        run = current_run()
+        if run is None or run is self._owner or run.ended or not self._can_wait():
+            return
+        # A thread pool's thread inherits the task that happened to start it, and may be working for the owner.
+        if not self._is_global and run.frame() is not None:
+            return
+        while not self._queue.acquire(timeout=QUEUE_INTERVAL):
+            if run is self._owner:
+                return
+        try:
+            if self._owner is not None:
+                self._wait(run)
+            self._owner = run
+        finally:
+            self._queue.release()
+
+    def _wait(self, run: CurrentRun) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while (owner := self._owner) is not None and owner is not run and not owner.ended:
+            if time.monotonic() > deadline:
+                raise self._error(
+                    f"expected the transaction of task {owner.subject} to end within {TIMEOUT:g} s, because this task "
+                    "uses the same connection. Open a connection for each task, or give them isolation = process."
+                )
+            self._released = threading.Event()
+            self._released.wait(POLL_INTERVAL)
+
+    def leave(self, in_transaction: bool) -> None:
+        """Let the next task in, unless the call has left a transaction open."""
+        if not in_transaction:
+            self._owner = None
+            released, self._released = self._released, None
+            if released is not None and self._can_wait():
+                released.set()
+
+
+class PsycopgLock:
+    """Wraps the lock that psycopg 3 holds for each operation on a connection."""
+
+    def __init__(self, lock: Any, pgconn: Any, owner: TransactionOwner) -> None:
+        self._lock = lock
+        self._pgconn = pgconn
+        self._owner = owner
+
+    def __enter__(self) -> None:
+        self._owner.enter()
+        self._lock.acquire()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._lock.release()
+        self._owner.leave(is_open(self._pgconn.transaction_status))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._lock, name)
+
+
+def is_open(status: int) -> bool:
+    """Return whether one of libpq's transaction statuses is neither idle nor that of a lost connection."""
+    return 0 < status < 4  # active, in a transaction, or in a failed one
+
+
+def patch_psycopg(threads: Any) -> None:
+    """Give each of psycopg 3's synchronous connections an owner."""
+    import psycopg
+
+    connection_class: Any = psycopg.Connection
+    original = connection_class.__init__
+
+    @wraps(original)
+    def initialize(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        if hasattr(self, "lock"):  # it is not documented
+            owner = TransactionOwner(threads.can_wait, psycopg.OperationalError)
+            self.lock = PsycopgLock(self.lock, self.pgconn, owner)
+
+    connection_class.__init__ = initialize

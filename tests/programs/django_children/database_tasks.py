@@ -1,0 +1,147 @@
+"""Tasks for ``with_django`` that depend on having a session or a transaction to themselves."""
+
+import os
+import sqlite3
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg2
+from celery import shared_task
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.signals import worker_process_init
+from django.conf import settings
+from django.db import Error, connection, transaction
+from django.db.backends.signals import connection_created
+from django.db.models.expressions import RawSQL
+from shop.models import Order
+from sqlalchemy import create_engine, text
+
+DSN = f"postgresql://shop@127.0.0.1:{settings.DATABASES['default']['PORT']}/shop"
+shared = {}
+
+
+def run_sql(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0] if cursor.description else None
+
+
+def set_timeout(**kwargs):
+    run_sql("SET statement_timeout = 60000")
+
+
+if "RECEIVER" in os.environ:
+    connection_created.connect(set_timeout)
+
+
+@worker_process_init.connect
+def open_connections(**kwargs):
+    shared["psycopg2"] = psycopg2.connect(DSN)
+    shared["sqlite3"] = sqlite3.connect("shared.db", timeout=60)
+    if os.environ["DATABASE_DRIVER"] != "psycopg2":
+        shared["psycopg"] = __import__("psycopg").connect(DSN)
+
+
+@shared_task(name="tests.use_shared_connection")
+def use_shared_connection(driver, number):
+    """Commit an even number, and roll back an odd one."""
+    shared[driver].cursor().execute(f"INSERT INTO shop_order (number) VALUES ({number})")
+    time.sleep(0.01)
+    (shared[driver].rollback if number % 2 else shared[driver].commit)()
+
+
+@shared_task(name="tests.read_shared_connection")
+def read_shared_connection(driver):
+    """Leave the transaction open, as readers do."""
+    cursor = shared[driver].cursor()
+    cursor.execute("SELECT number FROM shop_order ORDER BY number")
+    return [number for (number,) in cursor.fetchall()]
+
+
+@shared_task(name="tests.order_for_tenant")
+def order_for_tenant(schema, number):
+    connection.set_schema(schema)
+    Order.objects.create(number=number)
+    time.sleep(0.01)
+    Order.objects.create(number=number)
+
+
+@shared_task(name="tests.order_and_read_id")
+def order_and_read_id():
+    order = Order.objects.create()
+    time.sleep(0.01)
+    return order.pk == run_sql("SELECT lastval()")
+
+
+@shared_task(name="tests.save_despite_limit")
+def save_despite_limit():
+    try:
+        with transaction.atomic():
+            Order.objects.bulk_create(Order() for _ in range(5))
+            try:
+                Order.objects.annotate(slow=RawSQL("(SELECT pg_sleep(2)::text)", ())).first()
+            except SoftTimeLimitExceeded:
+                pass
+            else:
+                return "no limit"
+    except Error:
+        return 0
+    return 5
+
+
+@shared_task(name="tests.save_with_sqlalchemy")
+def save_with_sqlalchemy():
+    engine = create_engine(DSN.replace("postgresql", "postgresql+psycopg2"))
+    with engine.begin() as session:
+        session.execute(text("INSERT INTO shop_order (number) SELECT generate_series(1, 5)"))
+        try:
+            session.execute(text("SELECT pg_sleep(2)"))
+        except SoftTimeLimitExceeded:
+            return 5
+    return "no limit"
+
+
+@shared_task(name="tests.search_path_after_limit")
+def search_path_after_limit():
+    run_sql("SET search_path = tenant")
+    try:
+        run_sql("SELECT pg_sleep(2)")
+    except SoftTimeLimitExceeded:
+        try:
+            return run_sql("SHOW search_path")
+        except Error:
+            return "error"
+    return "no limit"
+
+
+@shared_task(name="tests.query_in_threads")
+def query_in_threads(count, close=False):
+    """Every thread holds a connection at the same time."""
+    barrier = threading.Barrier(count)
+
+    def query(number):
+        value = run_sql(f"SELECT {number}")
+        barrier.wait(60)
+        if close:
+            connection.close()
+        return value
+
+    with ThreadPoolExecutor(count) as executor:
+        return sum(executor.map(query, range(count)))
+
+
+@shared_task(name="tests.wait_for_own_thread")
+def wait_for_own_thread():
+    run_sql("SELECT 1")
+    time.sleep(0.2)
+    with ThreadPoolExecutor(1) as executor:
+        return executor.submit(run_sql, "SELECT 1").result()
+
+
+@shared_task(name="tests.hold_connection")
+def hold_connection(raw):
+    with transaction.atomic():
+        Order.objects.create()
+        time.sleep(0.1)
+        return run_sql("SELECT 1") if raw else 1
