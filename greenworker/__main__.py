@@ -14,17 +14,13 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.cli.order import command_first
 from greenworker.service.agents import keep_patched_modules, postpone_agents, start_agents
 from greenworker.service.early_signals import record_early_signals
 
 if TYPE_CHECKING:
     from greenworker.green.patching import PatchFinding
-
-# Allocations between young-generation collections; Python's default is 700 or 2,000. A single batch of messages
-# allocates more than that, and it all stays alive until the tasks have run, so collecting that often took a sixth of a
-# worker's CPU time. The app may override this.
-GC_THRESHOLD = 10_000
 
 
 def main() -> int:
@@ -40,7 +36,7 @@ def main() -> int:
         record_early_signals()
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)  # or what tasks print would reach a pipe only at exit
-        gc.set_threshold(GC_THRESHOLD)
+        raise_gc_threshold()
         from greenworker.settings.early import find_pool, is_supervised, wants_supervisor
 
         if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):

@@ -8,6 +8,7 @@ greenworker.
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import signal
@@ -55,7 +56,6 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import UNSENDABLE, Operation, Settler
-from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.middleware.reporting import TaskLog
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
@@ -126,8 +126,7 @@ class CeleryExecutor(TaskExecutor):
     def _tracer(self, task: Any) -> Any:
         """Return the tracer of ``task``. It is built on the first run, when any instrumentation is already in place."""
         if task.__trace__ is None:
-            calls = TimedCalls(self._timer, HOOK_TIMEOUT, limits=self._limits)
-            make_interruptible(task, calls, self._coroutines)
+            make_interruptible(task, functools.partial(TimedCalls, self._timer, limits=self._limits), self._coroutines)
             task.__trace__ = trace.build_tracer(task.name, task, task.app.loader, self._hostname, app=task.app)
         return task.__trace__
 

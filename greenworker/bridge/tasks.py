@@ -88,17 +88,17 @@ def _request_class(name: str, celery: Any) -> Any:
     return found
 
 
-def make_interruptible(task: Any, calls: TimedCalls, coroutines: CoroutineRunner) -> None:
+def make_interruptible(task: Any, timed: Callable[[float | None], TimedCalls], coroutines: CoroutineRunner) -> None:
     """Allow the worker to raise exceptions inside the task's body and hooks, but nowhere else.
 
-    The surrounding Celery tracer stores results and sends messages, which must not be interrupted. ``calls`` enforces
-    each hook's time limit. ``coroutines`` runs the coroutine of an ``async def`` task, which Celery's tracer would
+    The surrounding Celery tracer stores results and sends messages, which must not be interrupted. ``timed`` enforces
+    a hook's timeout. ``coroutines`` runs the coroutine of an ``async def`` task, which Celery's tracer would
     otherwise treat as the result.
     """
     task.run = _interruptible(task, task.run, coroutines if inspect.iscoroutinefunction(task.run) else None)
     for name in HOOKS:
         if task_has_custom(task, name):
-            setattr(task, name, _with_timeout(name, getattr(task, name), calls))
+            setattr(task, name, _with_timeout(name, getattr(task, name), timed))
 
 
 def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRunner | None) -> Callable[..., Any]:
@@ -119,18 +119,19 @@ def _interruptible(task: Any, body: Callable[..., Any], coroutines: CoroutineRun
     return interruptible
 
 
-def _with_timeout(name: str, hook: Callable[..., Any], calls: TimedCalls) -> Callable[..., Any]:
-    """Wrap ``hook`` so that it is interrupted when it times out or a shutdown stops waiting."""
+def _with_timeout(
+    name: str, hook: Callable[..., Any], timed: Callable[[float | None], TimedCalls]
+) -> Callable[..., Any]:
+    """Wrap ``hook`` so that it is interrupted after the task's hard time limit, or when a shutdown stops waiting."""
 
     @functools.wraps(hook)
     def limited(*args: Any, **kwargs: Any) -> Any:
         request = CURRENT.get()
-        run = request.run if isinstance(request, CeleryRequest) else None
-        if run is None or run.interruptible:  # called by the project's own code
-            return hook(*args, **kwargs)
+        if not isinstance(request, CeleryRequest) or (run := request.run) is None or run.interruptible:
+            return hook(*args, **kwargs)  # called by the project's own code
         discard_pending_throws()  # a time limit may have fired just as the body returned
         try:
-            return calls.call(lambda: hook(*args, **kwargs), run)
+            return timed(request.time_limit).call(lambda: hook(*args, **kwargs), run)
         except OvertimeError as exc:
             logger.error("Task %s: its hook %s was interrupted: %s", request, name, exc)
             if name == "before_start":  # Celery's tracer then fails the task without running it

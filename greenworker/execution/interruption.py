@@ -182,12 +182,12 @@ class OvertimeError(BaseException):
 
 
 class TimedCalls:
-    """Calls user code in a slot, before or after the body, with a ``timeout`` in seconds for each call.
+    """Calls user code in a slot, before or after the body, with a ``timeout`` in seconds for each call, or None.
 
     If ``limits`` is false, the pool cannot interrupt a running job, and there is no timeout.
     """
 
-    def __init__(self, timer: Timer, timeout: float, *, limits: bool) -> None:
+    def __init__(self, timer: Timer, timeout: float | None, *, limits: bool) -> None:
         self._timer = timer
         self._timeout = timeout
         self._limits = limits
@@ -199,18 +199,18 @@ class TimedCalls:
         """
         if not self._limits:
             return function()
-        error = OvertimeError(f"timed out after {self._timeout:g} s")
 
         def throw() -> None:
-            run.throw(error)
+            run.throw(OvertimeError(f"timed out after {self._timeout:g} s"))
 
-        entry = self._timer.call_later(self._timeout, throw)
+        entry = None if self._timeout is None else self._timer.call_later(self._timeout, throw)
         run.interruptible = True
         try:
             return function()
         finally:
             run.interruptible = False
-            entry.cancel()
+            if entry is not None:
+                entry.cancel()
             discard_pending_throws()
 
 

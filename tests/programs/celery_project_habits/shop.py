@@ -50,3 +50,21 @@ def held(self, until):
     while not os.path.exists(until):
         time.sleep(0.02)
     note(id=self.request.id, event="end")
+
+
+class Client:
+    """Like many clients, it is part of a reference cycle, and closes its connection only when it is collected."""
+
+    open = 0
+
+    def __init__(self):
+        self.parts = [[self] for _ in range(100)]
+        Client.open += 1
+
+    def __del__(self):
+        Client.open -= 1
+
+
+@app.task
+def leaves_clients_open():
+    return max(Client() and Client.open for _ in range(300))

@@ -25,7 +25,6 @@ from greenworker.execution.interruption import interrupt
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Succeeded, TimedOut
 from greenworker.execution.request import Stage
-from greenworker.middleware.hooks import HOOK_TIMEOUT
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.settings import load_settings
 from tests.support.bench import Bench
@@ -116,6 +115,20 @@ def test_time_limits_count_in_the_body_alone(bench: CeleryBench) -> None:
     assert bench.state == states.SUCCESS
 
 
+def test_hooks_have_no_timeout_without_a_time_limit(bench: CeleryBench) -> None:
+    finished = []
+
+    class Slow(Hooked):
+        abstract = True
+
+        def then(self, name: str) -> None:
+            bench.wait(3_600)
+            finished.append(name)
+
+    assert bench.execute(lambda: "value", base=Slow) == Succeeded("value")
+    assert finished == ["before_start", "on_success", "after_return"]
+
+
 def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: CeleryBench, caplog: pytest.LogCaptureFixture) -> None:
     names = []
 
@@ -125,9 +138,9 @@ def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: CeleryBench, ca
         def then(self, name: str) -> None:
             names.append(name)
             if name == "on_success":
-                bench.wait(HOOK_TIMEOUT + 1)
+                bench.wait(31)
 
-    assert bench.execute(lambda: "value", base=Hanging) == Succeeded("value")
+    assert bench.execute(lambda: "value", base=Hanging, time_limit=30) == Succeeded("value")
     assert names == ["before_start", "on_success", "after_return"]
     assert "its hook on_success was interrupted: timed out after 30 s" in caplog.text
 
@@ -141,9 +154,9 @@ def test_a_before_start_that_times_out_fails_the_task(bench: CeleryBench) -> Non
         def then(self, name: str) -> None:
             names.append(name)
             if name == "before_start":
-                bench.wait(HOOK_TIMEOUT + 1)
+                bench.wait(31)
 
-    outcome = bench.execute(lambda: names.append("body"), base=Hanging)
+    outcome = bench.execute(lambda: names.append("body"), base=Hanging, time_limit=30)
     assert (names, bench.state) == (["before_start", "after_return"], states.FAILURE)
     assert isinstance(outcome, Failed) and isinstance(outcome.error, TimeoutError)
     assert "before_start hook timed out after 30 s" in str(outcome.error)
