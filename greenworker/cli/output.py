@@ -25,7 +25,7 @@ CONFIRMATION = "yes"
 def print_stderr(text: str) -> None:
     """Print to stderr. Write errors are ignored, because there is nowhere else to report them."""
     try:
-        print(text, file=_unredirected("stderr"), flush=True)
+        _write_line(_unredirected("stderr"), text)
     except OSError:
         _discard_output(_unredirected("stderr"))
 
@@ -33,9 +33,15 @@ def print_stderr(text: str) -> None:
 def announce(text: str) -> None:
     """Print to stdout. Write errors are ignored, because the worker must keep running."""
     try:
-        print(text, file=_unredirected("stdout"), flush=True)
+        _write_line(_unredirected("stdout"), text)
     except OSError:
         _discard_output(_unredirected("stdout"))
+
+
+def _write_line(stream: Any, text: str) -> None:
+    """``print`` writes the newline separately, and another process's line could come between."""
+    stream.write(f"{text}\n")
+    stream.flush()
 
 
 def _unredirected(name: str) -> Any:

@@ -45,7 +45,7 @@ def start_agents(folders: Sequence[str]) -> None:
         try:
             runpy.run_path(f"{folder}/sitecustomize.py", run_name="sitecustomize")
         except Exception as exc:  # Python also goes on if a sitecustomize module fails
-            print(f"greenworker worker: the agent in {folder} did not start: {exc!r}", file=sys.stderr)
+            sys.stderr.write(f"greenworker worker: the agent in {folder} did not start: {exc!r}\n")
 
 
 def keep_patched_modules() -> None:

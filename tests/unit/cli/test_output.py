@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -58,3 +59,11 @@ def test_what_the_terminal_cannot_show_is_escaped(command: str, tmp_path: Path) 
     code, text = run(f"greenworker {command} -Q café", tmp_path, PYTHONIOENCODING="ascii", PYTHONUTF8="0")
     assert code == EXIT_OK
     assert r"caf\xe9" in text
+
+
+def test_a_line_is_one_write_so_that_processes_do_not_interleave() -> None:
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)  # keeps the boundaries of writes
+    source = "from greenworker.cli.output import announce, print_stderr; announce('out'); print_stderr('err')"
+    with ours, theirs:
+        subprocess.run([sys.executable, "-u", "-c", source], stdout=theirs, stderr=theirs, check=True, timeout=60)
+        assert [ours.recv(100), ours.recv(100)] == [b"out\n", b"err\n"]
