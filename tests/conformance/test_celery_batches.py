@@ -14,6 +14,7 @@ from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import REPOSITORY, Worker
 
+pytestmark = pytest.mark.full  # it installs an older Celery
 FILES = {"proj.py": load_program("celery_batches/project")}
 TIMEOUT = 30.0
 
@@ -34,7 +35,7 @@ def send(scene: Scene, task: str, numbers: range) -> None:
     scene.send_each(f"proj.{task}", [(number,) for number in numbers])
 
 
-@pytest.mark.parametrize("broker", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_batches_run_and_survive_a_shutdown(broker: str, open_scene: OpenScene, path: str) -> None:
     scene = open_scene(broker)
     with worker_of(scene, path) as worker:
@@ -52,7 +53,6 @@ def test_batches_run_and_survive_a_shutdown(broker: str, open_scene: OpenScene, 
     wait_until(lambda: scene.waiting() == 3, TIMEOUT, "only the incomplete batch is back in its queue")
 
 
-@pytest.mark.full
 def test_a_lost_connection_does_not_duplicate_collected_messages(open_scene: OpenScene, path: str) -> None:
     scene = open_scene("rabbitmq")
     proxy = scene.proxy()

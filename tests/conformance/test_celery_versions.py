@@ -15,16 +15,14 @@ from amqp.exceptions import ResourceLocked
 from tests.support.celery_versions import VERSIONS, packages
 from tests.support.programs import load_program
 from tests.support.scene import amqp_channel, node
-from tests.support.tiers import quick_only
 from tests.support.worker import REPOSITORY, Worker
 
 PROJECT = load_program("celery_versions/project")
 CLIENT = load_program("celery_versions/client")
 
 
-@pytest.mark.parametrize(
-    ("version", "broker"), quick_only(product(VERSIONS, ["rabbitmq", "redis"]), ("5.5", "rabbitmq"), ("5.6", "redis"))
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("version", "broker"), list(product(VERSIONS, ["rabbitmq", "redis"])))
 def test_a_project_runs_with(
     version: str, broker: str, tmp_path: Path, redis_url: str, request: pytest.FixtureRequest
 ) -> None:

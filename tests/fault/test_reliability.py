@@ -38,6 +38,7 @@ TIMED_WHEN_SHORT = {"killed_worker", "cut_connection_of_one", "held_interpreter"
 ONLY_FULL = {
     "moved_from_frozen_redis",
     "killed_cluster_node",
+    *("lost_node", "lost_mailbox", "lost_lease", "lost_lease_in_upgrade"),  # these start a RabbitMQ cluster
     "redis_without_client",
     "restricted_result_store",
     "unwritable_results",

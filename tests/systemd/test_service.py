@@ -13,7 +13,7 @@ from tests.conftest import skip_or_fail
 from tests.support.manual import blocks
 from tests.systemd.container import REPOSITORY, Container, missing
 
-pytestmark = [pytest.mark.systemd, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.systemd, pytest.mark.full, pytest.mark.timeout(200)]
 HERE = Path(__file__).parent
 UNIT = REPOSITORY / "systemd" / "greenworker@.service"
 EXPOSURE = 1.2  # what the hardening reaches; `systemd-analyze security` gives 9.2 to a usual Celery unit
