@@ -159,8 +159,8 @@ def with_a_setting(pause: Callable[[], None]) -> None:
 
 
 def with_an_iterator(pause: Callable[[], None]) -> None:
-    Order.objects.bulk_create(Order(number=number) for number in range(5))
-    orders = Order.objects.order_by("-pk").iterator(chunk_size=1)
+    own = Order.objects.bulk_create(Order(number=number) for number in range(5))  # other threads' ids may lie between
+    orders = Order.objects.filter(pk__in=[each.pk for each in own]).order_by("-pk").iterator(chunk_size=1)
     assert next(orders).number == 4
     pause()
     assert next(orders).number == 3
