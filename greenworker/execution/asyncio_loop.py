@@ -6,6 +6,7 @@ Rules:
   (``green/aio/runners.py``). Time limits, logging and the guardian therefore find a coroutine where they find any other
   task.
 * In other pools the loop and the coroutines run in one native thread. The task's own thread only waits.
+* In a child process they run in the main thread.
 * An exception raised in a greenlet while its coroutine awaits is forwarded to the coroutine. An Exception (the soft
   time limit) is raised at the ``await``, where it can be caught. Any other BaseException cancels the coroutine, which
   may then clean up.
@@ -259,6 +260,48 @@ class EventLoop:
         self._thread.join(STOP_TIMEOUT)
         if self._thread.is_alive():
             logger.warning("The event loop of async tasks did not stop within %g s; abandoning it", STOP_TIMEOUT)
+
+
+class MainThreadLoop:
+    """An event loop that runs only while the main thread waits for it."""
+
+    def __init__(self, around: Around | None) -> None:
+        self._around = around
+        self._loop = asyncio.SelectorEventLoop()
+
+    @staticmethod
+    def can_run() -> bool:
+        """Return whether the caller is the main thread, and not inside a coroutine."""
+        return threading.current_thread() is threading.main_thread() and asyncio._get_running_loop() is None
+
+    def run(self, body: Coroutine[Any, Any, Any]) -> Any:
+        """See ``EventLoop.run``."""
+        call = CoroutineCall(body, self._around, self._loop.stop)
+        task = call.task = self._loop.create_task(call, context=call.context)
+        interruption: BaseException | None = None
+        while not task.done():
+            try:
+                self._loop.run_forever()
+            except Exception as exc:  # it was meant for the task, so the coroutine may catch it
+                call.interrupt(exc.with_traceback(None))
+            except BaseException as exc:  # re-raised below, after the coroutine has cleaned up
+                interruption = exc
+                call.cancel()
+        call.task = None  # break the reference cycle
+        if interruption is not None:
+            raise interruption.with_traceback(call.traceback())
+        return call.outcome()
+
+    def run_until_readable(self, fd: int) -> None:
+        """Run the loop until ``fd`` has data."""
+        self._loop.add_reader(fd, self._loop.stop)
+        _run_until_stopped(self._loop)
+        self._loop.remove_reader(fd)
+
+    def stop(self) -> None:
+        """Cancel all coroutines, and close the loop."""
+        _cancel_all(self._loop)
+        self._loop.close()
 
 
 def _serve(created: list[asyncio.AbstractEventLoop], started: threading.Event, green: bool) -> None:

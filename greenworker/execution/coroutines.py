@@ -13,7 +13,7 @@ from greenworker.base.clock import Timer
 from greenworker.green.base import Backend
 
 if TYPE_CHECKING:
-    from greenworker.execution.asyncio_loop import Around, EventLoop
+    from greenworker.execution.asyncio_loop import Around, EventLoop, MainThreadLoop
 
 
 class CoroutineRunner:
@@ -58,3 +58,27 @@ class CoroutineRunner:
                     self._loop.stop()  # it died, but is still being watched
                 self._loop = EventLoop(self._backend, self._timer, self._block_after, self._around)
             return self._loop
+
+
+class MainThreadRunner(CoroutineRunner):
+    """The runner of a child process. The main thread runs its coroutines itself, because signals reach no other."""
+
+    _main_loop: MainThreadLoop | None = None
+
+    def run(self, body: Coroutine[Any, Any, Any]) -> Any:
+        from greenworker.execution.asyncio_loop import MainThreadLoop
+
+        if not MainThreadLoop.can_run():
+            return super().run(body)
+        self._main_loop = self._main_loop or MainThreadLoop(self._around)
+        return self._main_loop.run(body)
+
+    def run_until_readable(self, fd: int) -> None:
+        """Run the asyncio tasks that earlier coroutines have left behind, if any, until ``fd`` has data."""
+        if self._main_loop is not None:
+            self._main_loop.run_until_readable(fd)
+
+    def stop(self) -> None:
+        if self._main_loop is not None:
+            self._main_loop.stop()
+        super().stop()

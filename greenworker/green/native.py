@@ -7,11 +7,14 @@ import select
 import sys
 import threading
 from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
 from types import FrameType
 from typing import Any
 
 from greenworker.base.threads import without_gc
 from greenworker.green.base import Backend, LoopWaiter, Owner, SlotBody, SlotHandle, SlotRunner
+from greenworker.green.patching import inherit_context_in_threads
 
 
 class NativeWaiter:
@@ -114,6 +117,16 @@ class NativeBackend(Backend):
 
     def make_runner(self) -> SlotRunner:
         return NativeRunner()
+
+
+def inherit_context() -> None:
+    """Make every new thread start with a copy of its starter's ``contextvars``, as green threads do."""
+    if sys.version_info >= (3, 14):
+        inherit_context_in_threads()
+        return
+    name = "_start_new_thread" if sys.version_info < (3, 13) else "_start_joinable_thread"
+    start = getattr(threading, name)
+    setattr(threading, name, lambda run, *args, **kwargs: start(partial(copy_context().run, run), *args, **kwargs))
 
 
 BACKEND = NativeBackend()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec
@@ -15,6 +16,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from greenworker.errors import PatchError
+from greenworker.green import unpatching
 
 GREEN_POOLS = ("gevent", "eventlet")
 POOLS = (*GREEN_POOLS, "threads", "solo")
@@ -88,16 +90,21 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
     before = dict(sys.modules)
     unpatched = {name: dict(vars(before[name])) for name in PATCHED_MODULES if name in before}
     findings = list(_thread_findings(before))
-    findings += _patch_gevent() if pool == "gevent" else _patch_eventlet()
-    findings += _capture_findings(before, unpatched)
-    _keep_process_name()
-    call_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
-    from greenworker.green.processes import patch_processes  # must not be imported before patching
+    with unpatching.recording(
+        map(importlib.import_module, (*PATCHED_MODULES, "_threading_local", "builtins", "fcntl"))
+    ):
+        findings += _patch_gevent() if pool == "gevent" else _patch_eventlet()
+        findings += _capture_findings(before, unpatched)
+        _keep_process_name()
+        from greenworker.green import leftovers  # these must not be imported before patching
+        from greenworker.green.processes import patch_processes
 
-    patch_processes(pool, call_when_imported)
+        unpatching.on_undo(leftovers.prepare(pool))
+        patch_when_imported("asyncio", functools.partial(_patch_asyncio, pool))
+        patch_processes(pool, patch_when_imported)
     _patch_libraries(pool)
-    call_when_imported("uvloop", _replace_uvloop)
-    call_when_imported("trio", _refuse_trio)
+    patch_when_imported("uvloop", _replace_uvloop)
+    patch_when_imported("trio", _refuse_trio)
     return tuple(findings)
 
 
@@ -155,15 +162,18 @@ def _keep_process_name() -> None:
 
 def _patch_gevent() -> list[PatchFinding]:
     """Patch with gevent, and return its warnings as findings."""
+    import threading
     import warnings
 
-    with warnings.catch_warnings(record=True) as caught:
+    native_event = threading.Event
+    with warnings.catch_warnings(record=True) as caught, _standard_queues():
         warnings.simplefilter("always")
         from gevent import monkey
 
         with cached_entry_points():
             monkey.patch_all()
-    _subclass_c_classes()
+    # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
+    vars(threading)["Event"] = type("Event", (threading.Event, native_event), {"__module__": "threading"})
     return [
         PatchFinding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught
@@ -171,22 +181,19 @@ def _patch_gevent() -> list[PatchFinding]:
     ]
 
 
-def _subclass_c_classes() -> None:
-    """Replace gevent's C classes, whose methods cannot be patched, with empty subclasses.
-
-    GeventBackend.share_with_threads patches those methods once native threads need them.
-    """
+@contextlib.contextmanager
+def _standard_queues() -> Iterator[None]:
+    """Keep the standard queue classes. On green locks they cooperate, and unlike green queues they work in children."""
     import queue
-    import threading
 
-    for module, names in (queue, ("SimpleQueue", "Queue", "LifoQueue", "PriorityQueue")), (threading, ("Event",)):
-        for name in names:
-            derived = type(name, (getattr(module, name),), {"__slots__": (), "__module__": module.__name__})
-            setattr(module, name, derived)
+    classes = {name: getattr(queue, name) for name in ("Queue", "LifoQueue", "PriorityQueue")}
+    yield
+    vars(queue).update(classes, SimpleQueue=queue._PySimpleQueue)  # type: ignore[attr-defined]
 
 
 def _patch_eventlet() -> list[PatchFinding]:
     """Patch with eventlet, but without its wait callback for psycopg2: see ``libraries/postgres``."""
+    import threading
     import warnings
 
     with warnings.catch_warnings():
@@ -199,17 +206,18 @@ def _patch_eventlet() -> list[PatchFinding]:
     # eventlet gets an unpatched module by importing it again. Do that for `selectors` now: the patched `select` has no
     # epoll, so a later `original` call could not return an epoll selector.
     patcher.original("selectors")
-    if sys.version_info >= (3, 13):
-        import threading
-
-        # This function's defaults hold a lock that eventlet cannot replace and would report on every start.
-        dummy_finalizer: Any = threading._DeleteDummyThreadOnDel.__del__  # type: ignore[attr-defined]
-        dummy_finalizer.__defaults__ = None
-        eventlet.monkey_patch(psycopg=False)
-        dummy_finalizer.__defaults__ = threading._active_limbo_lock, threading._active  # type: ignore[attr-defined]
-        _patch_join()
-    else:
-        eventlet.monkey_patch(psycopg=False)
+    module: Any = threading
+    unpatching.on_undo(functools.partial(setattr, module._after_fork, "__code__", module._after_fork.__code__))
+    with _standard_queues():
+        if sys.version_info >= (3, 13):
+            # This function's defaults hold a lock that eventlet cannot replace and would report on every start.
+            dummy_finalizer = module._DeleteDummyThreadOnDel.__del__
+            dummy_finalizer.__defaults__ = None
+            eventlet.monkey_patch(psycopg=False)
+            dummy_finalizer.__defaults__ = module._active_limbo_lock, module._active
+            _patch_join()
+        else:
+            eventlet.monkey_patch(psycopg=False)
     return []
 
 
@@ -250,7 +258,7 @@ def _patch_libraries(pool: str) -> None:
             )
 
     for theirs, ours in PATCHED_LIBRARIES.items():
-        call_when_imported(theirs, functools.partial(install, theirs, ours))
+        patch_when_imported(theirs, functools.partial(install, theirs, ours))
 
 
 def _patch_asyncio(pool: str) -> None:
@@ -279,6 +287,20 @@ def _refuse_trio() -> None:
     module: Any = sys.modules.get("trio._core._io_epoll")
     if module is not None:
         module.select = SimpleNamespace(**{**vars(module.select), "epoll": epoll})
+
+
+def patch_when_imported(name: str, call: Callable[[], object]) -> None:
+    """Like ``call_when_imported``, for a patch of that module's package that child processes must not have."""
+    package = name.partition(".")[0]
+
+    def apply() -> None:
+        if not unpatching.is_undone():
+            with unpatching.recording(
+                [each for key, each in sys.modules.copy().items() if key.split(".")[0] == package]
+            ):
+                call()
+
+    call_when_imported(name, apply)
 
 
 def call_when_imported(name: str, call: Callable[[], object]) -> None:

@@ -1,12 +1,14 @@
 """The fork server: a copy of the worker, made once the app is imported, which forks the child processes.
 
 A child therefore starts in milliseconds, runs the same code as the worker even if the files have changed since, and
-inherits none of the connections and locks that the worker's tasks hold. A new interpreter would take a second of CPU.
+inherits none of the connections and locks that the worker's tasks hold. Before its first fork the server undoes the
+monkey-patches (``green/unpatching``). Not earlier: that copies memory, and many workers never need a child.
 
 Rules:
 
 * The server reaps a child only when the worker asks, so the worker never signals a process id that has been reused.
 * Every child leads a process group, which contains the subprocesses of its tasks.
+* The server leads a session. In the terminal's, a program such as ffmpeg would be stopped for using the terminal.
 * No process outlives the worker, however the worker ends.
 """
 
@@ -27,6 +29,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, NoReturn
 
+from greenworker.green import unpatching
 from greenworker.green.base import Backend
 from greenworker.green.forking import fork_keeping_hub
 
@@ -101,7 +104,9 @@ def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[in
     """Answer the worker's requests until it closes its socket or dies."""
     for descriptor in close:
         posix.close(descriptor)
-    os.setpgid(0, 0)
+    os.setsid()
+    posix.dup2(null := posix.open(os.devnull, os.O_RDONLY), 0)
+    posix.close(null)
     for signum in WORKER_SIGNALS:
         signal.signal(signum, _ignore)
     # The socket alone is not enough: a process that a task has forked in the worker may keep it open.
@@ -113,6 +118,7 @@ def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[in
         if not request:
             break
         if (pid := NUMBER.unpack(request)[0]) == FORK:
+            unpatching.undo()
             reply = _fork_child(worker, backend, serve, descriptors)
             children.add(reply)
         else:

@@ -6,13 +6,14 @@ releases. The worker keeps the delivery, the time limits and all settlement (``i
 
 from __future__ import annotations
 
-import _socket
 import logging
+import operator
 import os
 import pickle
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -21,18 +22,17 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from greenworker.app.context import CURRENT
 from greenworker.base.resources import resident_bytes
 from greenworker.broker.delivery import Delivery
 from greenworker.consumer.strategy import resolve
 from greenworker.errors import StopTask
-from greenworker.execution.coroutines import CoroutineRunner
+from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
-from greenworker.green.aio.hub_calls import HubCalls
-from greenworker.green.block_timer import block_timer, cpu_wait
+from greenworker.green import native
+from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.isolation.channel import (
     INTERRUPT_SIGNAL,
@@ -51,7 +51,6 @@ from greenworker.middleware.release import uses_django, worker_releases
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
-from greenworker.settings.named import AUTO
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import DeadChannel
@@ -79,7 +78,6 @@ def start_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServe
 
 def serve_child(worker: WorkController, jobs: int, reports: int) -> None:
     """Run the jobs that arrive on the descriptor ``jobs``, until the worker closes it."""
-    # A green socket, so that background threads such as an exporter's run while the child is idle.
     job_socket = socket.socket(fileno=jobs)
     job_socket.settimeout(None)
     child = ChildWorker(worker, reports)
@@ -89,6 +87,7 @@ def serve_child(worker: WorkController, jobs: int, reports: int) -> None:
     with suppress(EOFError, BrokenPipeError):
         child.send(ReportKind.READY)
         while True:
+            child.coroutines.run_until_readable(jobs)
             copy_context().run(child.run, receiver.receive())
     child.stop()
 
@@ -110,23 +109,25 @@ class ChildWorker:
         settings, clock = app.settings, worker.clock
         self._app = app
         self._hostname = hostname
-        # Not green: a write must not yield halfway, and a signal handler reads from it.
-        self._reports = _socket.socket(fileno=reports)
+        self._reports = socket.socket(fileno=reports)
         self._reports.setblocking(True)
-        self._send_lock = backend.original("_thread", "RLock")()
+        self._send_lock = threading.RLock()
         self._interrupts = Receiver(lambda size: self._reports.recv(size, socket.MSG_DONTWAIT))
         self._pending: list[tuple[int, BaseException]] = []  # job number, and an exception to raise in that job
-        self._interrupter = MainInterrupter(backend)
+        self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._current: ChildRun | None = None
-        self._blocked = 0.0  # seconds, in the current job
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
-        backend.install_context_inheritance()
+        if backend.green:  # as in the worker
+            native.inherit_context()
         self._timer = timer = HeapTimer(clock)
         releases = worker_releases(settings, timer, limits=True)
-        self._coroutines = CoroutineRunner(backend, None, around=releases.for_coroutines)
-        app.use_worker(self._coroutines.run, self._send_event, HubCalls(backend).proxy)
+        self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
+        app.use_worker(self.coroutines.run, self._send_event, operator.call)
+        if uses_django():
+            for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+                connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
         self._handoff = engine.handoff(app)
         self._handoff.start_child()
         worker_process_init.send(hostname)
@@ -136,7 +137,7 @@ class ChildWorker:
         start_context = StartContext()
         start_context.capture(alone=True)
         self._middleware = MiddlewareStack()
-        hooks = Hooks(app.tasks, timer, self._coroutines, limits=True)
+        hooks = Hooks(app.tasks, timer, self.coroutines, limits=True)
         self._middleware.use([start_context, Signals(clock, lambda: None), hooks, releases])
         unused: Any = None  # only ``perform`` needs these, and the worker calls that
         self._executor = engine.executor(
@@ -144,15 +145,12 @@ class ChildWorker:
             hostname=hostname,
             timer=timer,
             clock=clock,
-            coroutines=self._coroutines,
+            coroutines=self.coroutines,
             middleware=self._middleware,
             ledger=Ledger(),
             limits=True,
             start_limits=lambda request, run: run.start_body(),
         )
-        self._block_timer = block_timer(backend, CURRENT, self._on_block)
-        if AUTO in worker.isolation.modes.values():
-            self._block_timer.start()
         timer.start()
 
     def run(self, job: Job) -> None:
@@ -160,19 +158,18 @@ class ChildWorker:
         request = self._make_request(job)
         run = request.run = self._current = ChildRun(self, job, request)
         hooks = self._middleware.new
-        began, cpu, self._blocked = request.started_at, time.process_time(), 0.0
-        self._block_timer.reset()
+        began, cpu = request.started_at, time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
         outcome = self._executor.execute(request, run, hooks)
         for on_release in hooks.on_release:
             on_release(request)
-        self._block_timer.lap()
         self._current = None
         seconds, cpu = time.monotonic() - began, time.process_time() - cpu
+        blocked = cpu if cpu > MIN_BLOCK else 0.0
         if seconds > SHORT_RUN:  # on a busy machine, CPU time alone would understate what the task wants
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
             cpu += self._cpu_wait - before
-        usage = Usage(seconds, self._blocked, cpu)
+        usage = Usage(seconds, blocked, cpu)
         outcome, state = self._handoff.report(request, outcome)
         flush_streams()
         result = JobResult(outcome, state, usage, run.interrupted is not None or self._is_worn_out(job.number + 1))
@@ -213,9 +210,6 @@ class ChildWorker:
     def _send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         self.send(ReportKind.EVENT, (kind, dict(fields)))
 
-    def _on_block(self, request: object, seconds: float) -> None:
-        self._blocked += seconds
-
     def interrupt(self, number: int, exc: BaseException) -> None:
         """Raise ``exc`` in job ``number``, from any thread."""
         self._pending.append((number, exc))
@@ -237,7 +231,7 @@ class ChildWorker:
     def stop(self) -> None:
         """Send ``worker_process_shutdown``, and flush what the process has buffered."""
         worker_process_shutdown.send(self._hostname, pid=os.getpid(), exitcode=0)
-        self._coroutines.stop()
+        self.coroutines.stop()
         self._app.close()
         # These flush in exit handlers, which a child must not run: most of them belong to the worker.
         if (sentry := sys.modules.get("sentry_sdk")) is not None:

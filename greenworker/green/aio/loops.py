@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import selectors
 import sys
 import threading
 import time
@@ -35,8 +36,10 @@ from weakref import ReferenceType, ref
 
 import greenlet
 
+from greenworker.green import unpatching
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend
+from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
 
 logger = logging.getLogger(__name__)
@@ -248,6 +251,7 @@ def patch_asyncio(backend: Backend) -> None:
                 self._notify()
 
     GreenEventLoop.switcher = switcher
+    unpatching.on_undo(partial(_convert_loops, GreenEventLoop, native))
     for module in asyncio, unix_events:
         for name in "SelectorEventLoop", "EventLoop", "_UnixSelectorEventLoop":  # all of its aliases
             if getattr(module, name, None) is native:
@@ -260,6 +264,23 @@ def patch_asyncio(backend: Backend) -> None:
     if sys.version_info < (3, 14):
         policy.get_event_loop = _get_event_loop
         _track_tasks_per_loop()
+
+
+def _convert_loops(green: type, native: Any) -> None:
+    """Turn the loops that the project has created at import into standard ones, with new descriptors in each child."""
+    loops = [loop for loop in instances_of(green) if not loop.is_closed()]
+
+    def renew() -> None:
+        while loops:
+            loop = loops.pop()
+            keys = list(loop._selector.get_map().values())
+            loop.__class__, loop._selector = native, selectors.DefaultSelector()
+            for key in keys:
+                loop._selector.register(key.fileobj, key.events, key.data)
+            vars(loop).pop("own_tasks")
+            loop._make_self_pipe()
+
+    os.register_at_fork(after_in_child=renew)
 
 
 def _get_event_loop(policy: Any) -> Any:

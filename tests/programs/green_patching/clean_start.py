@@ -16,6 +16,7 @@ import socket
 import threading
 import time
 
-for thing in (socket.socket, ssl.SSLContext.wrap_socket, time.sleep):
+for thing in (socket.socket, ssl.SSLContext.wrap_socket):
     assert thing.__module__.startswith(sys.argv[1]), thing
+assert time.sleep.__globals__["__name__"].startswith(sys.argv[1])
 assert said.getvalue() == "", said.getvalue()

@@ -1,0 +1,154 @@
+"""Makes the green objects that a project has created at import work with the native threads of a child process.
+
+Rule: objects are changed in place, because the references to them cannot all be found. Conditions, semaphores, queues,
+connection pools and executors are plain Python on top of locks, and need nothing.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import select
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from greenworker.green.unpatching import copy_function, forward_calls
+
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.000_05, 0.002  # seconds
+READ = 1  # libev's event
+
+
+def prepare(pool: str) -> Callable[[], None]:
+    """Return the function that converts the objects, once the patches are undone. Call right after patching."""
+    import ssl
+
+    green_classes = threading.Thread, threading.Timer, ssl.SSLContext
+    green_event, green_lock = threading.Event, type(threading.Lock())
+
+    def convert() -> None:
+        for green, native in zip(green_classes, (threading.Thread, threading.Timer, ssl.SSLContext), strict=True):
+            if green is not native and isinstance(native, type) and issubclass(green, native):
+                for each in instances_of(green):
+                    each.__class__ = native
+        (_leave_gevent if pool == "gevent" else _leave_eventlet)(green_lock)
+        if green_event is not threading.Event:
+            _convert_events(green_event)
+        _reset_threads()
+        if (kombu := sys.modules.get("kombu.utils.compat")) is not None:
+            vars(kombu)["_environment"] = None  # by which Celery chooses how to wait for results
+        _fork_by_default()
+
+    return convert
+
+
+def instances_of(*classes: type) -> list[Any]:
+    """Return the objects of exactly these classes. This only reads memory, so it copies no pages."""
+    gc.unfreeze()
+    try:
+        return [each for each in gc.get_referrers(*classes) if type(each) in classes]
+    finally:
+        gc.freeze()
+
+
+def _leave_gevent(lock_class: Any) -> None:
+    from gevent import get_hub, monkey
+    from gevent._socketcommon import SocketMixin
+    from gevent.lock import BoundedSemaphore
+
+    monkey.saved.clear()  # libraries ask it whether the process is patched
+    hooks = getattr(sys.modules["gevent.threading"], "_ForkHooks", None)
+    for name in "before_fork_in_parent", "after_fork_in_child":  # they would give the main thread a greenlet's id
+        if hasattr(hooks, name):
+            forward_calls(getattr(hooks, name), lambda self: None)
+    get_hub().loop.reset_sigchld()
+    signal.signal(signal.SIGCHLD, signal.getsignal(signal.SIGCHLD) or signal.SIG_DFL)  # libev's reaps every process
+    _poll_for_locks(lock_class, lambda lock: BoundedSemaphore.acquire(lock, False))
+    wait_in_hub = SocketMixin._wait
+
+    def wait(sock: Any, watcher: Any, timeout_exc: BaseException | None = None) -> None:
+        if sock.hub is get_hub():
+            wait_in_hub(sock, watcher, timeout_exc)
+            return
+        poll = select.poll()  # the socket belongs to another thread
+        poll.register(sock.fileno(), select.POLLIN if watcher.events & READ else select.POLLOUT)
+        if not poll.poll(None if sock.timeout is None else sock.timeout * 1000):
+            raise timeout_exc or TimeoutError("timed out")
+
+    SocketMixin._wait = wait
+
+
+def _leave_eventlet(lock_class: Any) -> None:
+    from eventlet import patcher
+
+    patcher.already_patched.clear()  # libraries ask it whether the process is patched
+
+    def try_acquire(lock: Any) -> bool:
+        if lock.counter <= 0:  # threads cannot switch between this and the next line, which call nothing
+            return False
+        lock.counter -= 1
+        return True
+
+    _poll_for_locks(lock_class, try_acquire)
+
+
+def _poll_for_locks(lock_class: Any, try_acquire: Callable[[Any], bool]) -> None:
+    """Make green locks wait by polling. A native lock in their place would miss ``release`` methods bound earlier."""
+
+    green_acquire = copy_function(lock_class.acquire, __name__, "acquire")
+
+    def acquire(lock: Any, blocking: bool = True, timeout: float | None = -1) -> bool:
+        if type(lock) is not lock_class:  # eventlet's semaphores have the same method
+            return bool(green_acquire(lock, blocking, timeout))
+        deadline = math.inf if timeout is None or timeout < 0 else time.monotonic() + timeout
+        interval = MIN_POLL_INTERVAL
+        while not try_acquire(lock):
+            if not blocking or time.monotonic() >= deadline:
+                return False
+            time.sleep(interval)
+            interval = min(2 * interval, MAX_POLL_INTERVAL)
+        return True
+
+    forward_calls(lock_class.acquire, acquire)
+
+
+def _convert_events(green: Any) -> None:
+    """Give gevent's events the methods of the standard class, which is their second base."""
+    classes = [green]
+    for each in classes:
+        classes += each.__subclasses__()
+    events = [(event, green.is_set(event)) for event in instances_of(*classes)]
+    for name, method in vars(threading.Event).items():
+        if callable(method):
+            setattr(green, name, method)
+    for event, is_set in events:
+        threading.Event.__init__(event)
+        event._flag = is_set
+
+
+def _fork_by_default() -> None:
+    """Make ``fork`` the start method of ``multiprocessing``, unless the project has chosen one."""
+    from multiprocessing import context
+
+    default: Any = context._default_context
+    if default._actual_context is default._default_context:
+        default._actual_context = None
+    default._default_context = default.get_context("fork")
+
+
+def _reset_threads() -> None:
+    """Make the caller the main thread. As after any fork, the threads that had started count as finished."""
+    module: Any = threading
+    main = module.main_thread()
+    for thread in module._dangling:
+        for name in {"_handle", "_os_thread_handle"} & vars(thread).keys():  # Python 3.13 and later
+            started = thread._started.is_set()
+            setattr(thread, name, module._make_thread_handle(thread.ident) if started else module._ThreadHandle())
+            if started:
+                getattr(thread, name)._set_done()
+    module._active.clear()
+    vars(main).clear()
+    module._MainThread.__init__(main)

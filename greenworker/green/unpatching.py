@@ -1,0 +1,197 @@
+"""Records monkey-patches, and undoes them in the fork server, so that child processes are plain Python processes.
+
+The alternative is a new, unpatched interpreter that imports the project again. That is not what prefork does: startup
+code would run twice (a metrics server cannot bind its port again), what signal receivers and boot steps have set up
+would be missing, and the files may have changed since. It also costs every worker with children a second import.
+
+Rules:
+
+* A patch needs no registration. Whatever changes in a module, or in a class that it defines, inside ``recording`` is
+  restored. Other state needs ``on_undo``, and hooks that cannot be removed must check ``is_undone``.
+* What the project or an APM agent has put on top of a patch stays.
+* gevent and eventlet themselves keep working, as in any unpatched process.
+
+``leftovers`` converts the objects that were created while patched. This module is imported before patching.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, NamedTuple
+
+MISSING: Any = object()
+GREEN_PACKAGES = ("gevent", "eventlet")
+# Modules that mean the green version of whatever they refer to. The last two are eventlet's copies of other modules.
+GREEN_MODULES = ("gevent.", "eventlet.", "greenworker.green.", "__patched_module_", "__original_module_")
+# What was built on these replacements works in native threads too. Thread-locals hold values that were set at startup.
+KEPT_CLASSES = ("local", "_local", "RLock", "SimpleQueue")
+LOCK_TYPES = ("lock", "RLock", "_RLock", "Lock", "LockType")
+ALIASES = ("LockType", "SocketType", "_set_sentinel", "lock")  # for gevent, the same as Lock and socket
+
+
+class Patch(NamedTuple):
+    """A changed attribute of a module or class. ``members`` are the names that ``green`` had, if it is a class."""
+
+    owner: Any
+    name: str
+    native: Any
+    green: Any
+    members: frozenset[str]
+
+
+class _State:
+    patches: list[Patch] = []  # noqa: RUF012 - there is one process
+    callbacks: list[Callable[[], object]] = []  # noqa: RUF012
+    undone = False
+
+
+@contextmanager
+def recording(modules: Iterable[ModuleType]) -> Iterator[None]:
+    """Record what the block changes in ``modules``, and in the classes that they define."""
+    before = [(owner, _snapshot(owner)) for module in modules for owner in _namespaces(module)]
+    yield
+    for owner, old in before:
+        new = _snapshot(owner)
+        for name in {*old, *new}:
+            native, green = old.get(name, MISSING), new.get(name, MISSING)
+            if green is native or (native is MISSING and isinstance(green, ModuleType)):  # an imported submodule
+                continue
+            if isinstance(owner, ModuleType) and _is_plain_function(green) and _is_green(green.__module__):
+                green = copy_function(green, owner.__name__, name)
+                setattr(owner, name, green)
+            members = frozenset(vars(green) if isinstance(green, type) else ())
+            _State.patches.append(Patch(owner, name, native, green, members))
+
+
+def on_undo(callback: Callable[[], object]) -> None:
+    """Have ``undo`` call ``callback``, once it has restored the modules."""
+    _State.callbacks.append(callback)
+
+
+def is_undone() -> bool:
+    """Return whether this is a child process, or another descendant of the fork server."""
+    return _State.undone
+
+
+def undo() -> None:
+    """Undo all patches. Call in the only thread of a forked process. Does nothing if there are none."""
+    if _State.undone or not _State.patches:
+        return
+    _State.undone = True
+    natives: dict[int, Any] = {}  # by the id of a green function or class
+    for patch in reversed(_State.patches):
+        owner, name, native, green, _ = patch
+        if vars(owner).get(name, MISSING) is green:
+            delattr(owner, name) if native is MISSING else setattr(owner, name, native)
+        if (
+            isinstance(owner, ModuleType)
+            and callable(native)
+            and callable(green)
+            and name not in KEPT_CLASSES + ALIASES
+        ):
+            natives[id(green)] = native
+            _redirect(patch, natives)
+    for module_name, module in list(sys.modules.items()):
+        if issubclass(type(module), ModuleType) and not _is_green(module_name):
+            _rebind(module, natives)
+    for callback in _State.callbacks:
+        try:
+            callback()
+        except Exception:  # they use private names of other libraries, and most tasks work without them
+            importlib.import_module("logging").getLogger(__name__).exception(
+                "Objects that the project created at import may not work in the threads of child processes: create "
+                "them in worker_process_init instead"
+            )
+
+
+def _is_green(module: object) -> bool:
+    return f"{module}.".startswith(GREEN_MODULES)
+
+
+def _is_plain_function(value: Any) -> bool:
+    return type(value) is FunctionType and value.__closure__ is None
+
+
+def _namespaces(module: ModuleType) -> list[Any]:
+    """Return the module and its classes. This and its callers must not wake lazy modules, or evaluate proxies."""
+    names = _members(module)
+    classes = (each for each in names.values() if issubclass(type(each), type))
+    return [module, *(each for each in classes if _members(each).get("__module__") == names.get("__name__"))]
+
+
+def _members(owner: Any) -> dict[str, Any]:
+    return dict((type if issubclass(type(owner), type) else ModuleType).__getattribute__(owner, "__dict__"))
+
+
+def _snapshot(owner: Any) -> dict[str, Any]:
+    """Return the members but for locks, which need no undoing. eventlet reports those that it finds here."""
+    return {name: each for name, each in _members(owner).items() if type(each).__name__ not in LOCK_TYPES}
+
+
+def copy_function(function: Any, module: str, name: str) -> Any:
+    """Return a copy, so that ``from time import sleep`` can later be told from ``from gevent import sleep``."""
+    copy = FunctionType(function.__code__, function.__globals__, name, function.__defaults__)
+    copy.__kwdefaults__, copy.__module__, copy.__qualname__ = function.__kwdefaults__, module, name
+    return copy
+
+
+def _forward(*args: Any, _native: Any, **kwargs: Any) -> Any:
+    return _native(*args, **kwargs)
+
+
+def forward_calls(function: Any, target: Callable[..., Any]) -> None:
+    """Make a function without a closure call ``target``. That also reaches defaults, wrappers and bound methods."""
+    function.__code__, function.__defaults__, function.__kwdefaults__ = _forward.__code__, None, {"_native": target}
+
+
+def _redirect(patch: Patch, natives: dict[int, Any]) -> None:
+    """Make what has been built on a green function or class use the native one."""
+    owner, _, native, green, members = patch
+    if _is_plain_function(green) and green.__module__ == owner.__name__:
+        forward_calls(green, native)
+    elif isinstance(green, type) and isinstance(native, type) and not issubclass(native, green):
+        if issubclass(green, native):
+            for name in vars(green).keys() - members:  # such as Sentry's wrapper of Thread.start
+                with suppress(TypeError):  # a class in C
+                    setattr(native, name, vars(green)[name])
+        _rebase_subclasses(green, natives)
+
+
+def _rebase_subclasses(base: type, natives: dict[int, Any]) -> None:
+    subclasses: list[type] = type.__subclasses__(base)
+    for cls in subclasses:
+        if _is_green(cls.__module__) or id(cls) in natives:
+            continue
+        bases = tuple(natives.get(id(each), each) for each in cls.__bases__)
+        try:
+            cls.__bases__ = bases
+        except TypeError:  # the memory layouts differ, as those of sockets do
+            if not issubclass(base, natives[id(base)]):
+                natives[id(cls)] = _copy_class(cls, bases)
+                _rebase_subclasses(cls, natives)
+
+
+def _copy_class(cls: type, bases: tuple[type, ...]) -> type:
+    members = {name: each for name, each in vars(cls).items() if type(each) is not MemberDescriptorType}
+    members = {name: each for name, each in members.items() if name not in ("__dict__", "__weakref__")}
+    copy = type(cls)(cls.__name__, bases, {**members, "__qualname__": cls.__qualname__})
+    for member in members.values():
+        for cell in getattr(member, "__closure__", None) or ():
+            with suppress(ValueError):  # it is empty
+                if cell.cell_contents is cls:  # for super()
+                    cell.cell_contents = copy
+    return copy
+
+
+def _rebind(module: ModuleType, natives: dict[int, Any]) -> None:
+    """Replace what ``module`` has imported by name, as in ``from socket import socket``."""
+    for owner in _namespaces(module):
+        for name, value in _members(owner).items():
+            if id(value) in natives:
+                while id(value) in natives and natives[id(value)] is not value:
+                    value = natives[id(value)]  # noqa: PLW2901 - it may have been patched twice
+                (type if issubclass(type(owner), type) else ModuleType).__setattr__(owner, name, value)

@@ -1,0 +1,74 @@
+"""Child processes of green workers are plain Python processes, in which what was created at import still works."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+
+SETUPS = [
+    ("celery", "gevent"),
+    ("app", "eventlet"),
+    pytest.param(("app", "gevent"), marks=pytest.mark.full),
+    pytest.param(("celery", "eventlet"), marks=pytest.mark.full),
+]
+
+
+@pytest.fixture(scope="module", params=SETUPS, ids="-".join)
+def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Scene]:
+    kind, pool = request.param
+    scene = open_module_scene("redis", results="redis")
+    for name in "shop", "native", "describe":
+        (scene.folder / f"{name}.py").write_text(load_program(f"isolation/{name}"))
+    environ = {"BACKEND": scene.results_url, **({"BROKER": scene.url} if kind == "celery" else {})}
+    with scene.worker(
+        app="native:app", arguments=["-P", pool, "--isolation", "process", "-c", "2"], environ=environ
+    ) as worker:
+        yield scene
+    assert "Exception ignored" not in worker.output
+
+
+def test_nothing_is_patched(scene: Scene) -> None:
+    assert scene.run("patched_names") == []
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        *("names_imported_earlier", "locks", "events_and_queues", "threads", "connections"),
+        *("processes", "terminals", "green_threads", "renew_while_computing"),
+    ],
+)
+def test_what_works_in_a_plain_process(scene: Scene, task: str) -> None:
+    result = scene.call(task)
+    assert result.get(timeout=60, propagate=False) is None, result.traceback
+
+
+def test_a_state_is_stored_while_the_task_computes(scene: Scene, tmp_path: Path) -> None:
+    running = scene.call("progress_while_computing", str(tmp_path / "gate"))
+    try:
+        wait_until(lambda: running.state == "PROGRESS", 20, "the state PROGRESS")
+    finally:
+        (tmp_path / "gate").touch()
+    running.get(timeout=20)
+
+
+def test_the_event_loop_runs_while_the_child_is_idle(scene: Scene) -> None:
+    scene.wait_notes(1, scene.call("leave_coroutine"))
+
+
+@pytest.mark.parametrize("where", ["computing", "green", "socket", "event"])
+def test_the_soft_time_limit_reaches_a_task(scene: Scene, where: str) -> None:
+    assert scene.run("wait_in", where, soft_time_limit=0.3) == "caught"
+
+
+@pytest.mark.parametrize("where", ["computing", "await"])
+def test_time_limits_reach_a_coroutine(scene: Scene, where: str) -> None:
+    assert scene.run("wait_in_coroutine", where, soft_time_limit=0.5) == "caught"
+    stopped = scene.call("wait_in_coroutine", where, time_limit=0.3)
+    assert type(stopped.get(timeout=20, propagate=False)).__name__ == "TimeLimitExceeded"
