@@ -92,6 +92,8 @@ def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path
 
 @pytest.mark.full
 @green_pools
-def test_mysqlclient(mysql: tuple[Path, Path], pool: str) -> None:
+@pytest.mark.parametrize("program", ["with_mysqlclient", "with_django_mysql"])
+def test_mysqlclient(mysql: tuple[Path, Path], pool: str, program: str) -> None:
     env = {"LD_PRELOAD": str(mysql[0].parents[1] / "libstdc++.so.6")}  # greenlet would load the system's older one
-    run_patched(pool, load_program("libraries/with_mysqlclient"), *map(str, mysql), env=env)
+    env["PYTHONPATH"] = str(install("django-mysql", ["--no-deps", "django-mysql"]))
+    run_patched(pool, load_program(f"libraries/{program}"), *map(str, mysql), env=env)
