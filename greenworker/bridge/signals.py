@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,7 @@ from greenworker.bridge.schedulers import has_own_scheduler
 from greenworker.bridge.senders import HeartFacade, WorkerFacade
 from greenworker.bridge.shortcuts import bypass_django_fixup
 from greenworker.green.backends import get_backend
+from greenworker.green.spawning import set_up_django_when_spawned
 from greenworker.protocol.message import Envelope
 from greenworker.service.logs import LogHandler, use_color, use_native_handler_locks
 from greenworker.settings.model import Settings
@@ -103,6 +105,8 @@ class WorkerSignals:
             self._worker.pool_cls = PREFORK_POOL  # so that Django's fixup keeps no connection pool in each child
         else:
             bypass_django_fixup()
+        random.seed()  # as billiard does: an import may have set a fixed seed
+        set_up_django_when_spawned()
         self._celery.loader.init_worker_process()
         celery_signals.worker_process_init.send(sender=self._hostname)
 

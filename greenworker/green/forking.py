@@ -22,6 +22,7 @@ from greenlet import getcurrent, settrace
 from greenworker.green.base import Backend
 
 READ, WRITE = 1, 2  # libev's events
+SOCKET_SLOTS = ("hub", "_read_event", "_write_event")  # of gevent's sockets
 
 
 class _ForkState:
@@ -31,8 +32,6 @@ class _ForkState:
 def patch_fork(pool: str) -> None:
     """Make every fork leave the parent's greenlets behind."""
     os.register_at_fork(after_in_child=partial(_abandon_greenlets, pool))
-    if pool == "gevent":
-        os.fork = partial(_fork_with_sockets, os.fork)
 
 
 def _abandon_greenlets(pool: str) -> None:
@@ -53,26 +52,29 @@ def _abandon_greenlets(pool: str) -> None:
             hub.loop.reinit()
             hub.loop.destroy()
             set_hub(None)
+            _move_sockets_when_used(hub)
+            os.dup2, os.fdopen = partial(_use_as_file, os.dup2), partial(_use_as_file, os.fdopen)
 
 
-def _fork_with_sockets(fork: Callable[[], int]) -> int:
-    """``os.fork`` for gevent, whose sockets have watchers in the loop that they were created in."""
+def _move_sockets_when_used(old_hub: Any) -> None:
+    """Make gevent's sockets move their watchers to the new loop on first use. Finding them would scan the heap."""
     from gevent import get_hub
     from gevent._socketcommon import SocketMixin
 
-    old_hub = get_hub()
-    pid = fork()
-    if pid == 0:
-        hub = get_hub()
-        for each in _referrers(old_hub):
-            if issubclass(type(each), SocketMixin) and each._read_event is not None:
-                _ABANDONED.append((each._read_event, each._write_event))
-                each.hub, descriptor = hub, each._sock.fileno()
-                usable = descriptor >= 0
-                each._read_event = hub.loop.io(descriptor, READ) if usable else None
-                each._write_event = hub.loop.io(descriptor, WRITE) if usable else None
-        os.dup2, os.fdopen = partial(_use_as_file, os.dup2), partial(_use_as_file, os.fdopen)
-    return pid
+    hub_slot, read_slot, write_slot = (vars(SocketMixin)[name] for name in SOCKET_SLOTS)
+
+    def get(slot: Any, socket: Any) -> Any:
+        if hub_slot.__get__(socket) is old_hub and read_slot.__get__(socket) is not None:
+            _ABANDONED.append((read_slot.__get__(socket), write_slot.__get__(socket)))
+            hub, descriptor = get_hub(), socket._sock.fileno()
+            socket.hub = hub
+            socket._read_event = hub.loop.io(descriptor, READ) if descriptor >= 0 else None
+            socket._write_event = hub.loop.io(descriptor, WRITE) if descriptor >= 0 else None
+        return slot.__get__(socket)
+
+    for name in SOCKET_SLOTS:
+        slot = vars(SocketMixin)[name]
+        setattr(SocketMixin, name, property(partial(get, slot), slot.__set__))
 
 
 def _use_as_file(function: Callable[..., Any], fd: int, *args: Any, **kwargs: Any) -> Any:

@@ -213,11 +213,11 @@ def _patch_eventlet() -> list[PatchFinding]:
             # This function's defaults hold a lock that eventlet cannot replace and would report on every start.
             dummy_finalizer = module._DeleteDummyThreadOnDel.__del__
             dummy_finalizer.__defaults__ = None
-            eventlet.monkey_patch(psycopg=False)
+            eventlet.monkey_patch(psycopg=False, subprocess=False)
             dummy_finalizer.__defaults__ = module._active_limbo_lock, module._active
             _patch_join()
         else:
-            eventlet.monkey_patch(psycopg=False)
+            eventlet.monkey_patch(psycopg=False, subprocess=False)
     return []
 
 

@@ -1,92 +1,47 @@
-"""Lets tasks in green pools start processes with ``multiprocessing``, ``ProcessPoolExecutor`` or ``os.fork``.
+"""Lets tasks in green pools start processes with ``multiprocessing``, billiard, ``subprocess`` or ``os.fork``.
 
-gevent and eventlet patch ``subprocess`` but not ``multiprocessing``, whose pipes and locks block the whole process.
-Rules:
+gevent and eventlet do not patch ``multiprocessing`` or billiard, whose pipes and locks block the whole process. Rules:
 
-* The default start method is ``spawn``. A forked child would inherit the worker's connections and locks.
+* multiprocessing's default start method is ``spawn``. A forked child would inherit the worker's connections and locks.
 * If the project forks anyway, none of the inherited greenlets runs in the child (``forking``).
-* Only the main thread's event loop is notified when a child exits. Other native threads use the unpatched functions.
 """
 
 from __future__ import annotations
 
 import importlib
-import math
-import os
 import posix
 import select
-import subprocess
 import sys
-import time
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from greenworker.green.backends import get_backend
 from greenworker.green.forking import patch_fork
+from greenworker.green.locks import patch_file_locks
+from greenworker.green.spawning import set_up_django_when_spawned
+from greenworker.green.subprocesses import patch_subprocesses
+from greenworker.green.waits import Waits, poll_until
 
-MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.05  # seconds
-
-Wait = Callable[[Any], object]
+RECURSIVE_MUTEX = 0  # a kind of SemLock
 
 
 def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], None]], None]) -> None:
     """Patch ``os`` now, and ``multiprocessing`` through ``call_when_imported``, since most workers never import it."""
-    thread_ident = _native_ident(pool)
-    main_thread = thread_ident()
-
-    def is_main_thread() -> bool:
-        return bool(thread_ident() == main_thread)
-
+    backend = get_backend(pool)
+    waits = Waits(backend)
+    patch_subprocesses(backend, waits)
+    patch_file_locks()
     patch_fork(pool)
-    os.system = partial(_system, is_main_thread)
-    os.waitpid = partial(_waitpid, os.waitpid, is_main_thread)
-    os.wait = partial(os.waitpid, -1, 0)
+    for package in "multiprocessing", "billiard":
+        call_when_imported(f"{package}.connection", partial(_patch_connections, package, pool, waits))
+        call_when_imported(f"{package}.synchronize", partial(_patch_locks, package))
     call_when_imported("multiprocessing.context", partial(_spawn_by_default, pool))
-    call_when_imported("multiprocessing.connection", partial(_patch_connections, pool))
-    call_when_imported("multiprocessing.synchronize", _patch_locks)
+    call_when_imported("multiprocessing.process", set_up_django_when_spawned)
     call_when_imported("multiprocessing.managers", _patch_managers)
-    if pool == "gevent":
-        call_when_imported("multiprocessing.util", partial(_watch_children, is_main_thread))
-    else:
+    if pool == "eventlet":
         call_when_imported("multiprocessing.resource_tracker", _patch_resource_tracker)
-
-
-def _native_ident(pool: str) -> Any:
-    if pool == "gevent":
-        from gevent.monkey import get_original
-
-        return get_original("_thread", "get_ident")
-    from eventlet import patcher
-
-    return patcher.original("_thread").get_ident
-
-
-def _system(is_main_thread: Callable[[], bool], command: str) -> int:
-    """A cooperative ``os.system``."""
-    if not is_main_thread():
-        return posix.system(command)
-    code = subprocess.call(command, shell=True, close_fds=False)
-    return -code if code < 0 else code << 8
-
-
-def _waitpid(
-    waitpid: Callable[[int, int], tuple[int, int]], is_main_thread: Callable[[], bool], pid: int, options: int
-) -> tuple[int, int]:
-    """A cooperative ``os.waitpid``, which works however the child was started."""
-    found = 0, 0
-
-    def check() -> bool:
-        nonlocal found
-        found = waitpid(pid, options | os.WNOHANG)
-        return found[0] != 0
-
-    if options & os.WNOHANG or not is_main_thread():
-        return waitpid(pid, options)
-    _poll_until(check, None)
-    return found
-
-
-# --- multiprocessing ------------------------------------------------------------------------------------------------
 
 
 def _spawn_by_default(pool: str) -> None:
@@ -98,93 +53,56 @@ def _spawn_by_default(pool: str) -> None:
         default.set_start_method(None, force=True)
 
 
-def _patch_connections(pool: str) -> None:
+def _patch_connections(package: str, pool: str, waits: Waits) -> None:
     """Make pipes wait in the hub. Writes are limited to PIPE_BUF, so that they never block on a writable pipe."""
-    from multiprocessing import connection
-
-    wait_read, wait_write = _wait_functions(pool)
+    module: Any = sys.modules[f"{package}.connection"]
 
     def read(fd: int, size: int) -> bytes:
-        wait_read(fd)
+        waits.until_ready(fd)
         return posix.read(fd, size)
 
     def write(fd: int, data: Any) -> int:
-        wait_write(fd)
+        waits.until_ready(fd, writing=True)
         return posix.write(fd, data[: select.PIPE_BUF])
 
-    pipe: Any = connection.Connection
+    pipe = module.Connection
     receive, send = pipe._recv, pipe._send
     pipe._recv = lambda self, size: receive(self, size, read)
     pipe._send = lambda self, data: send(self, data, write)
     if pool == "eventlet":
-        module: Any = connection
-        module.wait = wait_read
+        module.wait = waits.poll
 
 
-def _wait_functions(pool: str) -> tuple[Wait, Wait]:
-    """Return two functions, which wait until a descriptor is readable and writable, respectively."""
-    if pool == "gevent":
-        from gevent.socket import wait_read, wait_write
-
-        return wait_read, wait_write
-    from eventlet import patcher
-
-    native_poll = patcher.original("select").poll
-    return partial(_wait, native_poll, select.POLLIN), partial(_wait, native_poll, select.POLLOUT)
-
-
-def _wait(native_poll: Callable[[], Any], event: int, objects: Any, timeout: float | None = None) -> list[Any]:
-    """Return those of ``objects`` (a list, or one descriptor) that are ready.
-
-    This polls, because eventlet allows only one waiting greenlet per descriptor. With POLLIN it is equivalent to
-    ``multiprocessing.connection.wait``.
-    """
-    poll = native_poll()
-    objects = [objects] if isinstance(objects, int) else objects
-    by_fd = {each if isinstance(each, int) else each.fileno(): each for each in objects}
-    for fd in by_fd:
-        poll.register(fd, event)
-    found: list[Any] = []
-
-    def check() -> bool:
-        found.extend(by_fd[fd] for fd, _ in poll.poll(0))
-        return bool(found)
-
-    _poll_until(check, timeout)
-    return found
-
-
-def _poll_until(condition: Callable[[], bool], timeout: float | None) -> bool:
-    """Poll ``condition`` at growing intervals, yielding in between. Return False if ``timeout`` expires first."""
-    deadline = math.inf if timeout is None else time.monotonic() + timeout
-    interval = MIN_POLL_INTERVAL
-    time.sleep(0)  # always yield, in case the caller is spinning with a timeout of zero
-    while not condition():
-        remaining = deadline - time.monotonic()
-        if remaining <= 0:
-            return False
-        time.sleep(min(interval, remaining))
-        interval = min(2 * interval, MAX_POLL_INTERVAL)
-    return True
-
-
-def _patch_locks() -> None:
+def _patch_locks(package: str) -> None:
     """Make inter-process locks wait by polling, since nothing notifies the hub when one is released."""
-    from multiprocessing import synchronize
-
-    lock: Any = synchronize.SemLock
+    lock = sys.modules[f"{package}.synchronize"].SemLock
     make_methods = lock._make_methods
 
     def make_green_methods(self: Any) -> None:
         make_methods(self)
-        self.acquire = partial(_acquire, self._semlock)
+        self.acquire = _Acquirer(self._semlock).acquire
 
     lock._make_methods = make_green_methods
     lock.__enter__ = lambda self: self.acquire()
 
 
-def _acquire(semaphore: Any, block: bool = True, timeout: float | None = None) -> bool:
-    return _poll_until(partial(semaphore.acquire, False), timeout if block else 0.0)
+class _Acquirer:
+    """Acquires a SemLock. A recursive one knows only the native thread that holds it, which all green threads share."""
+
+    def __init__(self, semaphore: Any) -> None:
+        self._semaphore = semaphore
+        self._holder = 0
+
+    def acquire(self, block: bool = True, timeout: float | None = None) -> bool:
+        return poll_until(self._try, timeout if block else 0.0)
+
+    def _try(self) -> bool:
+        semaphore, thread = self._semaphore, threading.get_ident()
+        is_taken = semaphore.kind == RECURSIVE_MUTEX and semaphore._is_mine() and thread != self._holder
+        if is_taken or not semaphore.acquire(False):
+            return False
+        self._holder = thread
+        return True
 
 
 def _patch_managers() -> None:
@@ -194,13 +112,13 @@ def _patch_managers() -> None:
     registry: Any = managers.SyncManager._registry  # type: ignore[attr-defined]
     for name, (make, *others) in registry.items():
         module = "queue" if name.endswith("Queue") else "threading"
-        if make is getattr(sys.modules[module], name.removeprefix("Joinable"), None):
+        if make is not None and make is getattr(sys.modules[module], name.removeprefix("Joinable"), None):
             registry[name] = partial(instantiate, module, name.removeprefix("Joinable")), *others
 
 
-def instantiate(module: str, name: str, *args: Any) -> Any:
+def instantiate(module: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Instantiate ``module.name``, resolving the name in the calling process."""
-    return getattr(importlib.import_module(module), name)(*args)
+    return getattr(importlib.import_module(module), name)(*args, **kwargs)
 
 
 def _patch_resource_tracker() -> None:
@@ -215,18 +133,3 @@ def _patch_resource_tracker() -> None:
 
     module: Any = resource_tracker
     module.os = patcher.original("os")
-
-
-def _watch_children(is_main_thread: Callable[[], bool]) -> None:
-    """Register each child with gevent, whose loop reaps all children but discards the exit status of unknown ones."""
-    from multiprocessing import util
-
-    from gevent.os import fork_and_watch
-
-    module: Any = util
-    spawn = module.spawnv_passfds
-
-    def spawn_and_watch(*args: Any) -> int:
-        return int(fork_and_watch(fork=partial(spawn, *args)) if is_main_thread() else spawn(*args))
-
-    module.spawnv_passfds = spawn_and_watch

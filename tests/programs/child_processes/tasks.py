@@ -2,7 +2,6 @@ import concurrent.futures
 import multiprocessing
 import os
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -40,7 +39,6 @@ def executor():
 
 @app.task(name="shop.process")
 def process():
-    subprocess.run(["true"])  # from now on gevent's loop collects exit codes
     queue, lock = multiprocessing.Queue(), multiprocessing.Lock()
     lock.acquire()
     child = multiprocessing.Process(target=put, args=(queue, lock, 7))
@@ -59,7 +57,8 @@ def process():
 @app.task(name="shop.manager")
 def manager():
     with multiprocessing.Manager() as manager:
-        queue, lock = manager.Queue(), manager.Lock()
+        queue, lock = manager.Queue(maxsize=5), manager.Lock()
+        assert list(manager.dict(a=1)) == ["a"]
         child = multiprocessing.Process(target=put, args=(queue, lock, 7))
         child.start()
         child.join()

@@ -1,4 +1,4 @@
-"""What a process that a task forks can do with the sockets that it inherits."""
+"""Subprocesses and forks in a patched process, and what a forked process can do with the sockets that it inherits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,13 @@ import sys
 
 import pytest
 
-from tests.support.programs import PROGRAMS
+from tests.support.greenproc import green_pools, pool_scene
+from tests.support.programs import PROGRAMS, load_program
+
+
+@green_pools
+def test_processes_and_pipes_behave_as_unpatched(pool: str) -> None:
+    pool_scene(pool, load_program("child_processes/standard_behavior"))
 
 
 @pytest.mark.parametrize("how", ["dup2", "fdopen"])

@@ -1,0 +1,213 @@
+"""Keeps the standard library's ``subprocess`` and process functions, and makes only their waits cooperative.
+
+gevent and eventlet replace them with their own. gevent's copy the whole worker for each program, ignore some timeouts
+and arguments, close descriptors late, and reap every child of the process, whoever is waiting for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import os
+import posix
+import selectors
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from greenworker.green.base import Backend
+from greenworker.green.block_timer import call_uncounted
+from greenworker.green.waits import Waits, poll_until
+
+MAX_REAPED = 10_000  # exit statuses that are kept for ``os.waitpid``
+
+
+def patch_subprocesses(backend: Backend, waits: Waits) -> None:
+    """Undo the backend's patches for processes, and apply ours."""
+    reaped: dict[int, int] = {}
+    if backend.name == "gevent":
+        import gevent.subprocess
+
+        _keep_exit_statuses(reaped)
+        _restore(backend, os, "fork", "forkpty", "posix_spawn", "posix_spawnp")
+        _restore(backend, signal, "signal", "getsignal", "set_wakeup_fd")  # gevent's only imitate SIGCHLD
+        _restore(backend, subprocess, *gevent.subprocess.__implements__)
+        _close_at_once(waits)
+    else:
+        subprocess._PopenSelector = selectors.DefaultSelector  # type: ignore[attr-defined]
+    _patch_waiting(waits, reaped)
+    _patch_popen(waits)
+
+
+def _restore(backend: Backend, module: Any, *names: str) -> None:
+    for name in names:
+        if hasattr(module, name):
+            setattr(module, name, backend.original(module.__name__, name))
+
+
+def _keep_exit_statuses(reaped: dict[int, int]) -> None:
+    """Record what gevent's loop reaps. It reaps all children once a project has used ``gevent.subprocess`` itself."""
+    import gevent.signal
+
+    def record() -> None:
+        reaped[watcher.rpid] = watcher.rstatus
+        if len(reaped) > MAX_REAPED:
+            del reaped[next(iter(reaped))]
+
+    watcher = gevent.get_hub().loop.child(0, ref=False)
+    watcher.start(record)
+    os.register_at_fork(after_in_child=lambda: watcher.active and watcher.stop())
+    if os.getpid() != 1:  # in a container without an init, nobody else would reap orphans
+        gevent.signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # until the next such watcher is made
+
+
+def _close_at_once(waits: Waits) -> None:
+    """Defer ``os.close`` only while a greenlet waits for the descriptor, since libev would then abort the process."""
+    from gevent import get_hub
+
+    deferred_close = os.close
+    if deferred_close is posix.close:  # gevent before 25.8
+        return
+
+    def close(fd: int) -> None:
+        is_watched = waits.is_hub_thread() and get_hub().loop.closing_fd(fd)
+        (deferred_close if is_watched else posix.close)(fd)
+
+    os.close = close
+
+
+def _patch_waiting(waits: Waits, reaped: dict[int, int]) -> None:
+    def try_wait(pid: int, options: int) -> tuple[int, int]:
+        try:
+            return posix.waitpid(pid, options)
+        except ChildProcessError:
+            if pid not in reaped:
+                raise
+            return pid, reaped.pop(pid)
+
+    def waitpid(pid: int, options: int, /) -> tuple[int, int]:
+        if options & os.WNOHANG or not waits.can_yield():
+            return try_wait(pid, options)
+
+        found = 0, 0
+
+        def check() -> bool:
+            nonlocal found
+            found = try_wait(pid, options | os.WNOHANG)
+            return found[0] != 0
+
+        if not check() and not options:
+            with contextlib.suppress(OSError, AttributeError):  # not a single process, or no pidfd here: poll
+                pidfd = os.pidfd_open(pid)
+                try:
+                    waits.until_ready(pidfd)
+                finally:
+                    posix.close(pidfd)
+        if not found[0]:
+            poll_until(check)
+        return found
+
+    def wait() -> tuple[int, int]:
+        return waitpid(-1, 0)
+
+    def system(command: Any) -> int:
+        code = subprocess.call(command, shell=True, close_fds=False)
+        return -code if code < 0 else code << 8
+
+    os.waitpid, os.wait, os.system = waitpid, wait, system
+
+
+def _patch_popen(waits: Waits) -> None:
+    module: Any = subprocess
+    popen = module.Popen
+    init, wait = popen.__init__, popen.wait
+
+    @functools.wraps(init)
+    def start(process: Any, *args: Any, **kwargs: Any) -> None:
+        call_uncounted(functools.partial(init, process, *args, **kwargs))  # it waits until the program has started
+
+    def poll(process: Any) -> Any:
+        if process.returncode is None and waits.can_yield():
+            time.sleep(0)  # the caller may be spinning
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            wait(process, 0)
+        return process.returncode
+
+    def open_pipe(fd: int, mode: str, size: int) -> Any:
+        pipe = _Pipe(fd, mode)
+        pipe.waits = waits
+        kind = _Writer if pipe.writable() else _Reader
+        return pipe if size == 0 else kind(pipe, size if size > 1 else io.DEFAULT_BUFFER_SIZE)
+
+    popen.__init__, popen.poll = start, poll
+    module.io = SimpleNamespace(**{**vars(io), "open": open_pipe})
+
+
+class _Pipe(io.FileIO):
+    """A pipe to a subprocess. Its descriptor stays blocking between calls, since another program may be given it."""
+
+    waits: Waits
+    waiting = 0  # green threads
+    _close_later = False
+    readall = io.RawIOBase.readall  # which calls ``read``
+
+    def read(self, size: int | None = -1, /) -> Any:
+        return self.readall() if size is None or size < 0 else self._transfer(super().read, size)
+
+    def readinto(self, buffer: Any) -> Any:
+        return self._transfer(super().readinto, buffer)
+
+    def write(self, data: Any) -> Any:
+        view = memoryview(data).cast("B")
+        done = self._transfer(super().write, view)
+        while done is not None and done < len(view) and not self.closed and os.get_blocking(self.fileno()):
+            done += self._transfer(super().write, view[done:])
+        return done
+
+    def close(self) -> None:
+        """Close the pipe, but as with native threads, let a transfer that has begun finish."""
+        self._close_later = True
+        if not self.waiting:
+            super().close()
+
+    def _transfer(self, function: Callable[[Any], Any], argument: Any) -> Any:
+        fd = self.fileno()
+        if not self.waits.can_yield() or not os.get_blocking(fd):
+            return function(argument)
+        self.waiting += 1
+        try:
+            while True:
+                os.set_blocking(fd, False)
+                try:
+                    if (result := function(argument)) is not None:
+                        return result
+                finally:
+                    os.set_blocking(fd, True)
+                self.waits.until_ready(fd, writing=self.writable())
+        finally:
+            self.waiting -= 1
+            if self._close_later:
+                self.close()
+
+
+class _WaitsToClose:
+    """A buffer's lock is native, so it would take a second green thread for a reentrant call, and raise."""
+
+    raw: Any
+
+    def close(self) -> None:
+        if self.raw.waiting:
+            poll_until(lambda: not self.raw.waiting)
+        super().close()  # type: ignore[misc]
+
+
+class _Reader(_WaitsToClose, io.BufferedReader):
+    pass
+
+
+class _Writer(_WaitsToClose, io.BufferedWriter):
+    pass

@@ -1,0 +1,16 @@
+"""Starts processes where ``auto`` cannot see it beforehand."""
+
+import multiprocessing
+
+import billiard
+
+
+def run(name):
+    from site_models import table
+
+    if name == "joblib_parallel":
+        import joblib
+
+        return joblib.Parallel(2)(joblib.delayed(table)(each) for each in (1, 2))
+    with (billiard if name == "billiard_pool" else multiprocessing).Pool(2) as pool:
+        return pool.map(table, [1, 2])
