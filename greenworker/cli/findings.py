@@ -10,6 +10,8 @@ from greenworker.app.remote.survey import Survey
 from greenworker.base.records import record
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.broker.health import DISK, MEMORY, ServerHealth
+from greenworker.green.fork_watch import FORK, TERMINAL
+from greenworker.isolation.profiles import PINS
 from greenworker.protocol.results import RETRY
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
@@ -122,6 +124,7 @@ def check_workers(facts: Facts, broker: ServerHealth) -> Iterator[Finding]:
         "acks": (_check_acks, "All tasks are acknowledged after they have run"),
         "retries": (_check_retries, "No task keeps retrying without success"),
         "blocking": (_check_blocking, "No task with isolation = green has blocked the others"),
+        "isolation": (_check_moved, "No task with isolation = auto has moved to child processes"),
     }
     if broker.product == "RabbitMQ":
         checks["time limits"] = (
@@ -199,6 +202,12 @@ def _check_blocking(facts: Facts) -> Issues:
             yield WARNING, text, f"set isolation = {task['suits']} in its options or in [task {name}]"
 
 
+def _check_moved(facts: Facts) -> Issues:
+    reasons = {name: task["reason"] for name, task in _tasks(facts) if task["isolation"] == AUTO and task.get("reason")}
+    for name, reason in sorted(reasons.items()):
+        yield OK, f"{name} runs in child processes: {reason}", ""
+
+
 def _check_time_limits(facts: Facts) -> Issues:
     long = [
         f"{name} ({format_duration(task['time_limit'])})"
@@ -219,7 +228,15 @@ def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
         if task["runs"]:
             runs[name] += task["runs"]
             worst[name] = task
-    return {name: {**worst[name], "runs": count, **_behavior(worst[name])} for name, count in runs.most_common()}
+    return {
+        name: {**worst[name], "runs": count, **(_process_behavior(worst[name]) or _behavior(worst[name]))}
+        for name, count in runs.most_common()
+    }
+
+
+def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
+    starts_processes = task.get("uses") or task.get("reason") in (PINS[FORK], PINS[TERMINAL])
+    return {"behavior": "starts processes", "suits": PROCESS} if starts_processes else {}
 
 
 def _behavior(task: Mapping[str, Any]) -> dict[str, str]:

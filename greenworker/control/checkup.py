@@ -9,6 +9,7 @@ from typing import Any
 
 from greenworker.control.node import Node
 from greenworker.green.patching import blocking_drivers
+from greenworker.isolation.process_use import process_use
 from greenworker.isolation.profiles import isolation_modes
 from greenworker.middleware.django_connections import session_touchers
 from greenworker.middleware.release import uses_django
@@ -59,6 +60,8 @@ def _tasks(node: Node) -> dict[str, dict[str, Any]]:
             "time_limit": task.time_limit,
             "isolation": modes[task.name],
             "in_children": task.name in children["tasks"],
+            "reason": children["tasks"].get(task.name),
+            "uses": process_use(task) if task.name in children["tasks"] else "",
             "cpu_seconds": children["cpu_seconds"].get(task.name),
             "runs": runs.get(task.name, 0),
             "runtime": runtimes.get(task.name),

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import posix
+import resource
 import sys
 import threading
 from collections import deque
@@ -27,9 +28,16 @@ RECENT_BLOCKS = 100
 OnBlock = Callable[[object, float], None]
 
 
-def block_timer(backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> BlockTimer:
-    """Return a timer that calls ``on_block`` with the blocking code's value of ``owner``, and the seconds."""
-    return (HubBlockTimer if backend.green else BlockTimer)(backend, owner, on_block)
+def block_timer(
+    backend: Backend, owner: ContextVar[Any], on_block: OnBlock, on_wait: OnBlock | None = None
+) -> BlockTimer:
+    """Return a timer that calls ``on_block`` with the blocking code's value of ``owner``, and the seconds.
+
+    It calls ``on_wait`` instead if the code has mostly waited inside C, rather than computed or read from a disk.
+    """
+    if backend.green:
+        return HubBlockTimer(backend, owner, on_block, on_wait or on_block)
+    return BlockTimer(backend, owner, on_block)
 
 
 class BlockTimer:
@@ -69,12 +77,15 @@ class HubBlockTimer(BlockTimer):
 
     needs_reset = False
 
-    def __init__(self, backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> None:
+    def __init__(self, backend: Backend, owner: ContextVar[Any], on_block: OnBlock, on_wait: OnBlock) -> None:
         super().__init__(backend, owner, on_block)
+        self._on_wait = on_wait
+        self._usage = resource.getrusage(resource.RUSAGE_SELF)  # of all threads: a library may compute in its own
         self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_BLOCKS)  # end and duration of each block
         self._get_ident = backend.original("_thread", "get_ident")
         self._thread = self._other = None
-        self._since = self._collecting_since = 0.0  # monotonic: the last switch, and the start of a collection
+        self._since = 0.0  # monotonic time of the last switch
+        self._collecting_since = 0.0  # CPU time at the start of a collection
         self._check_at = float("inf")  # reading the CPU wait takes 10 us, so it is only done every MIN_BLOCK
         self._cpu_wait = 0.0
 
@@ -111,10 +122,11 @@ class HubBlockTimer(BlockTimer):
             self.lap()
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
+        """Leave out a collection's CPU time. What it waits for a CPU is subtracted with all other such waits."""
         if phase == "start":
-            self._collecting_since = monotonic()
+            self._collecting_since = thread_time()
         else:
-            self._since += monotonic() - self._collecting_since
+            self._since += thread_time() - self._collecting_since
 
     def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
         now = monotonic()
@@ -126,12 +138,15 @@ class HubBlockTimer(BlockTimer):
 
     def _check(self, greenlet: Any, now: float) -> None:
         before, self._cpu_wait, self._check_at = self._cpu_wait, cpu_wait(), now + MIN_BLOCK
-        seconds = now - self._since
+        old, new = self._usage, resource.getrusage(resource.RUSAGE_SELF)
+        seconds, self._usage = now - self._since, new
         if seconds > MIN_BLOCK and greenlet is not self._backend.hub():
             self._recent.append((now, seconds))
             own = seconds - (self._cpu_wait - before)
             if own > MIN_BLOCK and greenlet.gr_context is not None:
-                self._on_block(greenlet.gr_context.get(self._owner), own)
+                cpu = new.ru_utime + new.ru_stime - old.ru_utime - old.ru_stime
+                waits = cpu < own / 2 and new.ru_inblock == old.ru_inblock
+                (self._on_wait if waits else self._on_block)(greenlet.gr_context.get(self._owner), own)
 
 
 def call_uncounted(function: Callable[[], Any]) -> Any:

@@ -9,9 +9,12 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.send.routes import find_section
+from greenworker.green.fork_watch import FORK, TERMINAL
+from greenworker.isolation.process_use import process_use
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
 logger = logging.getLogger(__name__)
@@ -22,6 +25,13 @@ HEAVY, LIGHT = 0.01, 0.003
 MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
 MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
+WAIT = "wait"
+# What keeps a name in child processes for good, where it could not be seen to stop
+PINS = {
+    FORK: "a run has forked or used multiprocessing",
+    TERMINAL: "a run has opened a pseudo-terminal",
+    WAIT: "it has waited inside a C library",
+}
 
 
 def isolation_modes(app: App) -> dict[str, str]:
@@ -32,6 +42,11 @@ def isolation_modes(app: App) -> dict[str, str]:
         modes[task.name] = (section and section.isolation) or task.isolation
     own = {mode for name, mode in modes.items() if not name.startswith("celery.")}
     return modes | {name: PROCESS if own == {PROCESS} else GREEN for name in modes if name.startswith("celery.")}
+
+
+def process_uses(app: App, modes: Mapping[str, str]) -> dict[str, str]:
+    """Return what each ``auto`` task visibly starts processes with, or "", by name."""
+    return {task.name: process_use(task) for task in app.tasks.values() if modes.get(task.name) == AUTO}
 
 
 @dataclass(slots=True, eq=False)
@@ -51,19 +66,48 @@ class Profile:
     waited: float = 0.0
     seconds: float = 0.0
     load: float = 1.0
-    announced: bool = False  # the value of ``moved`` that was last logged
+    announced: tuple[bool, str] = False, ""  # ``moved`` and ``pinned``, as last logged
+    blocked_waiting: float = 0.0  # the part of ``blocked`` that was spent waiting inside C
+    pinned: str = ""  # a key of PINS
+    uses: str = ""  # see ``process_use``; not saved, so that it follows the code
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether the log is up to date on where it runs."""
+        return self.announced == (self.moved, self.pinned)
+
+    @property
+    def starts_processes(self) -> bool:
+        """Whether it needs a process to itself, however little it blocks."""
+        return bool(self.uses) or self.pinned in (FORK, TERMINAL)
+
+    def pin(self, cause: str) -> None:
+        """Move the name for good. ``cause`` is a key of PINS."""
+        self.moved = True
+        if not self.starts_processes:
+            self.pinned = cause
 
     @property
     def mean_blocked(self) -> float:
         """The seconds for which the average run blocks."""
         return self.blocked / max(self.runs, 1.0)
 
-    def add_block(self, seconds: float, started: int) -> None:
+    def add_block(self, seconds: float, started: int, *, waits: bool = False) -> None:
         """Record that a run in the worker has blocked. ``started`` counts the runs since the worker's start."""
         if not self.blocked:
+            self.blocked_waiting = 0.0
             self.runs = min(max(0, started - 1), WINDOW)  # runs that do not block are not tracked
         self.blocked += min(seconds, MAX_BLOCK)
+        self.blocked_waiting += min(seconds, MAX_BLOCK) if waits else 0.0
         self.moved = self.moved or self.blocked >= HEAVY * max(self.runs + 1, MIN_RUNS)
+        if self.moved and self.blocked_waiting > self.blocked / 2:
+            self.pin(WAIT)
+
+    def add_child_run(self, seconds: float, cpu: float, blocked: float) -> None:
+        """Record a run in a child. There, waits inside C look like any other, so they keep their earlier share."""
+        if self.pinned == WAIT:
+            blocked = max(blocked, seconds * (1 - self.waited / self.seconds) if self.seconds else seconds)
+        self.add_run(seconds, seconds - max(blocked, cpu), blocked)
 
     def add_run(self, seconds: float, waited: float, blocked: float = 0.0) -> None:
         """Record a finished run. ``blocked`` is what ``add_block`` has not recorded already."""
@@ -72,7 +116,8 @@ class Profile:
         self.waited += weight * (max(0.0, waited) - self.waited)
         self.runs = self.runs * (1 - 1 / WINDOW) + 1
         self.blocked = self.blocked * (1 - 1 / WINDOW) + min(blocked, MAX_BLOCK)
-        if self.mode == AUTO and self.mean_blocked < LIGHT:
+        self.blocked_waiting *= 1 - 1 / WINDOW
+        if self.mode == AUTO and self.mean_blocked < LIGHT and not (self.pinned or self.uses):
             self.moved = False
             if self.mean_blocked < LIGHT / 100:
                 self.blocked = 0.0
@@ -84,12 +129,17 @@ class Profile:
         ``children`` / (blocked + waited).
         """
         blocked = self.mean_blocked
-        return self.moved and (self.mode == PROCESS or blocked * children >= blocked + self.waited)
+        always = self.mode == PROCESS or self.starts_processes
+        return self.moved and (always or blocked * children >= blocked + self.waited)
 
     def reason(self) -> str:
         """Say why its tasks run in child processes."""
         if self.mode == PROCESS:
             return "isolation = process"
+        if self.uses:
+            return f"its code uses {self.uses}"
+        if self.pinned:
+            return PINS[self.pinned]
         return f"its average run keeps other tasks from running for {self.mean_blocked * 1000:.0f} ms"
 
 
@@ -100,33 +150,41 @@ class ProfileFile:
         self._path = path
         self._warned = False
 
-    def load(self, modes: Mapping[str, str]) -> dict[str, Profile]:
-        """Return a profile for each task that may run in a child."""
+    def load(self, modes: Mapping[str, str], uses: Mapping[str, str] | None = None) -> dict[str, Profile]:
+        """Return a profile for each task that may run in a child. ``uses`` comes from ``process_uses``."""
         profiles = {name: Profile(name, mode) for name, mode in modes.items() if mode != GREEN}
         saved = self._read()
         for name, profile in profiles.items():
             if profile.mode == PROCESS:
-                profile.moved = profile.known = profile.announced = True
+                profile.moved, profile.known, profile.announced = True, True, (True, "")
+            elif uses and uses.get(name):
+                profile.moved, profile.known, profile.uses = True, True, uses[name]
             elif name in saved:
                 for key in SAVED:
                     setattr(profile, key, saved[name][key])
                 profile.moved, profile.known = bool(profile.moved), True
+                if (cause := str(saved[name].get("pinned"))) in PINS:
+                    profile.pin(cause)
         return profiles
 
     def save(self, changed: Mapping[str, Profile]) -> None:
         """Write these profiles, and keep the others that the file has."""
-        rows = {name: {key: getattr(profile, key) for key in SAVED} for name, profile in changed.items()}
+        rows = self._read()
+        for name, profile in changed.items():
+            if not profile.uses:
+                pinned = profile.pinned or rows.get(name, {}).get("pinned", "")
+                rows[name] = {key: getattr(profile, key) for key in SAVED} | {"pinned": pinned}
         temporary = self._path.with_suffix(f".{os.getpid()}.tmp")
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            temporary.write_text(json.dumps(self._read() | rows))
+            temporary.write_text(json.dumps(rows))
             temporary.replace(self._path)
         except OSError as exc:
             if not self._warned:
                 logger.info("Cannot save which tasks block, so it will be learned again after a restart: %s", exc)
             self._warned = True
 
-    def _read(self) -> dict[str, dict[str, float]]:
+    def _read(self) -> dict[str, dict[str, Any]]:
         try:
             rows = json.loads(self._path.read_text()).items()
             return {name: row for name, row in rows if all(0 <= row[key] < math.inf for key in SAVED)}

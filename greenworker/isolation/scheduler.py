@@ -25,9 +25,10 @@ from greenworker.base.records import record
 from greenworker.execution.dispatch import Dispatcher
 from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.outcome import Outcome
-from greenworker.execution.request import Request
+from greenworker.execution.request import Request, current_request
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import block_timer
+from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildPool, ChildProcess
 from greenworker.isolation.profiles import Profile, ProfileFile
 from greenworker.settings.named import AUTO, PROCESS
@@ -84,7 +85,7 @@ class ChildScheduler(Middleware):
         self._file = file
         self._timer = timer
         self._restart = restart
-        self._block_timer = block_timer(backend, CURRENT, self._on_block)
+        self._block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, waits=True))
         self._lock = threading.Lock()  # guards everything below
         self._waiting: dict[Request, threading.Event | None] = {}  # in order; with an event if it waits in its slot
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
@@ -98,8 +99,9 @@ class ChildScheduler(Middleware):
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
         if any(profile.mode == AUTO for profile in self._profiles.values()):
             self._block_timer.start()
+            watch_forks(self._on_fork)
         for profile in self._profiles.values():
-            self._announce(profile, " (remembered from an earlier run)")
+            self._announce(profile, "" if profile.uses else " (remembered from an earlier run)")
 
     def stop(self) -> None:
         """Stop the children, and save the profiles."""
@@ -139,8 +141,7 @@ class ChildScheduler(Middleware):
             return True
         if not profile.known and not profile.moved:
             return self._start_trial(request, profile)
-        if profile.moved != profile.announced or not profile.known:
-            self._review(profile)
+        self._review(profile)
         with self._lock:
             if request not in self._loads:
                 needs_child = self._needs_child(profile)
@@ -181,7 +182,7 @@ class ChildScheduler(Middleware):
         elif (usage := child.usage) is not None:
             profile.load = (profile.load + min(1.0, usage.cpu / usage.total)) / 2
             if request.name in child.names or not profile.seconds:  # a child's first run also imports and connects
-                profile.add_run(usage.total, usage.total - max(usage.blocked, usage.cpu), usage.blocked)
+                profile.add_child_run(usage.total, usage.cpu, usage.blocked)
             child.names.add(request.name)
         self._review(profile)
 
@@ -198,12 +199,19 @@ class ChildScheduler(Middleware):
 
     # --- learning -----------------------------------------------------------------------------------------------
 
-    def _on_block(self, request: object, seconds: float) -> None:
+    def _on_block(self, request: object, seconds: float, *, waits: bool = False) -> None:
         """Called in the middle of a greenlet switch, so it must not log, lock or wait."""
         if isinstance(request, Request) and request.child is None:
             profile = self._profiles.get(request.message.task)
             if profile is not None:
-                profile.add_block(seconds, self.dispatcher.started.get(profile.name, 0))
+                profile.add_block(seconds, self.dispatcher.started.get(profile.name, 0), waits=waits)
+
+    def _on_fork(self, cause: str) -> None:
+        """Called in the middle of a fork, so it must not log, lock or wait either."""
+        request = current_request()
+        profile = None if request is None else self._profiles.get(request.name)
+        if profile is not None and profile.mode == AUTO:
+            profile.pin(cause)
 
     def _start_trial(self, request: Request, profile: Profile) -> bool:
         with self._lock:
@@ -217,7 +225,7 @@ class ChildScheduler(Middleware):
 
     def _review(self, profile: Profile) -> None:
         """End the name's trial, and act on a change of where it runs."""
-        if profile.known and profile.moved == profile.announced:
+        if profile.known and profile.is_announced:
             return
         self._announce(profile)
         with self._lock:
@@ -229,9 +237,9 @@ class ChildScheduler(Middleware):
             self._unsaved[profile.name] = profile
 
     def _announce(self, profile: Profile, note: str = "") -> None:
-        if profile.moved == profile.announced:
+        if profile.is_announced:
             return
-        profile.announced = profile.moved
+        profile.announced = profile.moved, profile.pinned
         if profile.moved:
             logger.info("Task %s moves to child processes: %s%s", profile.name, profile.reason(), note)
         else:

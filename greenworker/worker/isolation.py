@@ -14,7 +14,7 @@ from greenworker.base.resources import cpu_count
 from greenworker.green.backends import get_backend
 from greenworker.isolation.children import ChildPool, ChildServices
 from greenworker.isolation.fork_server import ForkServer
-from greenworker.isolation.profiles import ProfileFile, isolation_modes
+from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
 from greenworker.isolation.scheduler import ChildLimits, ChildScheduler
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
@@ -64,7 +64,7 @@ class Isolation:
         self._scheduler = ChildScheduler(
             pool=ChildPool(ChildServices(self.server, handoff, timer, soft_limit_error, send_event)),
             limits=self._limits(pool, prefetch_bytes),
-            profiles=file.load(self.modes),
+            profiles=file.load(self.modes, process_uses(self._app, self.modes)),
             file=file,
             backend=get_backend(self.settings.worker.pool),
             timer=timer,

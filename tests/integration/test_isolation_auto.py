@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,7 +10,9 @@ import pytest
 
 from tests.support.isolation import isolation_of, shop
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
+from tests.support.worker import run
 
 full = pytest.mark.full
 
@@ -23,9 +26,48 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
     (package / "__init__.py").write_text(f"from . import {', '.join(f'part{number}' for number in range(30))}\n")
     for number in range(30):
         (package / f"part{number}.py").write_text("import shop\nshop.burn(0.01)\n")
-    with shop(scene, "celery") as worker:
+    with shop(scene, "celery", *forking_tasks(scene)) as worker:
         scene.workers.append(worker)
         yield scene
+
+
+def forking_tasks(scene: Scene) -> list[str]:
+    """Return the arguments that give a worker the tasks of ``forking_shop.py``."""
+    (scene.folder / "forking_shop.py").write_text(load_program("isolation/forking_shop"))
+    library = "import multiprocessing\ndef run():\n    with multiprocessing.Pool(1) as pool: pool.map(abs, [1])"
+    (scene.folder / "pool_library.py").write_text(library)
+    return ["--include", "forking_shop"]
+
+
+@pytest.mark.parametrize(
+    ("name", "first_is_green", "reason"),
+    [
+        ("fork", True, "a run has forked or used multiprocessing"),
+        ("hidden_pool", True, "a run has forked or used multiprocessing"),
+        ("open_terminal", True, "a run has opened a pseudo-terminal"),
+        ("visible_pool", False, "its code uses multiprocessing.Pool"),
+    ],
+)
+def test_a_name_that_starts_processes_moves_and_stays(
+    scene: Scene, name: str, first_is_green: bool, reason: str
+) -> None:
+    (worker,) = scene.workers
+    assert [scene.run(name) == worker.pid for _ in range(3)] == [first_is_green, False, False]
+    assert f"Task tests.{name} moves to child processes: {reason}" in worker.output
+    assert isolation_of(scene)["tasks"][f"tests.{name}"] == reason
+
+
+def test_the_doctor_gives_the_reason(scene: Scene) -> None:
+    scene.run("fork")
+    report = json.loads(run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3").stdout)
+    assert report["tasks"]["tests.fork"]["behavior"] == "starts processes"
+    texts = [each["text"] for each in report["findings"]]
+    assert "tests.fork runs in child processes: a run has forked or used multiprocessing" in texts
+    assert "tests.visible_pool runs in child processes: its code uses multiprocessing.Pool" in texts
+
+
+def test_subprocess_moves_nothing(scene: Scene) -> None:
+    assert [scene.run("run_programs") for _ in range(2)] == [scene.workers[0].pid] * 2
 
 
 def test_a_name_moves_when_it_computes_and_back_when_it_stops(scene: Scene) -> None:
@@ -41,6 +83,7 @@ def test_a_name_moves_when_it_computes_and_back_when_it_stops(scene: Scene) -> N
 def test_of_a_backlog_that_blocks_in_c_only_one_runs_in_the_worker(scene: Scene) -> None:
     ran_in = [scene.outcome(each) for each in scene.send("block_in_c", 0.4, count=6)]
     assert ran_in.count(scene.workers[0].pid) == 1
+    assert isolation_of(scene)["tasks"]["tests.block_in_c"] == "it has waited inside a C library"
 
 
 @pytest.mark.timing
@@ -66,14 +109,15 @@ def test_long_green_tasks_of_a_new_name_all_start(scene: Scene, tmp_path: Path) 
 )
 def test_the_decision_survives_a_kill(open_scene: OpenScene, kind: str, pool: str) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, kind, "-P", pool, "--isolation", "auto") as worker:
-        assert scene.run("compute", 0.15) == worker.pid
+    arguments = "-P", pool, "--isolation", "auto", *forking_tasks(scene)
+    with shop(scene, kind, *arguments) as worker:
+        assert scene.run("compute", 0.15) == scene.run("fork") == worker.pid
         state = scene.folder / "state"
-        wait_until(lambda: any('"moved": true' in each.read_text() for each in state.glob("isolation-*.json")), 20)
+        wait_until(lambda: any(each.read_text().count("true") == 2 for each in state.glob("isolation-*.json")), 20)
         worker.kill()
-    with shop(scene, kind, "-P", pool, "--isolation", "auto") as worker:
-        assert "(remembered from an earlier run)" in worker.output
-        assert scene.run("compute", 0.0) != worker.pid
+    with shop(scene, kind, *arguments) as worker:
+        assert worker.output.count("(remembered from an earlier run)") == 2
+        assert worker.pid not in [scene.run("compute", 0.0), scene.run("fork", False), scene.run("fork", False)]
 
 
 @pytest.mark.parametrize(

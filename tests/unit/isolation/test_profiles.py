@@ -41,6 +41,41 @@ def test_even_a_very_long_block_is_forgotten() -> None:
     assert not profile.moved
 
 
+def test_a_name_that_waited_in_c_stays_although_children_cannot_see_that() -> None:
+    profile = Profile("query", "auto")
+    profile.add_block(0.4, 1, waits=True)
+    profile.add_run(0.5, 0.1)
+    for _ in range(500):
+        profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
+    assert (profile.needs_child(8), profile.reason()) == (True, "it has waited inside a C library")
+
+
+def test_a_name_that_mostly_computed_moves_back() -> None:
+    profile = Profile("render", "auto")
+    profile.add_block(0.04, 1, waits=True)
+    profile.add_block(0.4, 1)
+    for _ in range(500):
+        profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
+    assert not profile.moved
+
+
+def test_a_pin_is_saved_and_another_worker_does_not_erase_it(tmp_path: Path) -> None:
+    file, forks = ProfileFile(tmp_path / "isolation.json"), Profile("a", "auto")
+    forks.pin("fork")
+    file.save({"a": forks})
+    file.save({"a": Profile("a", "auto")})
+    profile = file.load({"a": "auto"})["a"]
+    profile.add_child_run(10.0, cpu=0.0, blocked=0.0)
+    assert (profile.needs_child(8), profile.reason()) == (True, "a run has forked or used multiprocessing")
+
+
+@pytest.mark.parametrize("more", ["", ', "pinned": "unknown"', ', "pinned": []'])
+def test_the_file_of_another_version_loads(tmp_path: Path, more: str) -> None:
+    row = '"moved": true, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1'
+    (tmp_path / "isolation.json").write_text(f'{{"a": {{{row}{more}}}}}')
+    assert "200 ms" in ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].reason()
+
+
 @pytest.mark.parametrize(("blocked", "waited", "needs_child"), [(0.2, 0.1, True), (0.04, 1.0, False)])
 def test_a_name_waits_for_children_only_if_they_are_at_least_as_fast(
     blocked: float, waited: float, needs_child: bool

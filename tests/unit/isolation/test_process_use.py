@@ -1,0 +1,62 @@
+"""Which tasks visibly start processes."""
+
+import pytest
+from celery import Celery
+from django.utils.functional import SimpleLazyObject
+
+from greenworker import App
+from greenworker.isolation.process_use import process_use
+
+
+def use_in(source: str) -> str:
+    names = {"__name__": "shop", "lazy": SimpleLazyObject(lambda: 1 / 0)}
+    exec(source.replace("; def", "\ndef"), names)
+    return process_use(App("shop", set_as_current=False).task(names["job"]))
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import multiprocessing as mp; def job(): mp.Pool()", "multiprocessing.Pool"),
+        ("from multiprocessing import Process as P; def job(): [P() for _ in 'ab']", "multiprocessing.Process"),
+        ("from billiard import Pool; def job(): Pool()", "billiard.Pool"),
+        ("from billiard.pool import Pool; def job(): Pool()", "billiard.Pool"),
+        ("import billiard; FORK = billiard.get_context('fork'); def job(): FORK.Pool()", "billiard.Pool"),
+        ("def job():\n from joblib import Parallel", "joblib.Parallel"),
+        ("import concurrent as c; def job(): c.futures.ProcessPoolExecutor", "concurrent.futures.ProcessPoolExecutor"),
+        ("import billiard; def helper(): job(), billiard.Process()\ndef job(): helper()", "billiard.Process"),
+        ("import billiard\nclass Mine(billiard.Process): pass\ndef job(): Mine()", "billiard.Process"),
+        ("import billiard; def other(): billiard.Process()\ndef job(): lazy.Pool()", ""),
+        ("import multiprocessing; def job(): multiprocessing.cpu_count(), multiprocessing.RLock()", ""),
+        ("from multiprocessing.dummy import Pool; def job(): Pool()", ""),
+        ("from multiprocessing.pool import ThreadPool as Pool; def job(): Pool()", ""),
+        ("def job():\n from multiprocessing.dummy import Pool", ""),
+        ("from billiard.exceptions import SoftTimeLimitExceeded as Limit; def job(): Limit, lazy.Process", ""),
+        ("def job():\n import joblib\n joblib.load('model')", ""),
+    ],
+)
+def test_only_names_that_start_processes_count(source: str, expected: str) -> None:
+    assert use_in(source) == expected
+
+
+def test_decorators_and_methods_are_looked_through() -> None:
+    celery = Celery(set_as_current=False)
+
+    class Base(celery.Task):
+        def spread(self):
+            import billiard
+
+            billiard.Pool()
+
+    def without_wraps(function):
+        def wrapper(self):
+            function(self)
+
+        return wrapper
+
+    @celery.task(base=Base, bind=True, autoretry_for=(OSError,), shared=False)
+    @without_wraps
+    def job(self):
+        self.spread()
+
+    assert process_use(job._get_current_object()) == "billiard.Pool"
