@@ -150,7 +150,7 @@ class HubBlockTimer(BlockTimer):
 
 
 def call_uncounted(function: Callable[[], Any]) -> Any:
-    """Return ``function()``, and do not count its time: it blocks a child process, but would not block the worker."""
+    """Return ``function()``, and do not count its time as a block."""
     timer = getattr(gettrace(), "__self__", None)  # each thread has its own trace function
     if not isinstance(timer, HubBlockTimer):
         return function()

@@ -20,6 +20,7 @@ from typing import Any
 from greenlet import getcurrent, settrace
 
 from greenworker.green.base import Backend
+from greenworker.green.unpatching import is_undone
 
 READ, WRITE = 1, 2  # libev's events
 SOCKET_SLOTS = ("hub", "_read_event", "_write_event")  # of gevent's sockets
@@ -53,7 +54,8 @@ def _abandon_greenlets(pool: str) -> None:
             hub.loop.destroy()
             set_hub(None)
             _move_sockets_when_used(hub)
-            os.dup2, os.fdopen = partial(_use_as_file, os.dup2), partial(_use_as_file, os.fdopen)
+            if not is_undone():
+                os.dup2, os.fdopen = partial(_use_as_file, os.dup2), partial(_use_as_file, os.fdopen)
 
 
 def _move_sockets_when_used(old_hub: Any) -> None:

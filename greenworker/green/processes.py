@@ -48,7 +48,7 @@ def _spawn_by_default(pool: str) -> None:
     from multiprocessing import context
 
     default: Any = context._default_context
-    default._default_context = default.get_context("spawn")
+    default._default_context = context.SpawnContext()  # a new one, so that a project's own choice can be told from it
     if pool == "gevent" and sys.version_info >= (3, 14):  # there, patching sets the start method to "fork"
         default.set_start_method(None, force=True)
 
