@@ -6,6 +6,8 @@ Rules:
   crash its redelivery does both again (results/groups.py), so the body is sent twice only if the crash came between
   sending it and recording that.
 * A task that will never run, because something before it failed, counts as a failed part of its own chord.
+* Celery links a chord's errbacks to the chords in its header too. An inner chord leaves those to the outer one, which
+  fails with it, so that each is called once.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import Context
+from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -112,10 +116,11 @@ class Chords:
             error = ChordError(f"Callback error: {exc!r}")
         if error is not None:
             logger.error("Chord %s failed, so its body is not run: %s", last.group, error)
-            self._fail(last, error)
-            for task in later_tasks([last.chord]):
-                if is_part(task):
-                    self.count_now(task, FAILURE, error)
+            outer_parts = [task for task in later_tasks([last.chord]) if is_part(task)]
+            later = [errback for task in outer_parts for errback in _errbacks_of(task.chord)]
+            self._fail(replace(last, chord=_without_errbacks(last.chord, later)), error)
+            for task in outer_parts:
+                self.count_now(task, FAILURE, error)
         self._retry(partial(self._groups.end_chord, last.group))
 
     def _results(self, group: str) -> list[Any]:
@@ -254,6 +259,25 @@ class AppChords(Chords):
 def is_part(task: TaskMessage) -> bool:
     """Return whether ``task`` is a part of a chord."""
     return bool(task.chord and task.group)
+
+
+def _errbacks_of(body: Any) -> list[Any]:
+    """Return the errbacks that the failure of a chord is sure to call."""
+    own = as_message(body)
+    members = (members_of(body) or ()) if own.task == "celery.group" else ()
+    return [errback for task in (own, *map(as_message, members)) for errback in task.errbacks or ()]
+
+
+def _without_errbacks(body: Any, errbacks: list[Any]) -> Any:
+    """Return a copy of the signature ``body`` in which neither it nor its members have any of ``errbacks``."""
+    if not errbacks:
+        return body
+    pending = [body := deepcopy(body)]
+    for signature in pending:
+        if own := as_message(signature).errbacks:
+            signature["options"]["link_error"] = [each for each in own if each not in errbacks]
+        pending += members_of(signature) or ()
+    return body
 
 
 def _with_errbacks(body: Any, inherited: list[Any]) -> Iterator[TaskMessage]:
