@@ -27,7 +27,7 @@ from greenworker.bridge.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
 from greenworker.execution.request import RUNNING, Request, cache_run_options
-from greenworker.protocol.message import Envelope, TaskMessage, embed, encode_task
+from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, encode_task
 
 if TYPE_CHECKING:
     from greenworker.execution.executor import StartLimits
@@ -220,10 +220,20 @@ def _on_reject(request: ref[CeleryRequest], logger: Any, errors: Any, requeue: b
         found.trace.requeue = requeue
 
 
+def _was_parked(headers: Mapping[str, Any]) -> bool:
+    """Return whether RabbitMQ's dead-letter headers come from parking. Projects count those of their own queues."""
+    match headers.get("x-death"):
+        case [{"queue": str(queue)}, *_]:  # the latest comes first
+            from greenworker.broker.amqp.delays import relay_of  # projects on other brokers need not import amqp
+
+            return queue.endswith(relay_of(""))
+    return False
+
+
 def headers_of(message: TaskMessage, envelope: Envelope) -> Mapping[str, Any]:
     """Return the protocol 2 headers. For protocol 1, derive them from the body as Celery's worker does."""
     if message.protocol == 2:
-        return envelope.headers
+        return as_sent(envelope).headers if _was_parked(envelope.headers) else envelope.headers
     # These may not be JSON-serializable
     bare = replace(message, args=(), kwargs={}, callbacks=None, errbacks=None, chord=None)
     body = json.loads(encode_task(bare, protocol=1).body)
