@@ -61,6 +61,9 @@ class Cell:
             # Whatever would be stored is stored when a task that was sent after it has ended.
             client_of(self.scene, self.kind).send_task("shop.echo").get(timeout=WAIT)
         seen.notes = self.scene.wait_notes(case.notes, seen.result.id, timeout=WAIT)
+        if retries := max((note.get("retries", 0) for note in seen.notes), default=0):
+            delays = self.scene.wait_notes(retries, f"delay of {seen.result.id}", timeout=WAIT)
+            seen.delays = [note["seconds"] for note in sorted(delays, key=lambda note: note["retries"])]
         if "link" in seen.options:
             seen.linked = self.scene.wait_notes(1, seen.options["link"]["options"]["task_id"], timeout=WAIT)
         return seen
@@ -138,11 +141,12 @@ def cell(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             client.send_task("shop.echo", [number], queue=queue, priority=priority).id: priority
             for number, priority in enumerate(PRIORITIES)
         }
+        environ = {**ELSEWHERE, either_tasks.RETRY_DELAYS: "1"}
         if kind == CELERY:
             # prefork, for time limits are not in Celery's other pools.
-            worker: Any = scene.celery_worker(CELERY, "-c", "8", pool="prefork", environ=ELSEWHERE)
+            worker: Any = scene.celery_worker(CELERY, "-c", "8", pool="prefork", environ=environ)
         else:
-            worker = scene.worker(environ=ELSEWHERE)
+            worker = scene.worker(environ=environ)
         with worker:
             cell = Cell(scene, kind, worker, by_priority)
             cell.send_all()

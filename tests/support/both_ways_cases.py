@@ -35,6 +35,7 @@ class Seen:
     value: Any = None  # what get() returned, or the exception that it raised
     passed: Any = None  # the info of the intermediate state
     notes: Sequence[Mapping[str, Any]] = ()  # the journal lines of its runs
+    delays: Sequence[float] = ()  # the seconds that its retries were given
     linked: Sequence[Mapping[str, Any]] = ()  # the journal lines of the linked task
 
     @property
@@ -126,14 +127,15 @@ def to_timestamp(text: str) -> float:
 
 
 def is_retried(*waits: tuple[float, float]) -> Check:
-    """Expect success after one retry for each of ``waits``, the minimum and maximum seconds since the previous try."""
+    """Expect success after one retry for each of ``waits``, the minimum and maximum seconds of its delay."""
 
     def check(seen: Seen) -> None:
         assert seen.value == len(waits)
         assert [note["retries"] for note in seen.notes] == list(range(len(waits) + 1))
         assert {note["root"] for note in seen.notes} == {seen.result.id}
-        for wait, (least, most) in zip(seen.waits, waits, strict=True):
-            assert least - EARLY <= wait <= most + LATE
+        for delay, wait, (least, most) in zip(seen.delays, seen.waits, waits, strict=True):
+            assert least <= delay <= most
+            assert wait >= delay - EARLY  # a busy machine can only make it later
 
     return check
 
@@ -232,13 +234,13 @@ CASES = [
     Case("date in another zone", "echo", [IN_WEST], check=returns([[IN_WEST], {}])),
 
     Case("retry with countdown", "retries", [2], {"countdown": 0.2}, notes=3,
-         check=is_retried((0.2, 0.2), (0.2, 0.2)), timed=True),
-    Case("retry after the task's delay", "retries", [1], notes=2, check=is_retried((1, 1)), timed=True),
-    Case("retry_backoff", "retries_doubling", [2], notes=3, check=is_retried((1, 1), (2, 2)), timed=True),
-    Case("retry_backoff=2", "retries_from_two", [1], notes=2, check=is_retried((2, 2)), timed=True),
-    Case("retry_backoff_max", "retries_capped", [2], notes=3, check=is_retried((1, 1), (1, 1)), timed=True),
-    Case("retry_jitter", "retries_jittered", [2], notes=3, check=is_retried((0, 1), (0, 2)), timed=True),
-    Case("retry_kwargs", "retries_constant", [2], notes=3, check=is_retried((0.5, 0.5), (0.5, 0.5)), timed=True),
+         check=is_retried((0.2, 0.2), (0.2, 0.2))),
+    Case("retry after the task's delay", "retries", [1], notes=2, check=is_retried((1, 1))),
+    Case("retry_backoff", "retries_doubling", [2], notes=3, check=is_retried((1, 1), (2, 2))),
+    Case("retry_backoff=2", "retries_from_two", [1], notes=2, check=is_retried((2, 2))),
+    Case("retry_backoff_max", "retries_capped", [2], notes=3, check=is_retried((1, 1), (1, 1))),
+    Case("retry_jitter", "retries_jittered", [2], notes=3, check=is_retried((0, 1), (0, 2))),
+    Case("retry_kwargs", "retries_constant", [2], notes=3, check=is_retried((0.5, 0.5), (0.5, 0.5))),
     Case("retry exhausted", "retries", [9], {"countdown": 0, "max_retries": 2}, notes=3,
          check=raises("ShopError", "try 2", runs=3)),
     Case("retry exhausted, no reason given", "gives_up", notes=2, check=raises("MaxRetriesExceededError", runs=2)),

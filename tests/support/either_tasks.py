@@ -25,6 +25,8 @@ HELD = 30.0  # seconds that a held task waits to be released
 # finishes the retry first, which can happen when jitter makes the delay 0, RETRY overwrites the result.
 STORED = 0.5
 
+RETRY_DELAYS = "RETRY_DELAYS"  # if this variable is set, the journal has the delay that each retry was given
+
 URGENT = "urgent"  # a queue with priorities
 QUEUES = ("celery", URGENT)
 SERIALIZERS = ("json", "msgpack", "yaml")
@@ -310,9 +312,15 @@ SIGNALS = "NOTE_SIGNALS"  # if this environment variable is set, every signal is
 
 def listen(signals: ModuleType, current: Callable[[], str | None]) -> None:
     """Record every signal in ``signals`` if SIGNALS is set. ``current`` returns the id of the current task."""
+    if RETRY_DELAYS in os.environ:
+        signals.task_retry.connect(_note_retry_delay)
     if SIGNALS in os.environ:
         for name in (*OF_TASKS, *OF_MESSAGES, *OF_WORKERS):
             getattr(signals, name).connect(_SignalRecorder(name, current), weak=False)
+
+
+def _note_retry_delay(request: Any, reason: Any, **_: Any) -> None:
+    note(id=f"delay of {request.id}", retries=request.retries, seconds=reason.when)
 
 
 class _SignalRecorder:
