@@ -1,8 +1,8 @@
 """An unchanged Celery project: greenworker does with its tasks what Celery's prefork worker does.
 
 One client program (everything_client.CHECKS) is run against both workers. What its clients get, and what hooks,
-signals and errbacks were told, must be equal, but for DIFFERENCES. greenworker runs it in the worker and in child
-processes, each with and without task hooks: tasks without them bypass Celery's tracer.
+signals and errbacks were told, must be equal, but for DIFFERENCES. greenworker runs it in each of its CONFIGURATIONS:
+on the fast path the project has no hooks and no signal receivers, and with Celery's tracer it has all of them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,10 +25,12 @@ from tests.conftest import skip_or_fail
 from tests.support import rabbitmq, redis_server
 from tests.support.celery_client import celery_client
 from tests.support.celery_worker import CeleryWorker
+from tests.support.configurations import CONFIGURATIONS, FAST, TRACER, Configuration
 from tests.support.polling import wait_until
 from tests.support.worker import REPOSITORY, Worker, imported_ini
 
-HOOKS = ("before_start", "on_success", "on_retry", "on_failure", "after_return")
+HOOKS = {"before_start", "on_success", "on_retry", "on_failure", "after_return"}
+SIGNALS = {"prerun", "postrun", "success", "failure", "retry", "revoked", "internal_error"}
 PROJECT = "tests.support.projects.everything"
 CLIENT = "tests.support.projects.everything_client"
 ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -43,6 +44,7 @@ VOLATILE = {
     r"0x[0-9a-f]+": "<address>",
 }
 
+Run = tuple[dict[str, Any], list[Any]]  # what the client has got for each check, and the journal's lines
 Answer = list[Any]  # what the client has got, and the lives of all tasks that belong to it: [id, [what happened, ...]]
 
 
@@ -92,6 +94,11 @@ def unnamed(answer: Answer) -> Answer:
     return list(json.loads(re.sub(r'"name": ("[^"]*"|null)', '"name": 0', json.dumps(answer))))
 
 
+def childless(answer: Answer) -> Answer:
+    """Without the children of the result."""
+    return [{key: value for key, value in answer[0].items() if key != "children"}, answer[1]]
+
+
 def unread(answer: Answer) -> Answer:
     """Without the result."""
     return [None, answer[1]]
@@ -111,11 +118,22 @@ DIFFERENCES = (
     Difference("hard limit, swallowed", "task_postrun is sent, as the task's process goes on", without_postrun),
     Difference("soft limit.*", "the exception has the limit as its argument", unlimited),
     Difference("request: chord", "the parent of the body is the task that ended last, which may be any", orphaned),
+    Difference("chord whose header fails", "Celery gives the body the children of the part that ended last", childless),
     Difference("retry: goes on", "two runs have one result, and either may be the one that is read", unread),
     Difference("revoked.*", "Celery 5.7 stores REVOKED before it knows of which task", unnamed),
 )
-# Checks of tasks that something follows, which Celery's tracer runs in any case.
-FOLLOWED = (".*(chain|chord|group|link|replaced|map|chunks).*", "hook fails", "before_start fails", "waits for .*")
+# The only checks that do not run on the fast path: their tasks have a hook, or a Request or Strategy of their own.
+NEED_A_HOOK = (
+    "hook fails",
+    "before_start fails",
+    "annotated",
+    "own Request: fails",
+    "own Request: succeeds",
+    "own Request: times out",
+    "own Strategy",
+    "own Strategy: eta",
+)
+NEED_A_RECEIVER = ("revoked by its stamp, ignored result",)  # only task_revoked shows it
 SENT_ERRBACKS = {"old errback", "bound errback"}
 BETTER = {
     "300 interleaved tasks": Better(["list()"], "Celery's processes run one task at a time"),
@@ -128,36 +146,61 @@ BETTER = {
 }
 
 
-@pytest.mark.timeout(240)  # several workers and clients at once are slow where other tests run beside them
+@pytest.fixture(scope="module")
+def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Run:
+    skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
+    folder = tmp_path_factory.mktemp("prefork") / "project"
+    place = environment(folder, request)
+    return run_checks(CeleryWorker(folder, PROJECT, place, pool="prefork"), place, BETTER)
+
+
+@pytest.mark.timeout(240)  # longer than the client waits, so that a missing result is named
 @pytest.mark.parametrize(
-    "isolations", [("green", "green", "process"), pytest.param(("process", "auto", "auto"), marks=pytest.mark.full)]
+    ("way", "variant"),
+    [
+        *((way, "") for way in CONFIGURATIONS),
+        (Configuration(FAST, "green"), "signals"),  # receivers keep a task on the fast path, but end batched results
+        pytest.param(Configuration(FAST, "process"), "signals", marks=pytest.mark.full),
+        pytest.param(Configuration(FAST, "auto"), "signals", marks=pytest.mark.full),
+        (Configuration(TRACER, "green"), "imported settings"),
+    ],
+    ids=str,
 )
 def test_every_check_has_celerys_answer(
-    subtests: pytest.Subtests, request: pytest.FixtureRequest, tmp_path: Path, isolations: tuple[str, str, str]
+    subtests: pytest.Subtests, request: pytest.FixtureRequest, prefork: Run, way: Configuration, variant: str
 ) -> None:
-    """``isolations`` are those of a worker without task hooks, and of two with them."""
+    folder = request.getfixturevalue("tmp_path") / "project"
+    place = environment(folder, request)
+    exempt: Collection[str] = ()
+    absent: Collection[str] = ()
+    if way.path == FAST:
+        place["PROJECT_HOOKS"] = variant or "none"
+        exempt, absent = (NEED_A_HOOK, HOOKS) if variant else (NEED_A_HOOK + NEED_A_RECEIVER, HOOKS | SIGNALS)
+    app = ["-C", str(imported_ini(folder, PROJECT, place))] if variant == "imported settings" else ["-A", PROJECT]
+    arguments = [*app, *way.arguments, "--children", "12"]  # enough for the tasks that wait for others
+    worker = Worker(folder, arguments=arguments, environ=place | way.environ(folder))
+    found, expected = answers(run_checks(worker, place, exempt)), answers(prefork, absent)
+    assert found.keys() == (expected.keys() | BETTER.keys()) - {*exempt}
+    for name, answer in found.items():
+        with subtests.test(name):
+            if name in BETTER:
+                assert answer[0]["value"] == BETTER[name].value
+            else:
+                compare(name, answer, expected[name])
+    way.assert_taken(folder, worker.pid)
+
+
+def test_a_task_does_not_see_that_it_was_parked(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Under ``auto``, a backlog is parked too. RabbitMQ's delay queues add the headers of a dead letter."""
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
-    ways = ["plain", "imported settings", "Celery's tracer"]
-    places = [environment(tmp_path / name, request) for name in ("plain", "imported", "tracer", "celerys")]
-    places[0]["PROJECT_HOOKS"] = "no"
-    folders = [Path(place["PROJECT_JOURNAL"]).parent for place in places]
-    apps = [("-A", PROJECT), ("-C", str(imported_ini(folders[1], PROJECT, places[1]))), ("-A", PROJECT)]
-    ours = [
-        Worker(folder, arguments=[*app, "--isolation", isolation, "--children", "12", "-l", "debug"], environ=place)
-        for folder, app, isolation, place in zip(folders, apps, isolations, places, strict=False)
-    ]
-    workers: list[AbstractContextManager[Any]] = [*ours, CeleryWorker(folders[3], PROJECT, places[3], pool="prefork")]
-    with ThreadPoolExecutor() as together:
-        *found, expected = together.map(answers, workers, places, [FOLLOWED, (), (), BETTER])
-    assert found[1].keys() == expected.keys() | BETTER.keys()
-    assert f"Task {PROJECT}.fails uses the fast path" in ours[0].output
-    for way, isolation, answers_here in zip(ways, isolations, found, strict=True):
-        for name, answer in answers_here.items():
-            with subtests.test(f"{name} ({way}, {isolation})"):
-                if name in BETTER:
-                    assert answer[0]["value"] == BETTER[name].value
-                else:
-                    compare(name, answer, expected[name] if way != "plain" else unhooked(expected[name]))
+    place = environment(tmp_path / "ours", request)
+    with (
+        celery_client(place["PROJECT_BROKER"], place["PROJECT_BACKEND"]) as client,
+        Worker(tmp_path, app=PROJECT, ini={"worker": {"deferred_limit": 1}}, environ=place),
+    ):
+        client.send_task(f"{PROJECT}.add", countdown=60)  # reaches the limit
+        seen = client.send_task(f"{PROJECT}.request", countdown=2, headers={"mine": 1}).get(timeout=30)
+    assert seen["headers"] == "{'mine': 1}"
 
 
 def test_what_a_shutdown_ends_is_lost_or_put_back(request: pytest.FixtureRequest, tmp_path: Path) -> None:
@@ -184,13 +227,6 @@ def test_what_a_shutdown_ends_is_lost_or_put_back(request: pytest.FixtureRequest
     client.close()
 
 
-def unhooked(answer: Answer) -> Answer:
-    """``answer`` without what only hooks have noted."""
-    result, lives = answer
-    left = [[task_id, [event for event in events if event[0] not in HOOKS]] for task_id, events in lives]
-    return [result, [life for life in left if life[1]]]
-
-
 def environment(folder: Path, request: pytest.FixtureRequest) -> dict[str, str]:
     """For a worker and its client: places of their own for all that they share."""
     folder.mkdir()
@@ -213,10 +249,8 @@ def compare(name: str, ours: Answer, celerys: Answer) -> None:
     assert ours == celerys, "first difference: " + " | ".join(text[max(0, at - 100) : at + 100] for text in texts)
 
 
-def answers(
-    worker: AbstractContextManager[Any], environ: Mapping[str, str], without: Collection[str] = ()
-) -> dict[str, Answer]:
-    """The answer of each check of the client program, run against ``worker``, but for those that are named."""
+def run_checks(worker: AbstractContextManager[Any], environ: Mapping[str, str], without: Collection[str]) -> Run:
+    """Run the client program against ``worker``, without the checks that are named."""
     journal = Path(environ["PROJECT_JOURNAL"])
     journal.touch()
     with worker:
@@ -231,8 +265,14 @@ def answers(
         assert client.returncode == 0, client.stderr[-5000:]
         (journal.parent / "client.err").write_text(client.stderr)
     # Only now are all lines there: a client has its result before the last hook has ended.
-    lines = [json.loads(line) for line in journal.read_text().splitlines()]
-    return {name: alike([result, lives(result, lines)]) for name, result in json.loads(client.stdout).items()}
+    return json.loads(client.stdout), [json.loads(line) for line in journal.read_text().splitlines()]
+
+
+def answers(run: Run, absent: Collection[str] = ()) -> dict[str, Answer]:
+    """Return the answer of each check, as if the hooks and receivers that note the ``absent`` events did not exist."""
+    results, journal = run
+    lines = [line for line in journal if line[3] not in absent]
+    return {name: alike([result, lives(result, lines)]) for name, result in results.items()}
 
 
 def lives(result: Any, lines: Sequence[Any]) -> list[Any]:

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import uuid
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -20,6 +21,7 @@ from greenworker.bridge.app import CeleryApp
 from greenworker.cli.workflow_tree import WorkflowReader, draw
 from greenworker.settings import load_settings
 from tests.support.celery_worker import CeleryWorker
+from tests.support.configurations import CONFIGURATIONS, Configuration
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import environment
@@ -77,8 +79,17 @@ def project(open_module_scene: OpenScene) -> Fleet:
 
 
 def play(fleet: Fleet, client: str, case: str) -> None:
-    (build, expected), w, tag = CASES[case], fleet.clients[client], str(uuid.uuid4())
-    result = build(w, w.errback(tag)).delay()
+    check(fleet, client, case, *send(fleet, client, case))
+
+
+def send(fleet: Fleet, client: str, case: str) -> tuple[Any, str]:
+    """Return the result of a case, and the tag of its errback."""
+    w, tag = fleet.clients[client], str(uuid.uuid4())
+    return CASES[case][0](w, w.errback(tag)).delay(), tag
+
+
+def check(fleet: Fleet, client: str, case: str, result: Any, tag: str) -> None:
+    expected = CASES[case][1]
     if not isinstance(expected, Raises):
         assert result.get(timeout=TIMEOUT) == expected
         return
@@ -106,6 +117,24 @@ def play(fleet: Fleet, client: str, case: str) -> None:
 )
 def test_a_workflow_ends_as_with_celery(request: pytest.FixtureRequest, workers: str, client: str, case: str) -> None:
     play(request.getfixturevalue(workers), client, case)
+
+
+@pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
+@pytest.mark.parametrize("way", CONFIGURATIONS, ids=str)
+def test_a_project_ends_every_workflow(open_scene: OpenScene, subtests: pytest.Subtests, way: Configuration) -> None:
+    scene = open_scene("redis", app="tests.support.workflow_celery:app", results="redis")
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **way.environ(scene.folder)}
+    fleet = fleet_of(scene)
+    with scene.worker(environ=environ, arguments=way.arguments) as worker:
+        sent = {case: send(fleet, "celery", case) for case in CASES}
+        for case, (result, tag) in sent.items():
+            with subtests.test(case):
+                check(fleet, "celery", case, result, tag)
+    alarms = Counter(line["alarm"] for line in scene.journal.lines())  # now also those that came late
+    assert {case: alarms[tag] for case, (_, tag) in sent.items()} == {
+        case: getattr(expected, "alarms", 0) for case, (_, expected) in CASES.items()
+    }
+    way.assert_taken(scene.folder, worker.pid)
 
 
 def family(result: Any) -> Any:

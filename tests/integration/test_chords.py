@@ -1,4 +1,7 @@
-"""A chord always ends, with its body or its errbacks. Celery's client sends the chords, to both kinds of app."""
+"""A chord always ends, with its body or its errbacks. Celery's client sends the chords, to both kinds of app.
+
+Most tests run in each way that a worker has to run a task.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ import redis
 from celery import chain, chord, group, uuid
 
 from tests.support.celery_worker import CeleryWorker
+from tests.support.configurations import CONFIGURATIONS, Configuration
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, counted
 
@@ -24,6 +28,8 @@ KEY = "celery-taskset-meta-"
 class Chords:
     """Sends workflows with Celery's client, and reads their results without its result consumer."""
 
+    way: Configuration | str  # set by ``shared``
+
     def __init__(self, scene: Scene, kind: str = "project", **environ: str) -> None:
         self.scene = scene
         self.celery = scene.new_celery(task_queues=None)
@@ -32,7 +38,7 @@ class Chords:
         self.environ = {**project, **environ}
 
     def start(self, name: str = "worker", **sections: Any) -> Any:
-        return self.scene.start(name, environ=self.environ, arguments=["--isolation", "green"], **sections)[0]
+        return self.scene.start(name, environ=self.environ, **sections)[0]
 
     def __call__(self, task: str, *args: Any, **options: Any) -> Any:
         return self.celery.signature(task, args, **options)
@@ -48,12 +54,20 @@ class Chords:
         assert [(note["event"], note["error"]) for note in self.scene.notes(body)] == [("errback", "ChordError")]
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=["app, green", "app, process", *CONFIGURATIONS], ids=str)
 def shared(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Chords]:
-    chords = Chords(open_module_scene("redis", app=APP, results="redis"), request.param)
-    worker = chords.start()
+    scene, way = open_module_scene("redis", app=APP, results="redis"), request.param
+    if isinstance(way, Configuration):
+        chords = Chords(scene, "project", **way.environ(scene.folder))
+        worker = chords.start(arguments=way.arguments)
+    else:
+        chords = Chords(scene, "app")
+        worker = chords.start(arguments=["--isolation", way.removeprefix("app, ")])
+    chords.way = way
     yield chords
     worker.kill()
+    if isinstance(way, Configuration):
+        way.assert_taken(scene.folder, worker.pid, moves=False)  # one test checks that
 
 
 Header = Callable[[Chords], list[Any]]
@@ -91,6 +105,35 @@ def test_the_body_gets_the_results(shared: Chords, name: str) -> None:
 def test_a_failed_part_calls_the_errback(shared: Chords, name: str) -> None:
     header, reason = FAILING[name]
     shared.assert_fails(shared.send(shared("echo", 0), *header(shared)), reason)
+
+
+def test_every_part_counts_wherever_it_runs(shared: Chords) -> None:
+    """Under ``auto``, the first part blocks the worker, so later ones move to children."""
+    results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(30))))
+    assert [value for value, _ in results] == list(range(30))
+    places = {"green" if pid == shared.scene.workers[0].pid else "process" for _, pid in results}
+    isolation = str(shared.way).rpartition(", ")[2]
+    assert places == ({"green", "process"} if isolation == "auto" else {isolation})
+
+
+NESTED: dict[str, Callable[[Chords, Any], Any]] = {
+    "in a chord": lambda c, inner: chord([inner, c("echo", 3)], c("body"), app=c.celery),
+    "in a group of a chain": lambda c, inner: group(inner, c("echo", 3)) | c("body"),
+    "in a chord whose body is a group": lambda c, inner: chord([inner, c("echo", 3)], group([c("body")]), app=c.celery),
+    "two deep": lambda c, inner: chord([chord([inner, c("echo", 3)], c("echo")), c("echo", 4)], c("body")),
+}
+
+
+@pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
+@pytest.mark.parametrize("name", NESTED)
+def test_an_inner_chord_that_fails_calls_each_errback_once(shared: Chords, name: str) -> None:
+    """Celery links the outer chord's errback to the inner chord too."""
+    scene, own, outer = shared.scene, uuid(), uuid()
+    inner = chord([shared("fails"), shared("echo", 2)], shared("echo").on_error(shared("errback", kwargs={"tag": own})))
+    body = NESTED[name](shared, inner).on_error(shared("errback", kwargs={"tag": outer})).delay()
+    (last,) = getattr(body, "results", [body])
+    assert type(scene.outcome(last.id)).__name__ == "ChordError"  # it is stored after all errbacks are called
+    assert [line["tag"] for line in scene.journal.lines() if line.get("tag") in {own, outer}] == [own, outer]
 
 
 def test_a_saved_group_shapes_the_results(shared: Chords) -> None:

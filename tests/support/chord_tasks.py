@@ -5,6 +5,7 @@ import random
 import time
 from pathlib import Path
 
+from tests.support.configurations import observe
 from tests.support.journal import note
 
 if "BROKER" in os.environ:
@@ -61,5 +62,14 @@ def held(self, until="never"):
 
 
 @app.task(name="errback")
-def errback(request, exc, traceback):
-    note(event="errback", id=request.id, error=type(exc).__name__)
+def errback(request, exc, traceback, tag=None):
+    note(event="errback", id=request.id, error=type(exc).__name__, tag=tag)
+
+
+@app.task(name="moves")
+def moves(value):
+    return [value, os.getpid()]
+
+
+if "BROKER" in os.environ:
+    observe(app, moving=("echo", "fails", "flaky", "varies", "body", "moves"))

@@ -4,7 +4,9 @@ import os
 
 import celery
 
+from tests.support.configurations import observe
 from tests.support.workflow_tasks import define
 
 app = celery.Celery("flow", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 define(app, celery)
+observe(app, moving=("flow.add", "flow.total", "flow.echo", "flow.fail", "flow.become"))

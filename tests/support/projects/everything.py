@@ -1,7 +1,8 @@
 """A pure Celery project that uses every task feature: hooks, retries, canvases and all kinds of errors.
 
 Its settings, tasks and receivers are typical of real projects. Each signal, hook and errback appends a line to the file
-named by PROJECT_JOURNAL, from the process that calls it. If PROJECT_HOOKS is "no", most tasks have no hooks.
+named by PROJECT_JOURNAL, from the process that calls it. If PROJECT_HOOKS is "signals", most tasks have no hooks, and
+if it is "none", no signal has a receiver either.
 """
 
 # ruff: noqa: PLR0917 - hooks and receivers have as many arguments as Celery gives them
@@ -11,6 +12,7 @@ import json
 import os
 import sys
 import time
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 
 from celery import Celery, Task, chain, chord, current_task, group, shared_task, signals
@@ -18,6 +20,8 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import allow_join_result
 from celery.worker.request import Request
 from celery.worker.strategy import default as default_strategy
+
+from tests.support.configurations import observe
 
 
 def note(task_id, what, *details, root=None):
@@ -60,7 +64,9 @@ class Noted(Task):
 
 
 HOOKS = ("before_start", "on_success", "on_retry", "on_failure", "after_return")
-if os.environ.get("PROJECT_HOOKS") == "no":
+HAS_HOOKS = "PROJECT_HOOKS" not in os.environ
+HAS_RECEIVERS = os.environ.get("PROJECT_HOOKS") != "none"
+if not HAS_HOOKS:
     for hook in HOOKS:
         delattr(Noted, hook)
 
@@ -89,43 +95,47 @@ app.conf.update(
 # --- signals ------------------------------------------------------------------------------------------------------
 
 
+def receives(signal):
+    return signal.connect if HAS_RECEIVERS else lambda receiver: receiver
+
+
 def sender_of(sender):
     return getattr(sender, "name", type(sender).__name__)
 
 
-@signals.task_prerun.connect
+@receives(signals.task_prerun)
 def on_prerun(sender, task_id, task, args, kwargs, **more):
     root = task.request.root_id
     note(task_id, "prerun", sender_of(sender), sender is task, args, kwargs, sorted(more), root=root)
 
 
-@signals.task_postrun.connect
+@receives(signals.task_postrun)
 def on_postrun(sender, task_id, task, args, kwargs, retval, state, **more):
     note(task_id, "postrun", sender_of(sender), sender is task, args, kwargs, retval, state, sorted(more))
 
 
-@signals.task_success.connect
+@receives(signals.task_success)
 def on_success(sender, result, runtime=None, **more):
     note(sender.request.id, "success", sender_of(sender), result, type(runtime).__name__, sorted(more))
 
 
-@signals.task_failure.connect
+@receives(signals.task_failure)
 def on_failure(sender, task_id, exception, args, kwargs, traceback, einfo, **more):
     kind = type(einfo).__name__
     note(task_id, "failure", sender_of(sender), exception, args, kwargs, kind, sorted(more))
 
 
-@signals.task_retry.connect
+@receives(signals.task_retry)
 def on_retry(sender, request, reason, einfo, **more):
     note(request.id, "retry", sender_of(sender), type(reason).__name__, type(einfo).__name__, sorted(more))
 
 
-@signals.task_revoked.connect
+@receives(signals.task_revoked)
 def on_revoked(sender, request, terminated, signum, expired, **more):
     note(request.id, "revoked", sender_of(sender), terminated, expired, sorted(more), root=request.root_id)
 
 
-@signals.task_internal_error.connect
+@receives(signals.task_internal_error)
 def on_internal_error(sender, task_id, args, kwargs, request, exception, traceback, einfo, **more):
     note(task_id, "internal_error", sender_of(sender), args, kwargs, exception, sorted(more))
 
@@ -195,7 +205,7 @@ def quiet(*args):
 
 
 @app.task(bind=True, max_retries=2)
-def retries(self, how, number=0):
+def retries(self, how, number=0):  # noqa: PLR0912
     """Retry in the way that ``how`` names, and return the arguments of the last run."""
     times = self.request.retries
     if times == 0 or how in {"for ever", "for ever with exc", "with exc raised"}:
@@ -216,6 +226,10 @@ def retries(self, how, number=0):
                     raise KeyError("raised")
                 except KeyError as exc:
                     self.retry(exc=exc, **soon)
+            case "exception group":
+                raise self.retry(exc=ExceptionGroup("some failed", [UnpicklableError("this", "that")]), **soon)
+            case "frozen exception":
+                raise self.retry(exc=FrozenError(7), **soon)
             case "max_retries":
                 raise self.retry(max_retries=0, **soon)
             case "goes on":
@@ -225,6 +239,7 @@ def retries(self, how, number=0):
                 raise self.retry(priority=3, headers={"more": 1}, **soon)
             case _:
                 raise self.retry(**soon)
+    note(self.request.id, "ends")
     return [how, number, times, self.request.priority if hasattr(self.request, "priority") else None]
 
 
@@ -272,6 +287,11 @@ class UnpicklableError(Exception):
         super().__init__(f"{one} and {two}")
 
 
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    order: int
+
+
 @app.task(bind=True, throws=(LookupError,))
 def fails(self, how, *_):  # noqa: PLR0912
     """Fail in the way that ``how`` names."""
@@ -280,6 +300,10 @@ def fails(self, how, *_):  # noqa: PLR0912
             raise KeyError("expected")
         case "unpicklable":
             raise UnpicklableError("this", "that")
+        case "exception group":
+            raise ExceptionGroup("some failed", [UnpicklableError("this", "that")])
+        case "frozen exception":
+            raise FrozenError(7)
         case "with an object":
             raise ValueError(UnpicklableError)
         case "with a cause":
@@ -293,11 +317,13 @@ def fails(self, how, *_):  # noqa: PLR0912
         case "is interrupted":
             raise KeyboardInterrupt
         case "ignored":
+            note(self.request.id, "ends")
             raise Ignore("never mind")
         case "rejected":
             raise Reject("no", requeue=False)
         case "requeued":
             if not self.request.delivery_info["redelivered"]:
+                note(self.request.id, "ends")
                 raise Reject("again", requeue=True)
             return "came again"
         case "returns an object":
@@ -450,18 +476,18 @@ def makes_chord(self, *numbers):
 @app.task
 def waits_for(number):
     """Wait for another task, which is only safe if the pool is large enough."""
-    return add.delay(number, 1).get(timeout=10, disable_sync_subtasks=False)
+    return add.delay(number, 1).get(timeout=60, disable_sync_subtasks=False)
 
 
 @app.task
 def waits_allowed(number):
     with allow_join_result():
-        return add.delay(number, 1).get(timeout=10)
+        return add.delay(number, 1).get(timeout=60)
 
 
 @app.task
 def waits_denied(number):
-    return add.delay(number, 1).get(timeout=10)
+    return add.delay(number, 1).get(timeout=60)
 
 
 @app.task
@@ -483,10 +509,11 @@ def bound_errback(self, task_id):
 # --- outcomes decided outside the task body -----------------------------------------------------------------------
 
 
-@app.task(bind=True, track_started=True)
+@app.task(bind=True, track_started=HAS_HOOKS)
 def sleeps(self, seconds):
     """Sleep, and record a soft time limit."""
     try:
+        note(self.request.id, "sleeps")
         time.sleep(seconds)
     except SoftTimeLimitExceeded as exc:
         note(self.request.id, "soft limit", exc)
@@ -571,3 +598,6 @@ def own_strategy(task, app, consumer, **options):
 @app.task(base=Noted, Strategy="tests.support.projects.everything:own_strategy")
 def has_own_strategy(number):
     return number + 1
+
+
+observe(app, moving=[task.name for task in (add, total, request, retries, retries_by_itself, replaced, fails)])

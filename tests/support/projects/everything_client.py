@@ -1,15 +1,14 @@
 """A client of ``everything``, which runs all CHECKS and prints their outcomes as JSON.
 
-    PROJECT_BROKER=... PROJECT_BACKEND=... PROJECT_JOURNAL=... python everything_client.py [PATTERN...]
+    PROJECT_BROKER=... PROJECT_BACKEND=... PROJECT_JOURNAL=... python everything_client.py [NAME...]
 
-Checks whose names match a PATTERN are skipped.
+The checks with these names are skipped.
 
 It sends everything before it collects any result, so that the run takes little longer than its slowest check.
 """
 
 import json
 import os
-import re
 import sys
 import time
 import uuid
@@ -25,6 +24,7 @@ from tests.support.projects.everything import add, app, fails, request, retries,
 
 BEGIN = time.monotonic()
 DEADLINE = BEGIN + 100.0  # for all results together
+ENDED = "postrun" if project.HAS_RECEIVERS else "ends"  # the last line of a run
 SOON = 3.0  # countdown of tasks that get revoked first: remote control can be slow on a busy machine
 
 
@@ -55,7 +55,7 @@ def wait_for(condition, what):
 class Noted:
     """The result of a task that stores no final state. The journal shows when it has finished."""
 
-    def __init__(self, result, line="postrun"):
+    def __init__(self, result, line=ENDED):
         self.result = result
         self.line = line
 
@@ -121,7 +121,7 @@ def revoked_unwatched():
 
     def end():
         wait_for(lambda: result.state == "REVOKED", f"{result.id} to be revoked")
-        return Noted(result, "revoked").collect()
+        return Noted(result, "revoked").collect() if project.HAS_RECEIVERS else describe(result)
 
     return end
 
@@ -131,7 +131,7 @@ def terminated(signature):
     result = signature.apply_async()
 
     def end():
-        wait_for(lambda: result.state == "STARTED", f"{result.id} to be started")
+        wait_for(lambda: journal_has(result.id, "sleeps"), f"{result.id} to be started")
         result.revoke(terminate=True)
         return describe(result)
 
@@ -150,13 +150,23 @@ def followed(signature, line="old errback", run=None):
     return end
 
 
-def revoked_by_stamp():
-    signature = project.quiet.si("stamped")
+def succeeded(result):
+    """Wait for success, although an earlier run may have stored a failure."""
+
+    def end():
+        key = app.backend.get_key_for_task(result.id)  # the client's caches would keep the failure
+        wait_for(lambda: b'"SUCCESS"' in (app.backend.get(key) or b""), f"{result.id} to succeed")
+        return {"value": json.loads(app.backend.get(key))["result"]}
+
+    return end
+
+
+def revoked_by_stamp(signature):
     stamp = uuid.uuid4().hex
     signature.stamp(batch=stamp)
     result = signature.apply_async(countdown=SOON)
     app.control.revoke_by_stamped_headers({"batch": stamp})
-    return Noted(result, "revoked")
+    return result
 
 
 def revoked_in_chord():
@@ -209,7 +219,8 @@ CHECKS = {
     "revoked": lambda: revoked(add.si(1)),
     "revoked in a chord": revoked_in_chord,
     "revoked, ignored result": revoked_unwatched,
-    "revoked by its stamp": revoked_by_stamp,
+    "revoked by its stamp": lambda: revoked_by_stamp(add.si(1)),
+    "revoked by its stamp, ignored result": lambda: Noted(revoked_by_stamp(project.quiet.si("stamped")), "revoked"),
     "terminated": lambda: terminated(project.sleeps.si(30)),
     "own Request: fails": project.has_own_request.s("fails"),
     "own Request: succeeds": project.has_own_request.s("succeeds").set(time_limit=20),
@@ -236,10 +247,10 @@ CHECKS = {
         f"retry: {how}": retries.s(how)
         for how in (
             "countdown", "eta", "args", "kwargs", "exc", "with exc raised", "max_retries", "options", "for ever",
-            "for ever with exc",
+            "for ever with exc", "exception group", "frozen exception",
         )
     },
-    "retry: goes on": lambda: followed(retries.s("goes on"), "postrun", run=1),
+    "retry: goes on": lambda: followed(retries.s("goes on"), ENDED, run=1),
     "retry: linked": retries.s("countdown").set(link=add.si(1)),
     "retry: in a chain": chain(retries.si("countdown"), project.untyped.s(7), add.si(1)),
     "retry: in a chord": chord([retries.si("countdown"), retries.si("exc")], project.untyped.s(7)),
@@ -257,13 +268,14 @@ CHECKS = {
         for how in (
             "expected", "unexpected", "unpicklable", "with an object", "with a cause", "with a class made here",
             "exits", "exits quietly", "is interrupted", "rejected", "returns an object", "returns too deep a list",
+            "exception group", "frozen exception",
         )
     },
     "fails: ignored": lambda: Noted(fails.delay("ignored")),
     "fails: requeued": lambda: Noted(fails.delay("requeued")),  # it is lost, because it was acked when it started
     **{f"fails late: {how}": project.fails_late.s(how) for how in ("expected", "exits", "rejected", "requeued")},
-    "fails, comes again": lambda: Noted(project.comes_again.delay("exits"), "success"),
-    "hard limit, comes again": lambda: Noted(project.comes_again.delay("times out"), "success"),
+    "fails, comes again": lambda: succeeded(project.comes_again.delay("exits")),
+    "hard limit, comes again": lambda: succeeded(project.comes_again.delay("times out")),
     "retried if lost": project.retried_if_lost.s(),
     "fails, not acked": project.fails_unacked.s("unexpected"),
     "unknown": app.signature("project.unknown"),
@@ -326,7 +338,7 @@ def begin(check):
 
 
 def main():
-    sent = {name: begin(check) for name, check in CHECKS.items() if not re.fullmatch("|".join(sys.argv[1:]), name)}
+    sent = {name: begin(check) for name, check in CHECKS.items() if name not in sys.argv[1:]}
     print(f"{time.monotonic() - BEGIN:6.2f} s  all sent", file=sys.stderr)
     answers = {}
     for name, result in sent.items():

@@ -1,0 +1,97 @@
+"""The ways in which a worker runs a Celery project's tasks, and the proof that it took the way that a test asked for.
+
+A project ends with ``observe(app)``. A test starts its worker with a Configuration's ``arguments`` and ``environ``, and
+afterwards calls ``assert_taken``.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+VARIABLE = "TEST_CONFIGURATION"
+FAST, TRACER = "fast path", "Celery's tracer"
+TRACERS = {("greenworker.bridge.plain", "_run"): FAST, ("celery.app.trace", "trace_task"): TRACER}  # by their frames
+BLOCK = 0.15  # seconds of CPU, for which isolation = auto moves a new task name
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """``path`` is FAST or TRACER. Under ``auto``, the first run of some task names blocks, which moves them."""
+
+    path: str
+    isolation: str
+
+    def __str__(self) -> str:
+        return f"{self.path}, {self.isolation}"
+
+    @property
+    def arguments(self) -> list[str]:
+        """The worker's flags."""
+        return [] if self.isolation == "auto" else ["--isolation", self.isolation]  # auto is the default
+
+    def environ(self, folder: Path) -> dict[str, str]:
+        return {VARIABLE: json.dumps([self.path, self.isolation, str(folder / "runs")])}
+
+    def assert_taken(self, folder: Path, worker_pid: int, *, moves: bool = True) -> None:
+        """Check the path and process of every run. If ``moves``, a name under ``auto`` has left the worker midway."""
+        runs = [json.loads(line) for line in (folder / "runs").read_text().splitlines()]
+        assert {path for _, path, _ in runs} == {self.path}, {(name, path) for name, path, _ in runs}
+        green = {name for name, _, pid in runs if pid == worker_pid}
+        in_children = {name for name, _, pid in runs if pid != worker_pid}
+        if self.isolation != "auto":
+            assert not (in_children if self.isolation == "green" else green)
+        elif moves:  # not each name: on a busy machine a task seems to wait, and then takes only a spare child
+            assert green & in_children
+
+
+CONFIGURATIONS = [Configuration(path, where) for where in ("green", "process", "auto") for path in (FAST, TRACER)]
+
+
+def observe(app: Any, moving: Collection[str]) -> None:
+    """Make a Celery app's tasks record their runs, if the environment has a configuration. ``moving`` are task names.
+
+    This adds no hook and no receiver on the fast path, and leaves ``self.request`` alone, since a worker notices those.
+    """
+    if VARIABLE not in os.environ:
+        return
+    path, isolation, file = json.loads(os.environ[VARIABLE])
+    for task in set(app.tasks.values()):
+        if path == TRACER:  # any hook requires it
+            type(task).before_start = functools.partialmethod(type(task).before_start)
+        task.run = _recorded(task, task.run, file, blocks=isolation == "auto" and task.name in moving)
+
+
+def _recorded(task: Any, body: Callable[..., Any], file: str, *, blocks: bool) -> Callable[..., Any]:
+    blocks_in = {os.getpid()} if blocks else set()  # the worker's, since children are forked from it
+
+    @functools.wraps(body)
+    def recorded(*args: Any, **kwargs: Any) -> Any:
+        if path := _path_of(task):
+            with Path(file).open("ab", buffering=0) as runs:
+                runs.write(json.dumps([task.name, path, os.getpid()]).encode() + b"\n")
+            if os.getpid() in blocks_in:
+                blocks_in.clear()
+                until = time.thread_time() + BLOCK
+                while time.thread_time() < until:
+                    pass
+        return body(*args, **kwargs)
+
+    return recorded
+
+
+def _path_of(task: Any) -> str | None:
+    """Return which tracer is running ``task``, or None if this is a direct or an eager call, as of an errback."""
+    frame: Any = sys._getframe()
+    found = []
+    while frame := frame.f_back:
+        if path := TRACERS.get((frame.f_globals.get("__name__"), frame.f_code.co_name)):
+            found.append(path if frame.f_locals["task"] is task else None)
+    return found[0] if len(found) == 1 else None
