@@ -9,13 +9,14 @@ import sys
 import time
 from collections import Counter
 
+import django
+
 from scripts.compatibility import harness, libraries_project
 from scripts.compatibility.addresses import PASSWORD, Port
 
 AT_ONCE = 20
 OUTPUT = harness.REPOSITORY / ".cache" / "compatibility" / "libraries-runs"
 ENVIRON = {
-    "DJANGO_SETTINGS_MODULE": "scripts.compatibility.django_settings",
     **dict.fromkeys(["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"], str(OUTPUT / "servers" / "ca.pem")),
     **dict.fromkeys(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"], PASSWORD),
     "AWS_DEFAULT_REGION": "us-east-1",
@@ -50,7 +51,10 @@ def check(name: str, kind: str, timeout: float) -> bool:
 
 
 def main() -> int:
-    names = list(libraries_project.TASKS)
+    django.setup()
+    from scripts.compatibility.libraries_tasks import TASKS
+
+    names = list(TASKS)
     parser = argparse.ArgumentParser(prog="scripts/test-compatibility libraries", description=__doc__)
     parser.add_argument("names", nargs="*", default=names, help=f"default: {' '.join(names)}")
     parser.add_argument("--worker", choices=harness.WORKERS, default="default", help="another one, for comparison")

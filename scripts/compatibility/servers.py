@@ -147,7 +147,7 @@ async def serve():
     await asyncio.get_running_loop().create_datagram_endpoint(NameServer, (HOST, Port.DNS))
     keys = [asyncssh.generate_private_key("ssh-ed25519")]
     sessions = {"process_factory": ssh_command, "sftp_factory": lambda channel: asyncssh.SFTPServer(channel, b".")}
-    await asyncssh.create_server(Login, HOST, Port.SSH, server_host_keys=keys, **sessions)
+    await asyncssh.create_server(Login, HOST, Port.SSH, server_host_keys=keys, max_startups=100, **sessions)
 
     authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.cert_pem.write_to_path("ca.pem")

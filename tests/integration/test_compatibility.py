@@ -1,0 +1,23 @@
+"""Code that others wrote works inside tasks: CPython's regression tests, and the libraries that tasks commonly use."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.support.worker import REPOSITORY
+
+TIMEOUT = 3600.0
+UNAVAILABLE = 69
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(TIMEOUT + 60)]
+
+
+@pytest.mark.parametrize("suite", ["cpython", "libraries"])
+def test_the_suite_passes(request: pytest.FixtureRequest, suite: str) -> None:
+    command = [REPOSITORY / "scripts" / "test-compatibility", suite]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    skip_or_fail(request, done.stderr if done.returncode == UNAVAILABLE else None)
+    assert done.returncode == 0, done.stdout + done.stderr
