@@ -172,6 +172,9 @@ def _patch_gevent() -> list[PatchFinding]:
 
         with cached_entry_points():
             monkey.patch_all()
+    from greenworker.green.tls import patch_tls  # must not be imported before patching
+
+    patch_tls()
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
     vars(threading)["Event"] = type("Event", (threading.Event, native_event), {"__module__": "threading"})
     return [

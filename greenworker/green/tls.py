@@ -1,0 +1,29 @@
+"""Corrects gevent's ``ssl`` module where it behaves differently from the standard library's."""
+
+from __future__ import annotations
+
+import functools
+import ssl
+from typing import Any
+
+
+def patch_tls() -> None:
+    """Call this after gevent has patched ``ssl``."""
+    from gevent.monkey import get_original
+
+    # gevent's version has no timeout and does not name the host, so a shared server sends another site's certificate.
+    # The original is cooperative, since it uses the patched classes.
+    ssl.get_server_certificate = get_original("ssl", "get_server_certificate")
+
+    green_socket: Any = ssl.SSLSocket
+    send = green_socket.send
+
+    @functools.wraps(send)
+    def send_or_raise(self: Any, data: Any, *args: Any, **kwargs: Any) -> int:
+        # gevent returns 0 if a non-blocking socket is full. A loop that sends until the exception would never yield.
+        sent: int = send(self, data, *args, **kwargs)
+        if not sent and len(data) and self.gettimeout() == 0:
+            raise ssl.SSLWantWriteError(ssl.SSL_ERROR_WANT_WRITE, "The operation did not complete (write)")
+        return sent
+
+    green_socket.send = send_or_raise

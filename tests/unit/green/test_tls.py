@@ -1,0 +1,29 @@
+"""The patched ``ssl`` module behaves like the standard library's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import skip_or_fail
+from tests.support import amqp_certificates
+from tests.support.greenproc import green_pools, run_patched
+from tests.support.programs import load_program
+
+
+@pytest.fixture
+def files(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, str]:
+    skip_or_fail(request, amqp_certificates.missing())
+    certificates = amqp_certificates.make_certificates(tmp_path)
+    return str(certificates.certificate), str(certificates.key)
+
+
+@green_pools
+def test_get_server_certificate_names_the_host_and_takes_a_timeout(pool: str, files: tuple[str, str]) -> None:
+    run_patched(pool, load_program("green_patching/tls"), "certificate", *files)
+
+
+@green_pools
+def test_a_non_blocking_send_raises_when_the_buffer_is_full(pool: str, files: tuple[str, str]) -> None:
+    run_patched(pool, load_program("green_patching/tls"), "send", *files)
