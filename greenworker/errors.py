@@ -218,6 +218,12 @@ class StopTask(BaseException):
     """
 
 
+class TerminateTask(StopTask, SystemExit):
+    """The StopTask for ``terminate``. Tasks written for Celery's prefork pool expect a SystemExit with this code."""
+
+    code = -241
+
+
 class Ignore(Exception):  # noqa: N818 - Celery's name
     """Raised by a task to acknowledge the message without storing a result."""
 

@@ -15,7 +15,9 @@ from os import getpid
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
+import billiard
 from billiard.einfo import ExceptionInfo
+from celery.app.defaults import DEFAULTS
 from celery.worker.request import Request as BaseRequest
 from kombu.entity import Queue
 
@@ -91,6 +93,12 @@ class CeleryHandoff(Handoff):
     """The Handoff of a Celery project."""
 
     app: CeleryClient
+    start_advice = " (raise worker_proc_alive_timeout)"
+
+    def start_timeout(self) -> float:
+        """See Handoff. Celery's default of 4 s does not apply: here children start while others use the CPUs."""
+        timeout = self.app.celery.conf.worker_proc_alive_timeout
+        return super().start_timeout() if timeout in (None, DEFAULTS["worker_proc_alive_timeout"]) else float(timeout)
 
     def export(self, request: Request, pid: int) -> Any:
         request = cast(CeleryRequest, request)
@@ -129,8 +137,10 @@ class CeleryHandoff(Handoff):
         """See Handoff. The settler reports this to Celery's Request, which applies ``reject_on_worker_lost``."""
         return Failed(WorkerLostError(reason), "")
 
-    def start_child(self) -> None:
+    def start_child(self, index: int) -> None:
         app, celery = self.app, self.app.celery
+        for process in billiard.current_process(), multiprocessing.current_process():
+            vars(process).update(_name=f"ForkPoolWorker-{index + 1}", _identity=(index + 1,), index=index)
         # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.
         getattr(multiprocessing.util, "_run_after_forkers", getpid)()
         vars(celery).pop("oid", None)  # names the reply queue of rpc://, which processes cannot share

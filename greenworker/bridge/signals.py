@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import billiard
 from celery import signals as celery_signals
 from celery.app import defaults
 from celery.app.log import TaskFormatter
@@ -105,6 +106,7 @@ class WorkerSignals:
             self._worker.pool_cls = PREFORK_POOL  # so that Django's fixup keeps no connection pool in each child
         else:
             bypass_django_fixup()
+            billiard.current_process().index = 0  # the children of a worker that runs tasks itself count from 1
         random.seed()  # as billiard does: an import may have set a fixed seed
         set_up_django_when_spawned()
         self._celery.loader.init_worker_process()

@@ -44,7 +44,7 @@ from greenworker.settings.command_line import ExtraArguments, settings_from, set
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
-from greenworker.worker.child import start_fork_server
+from greenworker.worker.child import make_fork_server
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.node_name import NodeName
@@ -122,7 +122,7 @@ def _run(
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
-        start_fork_server=partial(start_fork_server, close=[each for each in own_descriptors if each is not None]),
+        make_fork_server=partial(make_fork_server, close=[each for each in own_descriptors if each is not None]),
     )
     if uses_django():  # after the fork server has started: its children use plain connections
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))

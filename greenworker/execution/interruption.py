@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from greenworker.base.clock import Clock, Timer, TimerEntry
-from greenworker.errors import SoftTimeLimitExceeded, StopTask
+from greenworker.errors import SoftTimeLimitExceeded, StopTask, TerminateTask
 from greenworker.execution.outcome import Outcome, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.execution.subprocesses import kill_subprocesses
@@ -41,9 +41,11 @@ OnStuck = Callable[[Request], None]
 def interrupt(request: Request, run: Run, outcome: Outcome) -> bool:
     """Stop the body of ``request`` with ``outcome``. Return False if it has finished or cannot be interrupted."""
     request.stopping = outcome
+    is_revoked = isinstance(outcome, Revoked)
+    exc = TerminateTask(outcome) if is_revoked else StopTask(outcome)
     if request.child is not None:
-        return request.child.throw(StopTask(outcome))
-    return run.throw(StopTask(outcome), partial(kill_subprocesses, request) if isinstance(outcome, Revoked) else None)
+        return request.child.throw(exc)
+    return run.throw(exc, partial(kill_subprocesses, request) if is_revoked else None)
 
 
 class TimeLimits:

@@ -18,13 +18,14 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from os import kill
 from pathlib import Path
 from typing import Any
 
 from greenworker.base.clock import Timer, TimerEntry
 from greenworker.base.records import record
-from greenworker.errors import StopTask
+from greenworker.errors import StopTask, TerminateTask
 from greenworker.execution.middleware import HookLists
 from greenworker.execution.outcome import Outcome, TimedOut
 from greenworker.execution.request import Request
@@ -36,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 # All in seconds
 KILL_DELAY = 1.0
-START_TIMEOUT = 60.0  # for worker_process_init, and for a child to read its job
+JOB_TIMEOUT = 60.0  # for a child to read its job
 EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
 IDLE_TIMEOUT = 60.0
 
@@ -58,9 +59,10 @@ class ChildProcess:
     ``crashed`` and ``usage`` describe its last task. A ``retired`` child gets no more tasks.
     """
 
-    def __init__(self, services: ChildServices) -> None:
+    def __init__(self, services: ChildServices, index: int) -> None:
         """Start a child, and wait until it is ready. Raise OSError."""
         self.crashed = self.retired = self.has_job = False
+        self.index = index
         self.usage: Usage | None = None
         self.names: set[str] = set()  # of the tasks that it has run
         self._services = services
@@ -71,10 +73,10 @@ class ChildProcess:
         self._jobs, jobs = socket.socketpair()
         self._reports, reports = socket.socketpair()
         with jobs, reports:
-            self.pid = services.server.fork(jobs.fileno(), reports.fileno())
+            self.pid = services.server.fork(index, jobs.fileno(), reports.fileno())
         self._receiver = Receiver(self._reports.recv)
-        self._jobs.settimeout(START_TIMEOUT)
-        self._reports.settimeout(START_TIMEOUT)
+        self._jobs.settimeout(JOB_TIMEOUT)
+        self._reports.settimeout(timeout := services.handoff.start_timeout())
         try:
             while self._receiver.receive()[0] != ReportKind.READY:
                 pass  # an event from a receiver of worker_process_init
@@ -82,7 +84,9 @@ class ChildProcess:
             raise OSError(f"it ended during worker_process_init: {_describe_exit(self._kill())}") from None
         except TimeoutError:
             self._kill()
-            raise OSError(f"worker_process_init did not finish within {START_TIMEOUT:g} s") from None
+            raise OSError(
+                f"worker_process_init did not finish within {timeout:g} s{services.handoff.start_advice}"
+            ) from None
         self._reports.settimeout(None)  # a task may run for as long as its time limits allow
 
     def execute(self, request: Request, hooks: HookLists) -> Outcome:
@@ -149,7 +153,7 @@ class ChildProcess:
 
     def _hard_limit(self, request: Request, limit: float) -> None:
         request.stopping = TimedOut(limit)
-        self.throw(StopTask(request.stopping))
+        self.throw(TerminateTask(request.stopping))
 
     def _cancel_timers(self) -> None:
         while self._entries:
@@ -218,15 +222,20 @@ def _describe_exit(exit_code: int) -> str:
 
 
 class ChildPool:
-    """Starts children on demand, and stops those that stay idle. Thread-safe. The caller limits their number."""
+    """Starts children on demand, and stops those that stay idle. Thread-safe. The caller limits their number.
 
-    def __init__(self, services: ChildServices) -> None:
+    As in prefork, each child has the lowest index that no other has, by which projects assign GPUs and ports.
+    """
+
+    def __init__(self, services: ChildServices, first_index: int) -> None:
         self.server = services.server
         self._services = services
         self._lock = threading.Lock()
         self._busy: set[ChildProcess] = set()
         self._idle: dict[ChildProcess, TimerEntry] = {}
-        self._stopping: set[threading.Thread] = set()
+        self._first_index = first_index
+        self._indexes: set[int] = set()  # of the children that are starting, busy or idle
+        self._stopping: dict[int, threading.Thread] = {}  # by the child's index
 
     def __len__(self) -> int:
         return len(self._busy) + len(self._idle)
@@ -240,9 +249,21 @@ class ChildPool:
         """Return an idle child or a new one. Raise OSError if none can be started."""
         while (child := self._take_idle()) is not None and not child.is_alive():
             self._retire(child)
-        child = child or ChildProcess(self._services)
+        child = child or self._start()
         self._busy.add(child)
         return child
+
+    def _start(self) -> ChildProcess:
+        with self._lock:
+            index = next(each for each in count(self._first_index) if each not in self._indexes)
+            self._indexes.add(index)
+        try:
+            if (predecessor := self._stopping.get(index)) is not None:
+                predecessor.join(EXIT_TIMEOUT + KILL_DELAY)
+            return ChildProcess(self._services, index)
+        except BaseException:
+            self._indexes.discard(index)
+            raise
 
     def _take_idle(self) -> ChildProcess | None:
         with self._lock:
@@ -267,18 +288,15 @@ class ChildPool:
             self._retire(child)
 
     def _retire(self, child: ChildProcess) -> None:
-        def stop() -> None:
-            child.stop()
-            self._stopping.discard(thread)
-
-        thread = threading.Thread(target=stop, name="child-exit", daemon=True)
-        self._stopping.add(thread)
+        thread = threading.Thread(target=child.stop, name="child-exit", daemon=True)
         thread.start()
+        self._stopping[child.index] = thread
+        self._indexes.discard(child.index)
 
     def stop(self) -> None:
         """Let the idle children exit, and kill those that still run a task, whose message was requeued."""
         while (child := self._take_idle()) is not None:
             self._retire(child)
-        for thread in self._stopping.copy():
+        for thread in self._stopping.copy().values():
             thread.join(EXIT_TIMEOUT)
         self.server.stop()

@@ -1,4 +1,4 @@
-"""The fork server: a copy of the worker, made once the app is imported, which forks the child processes.
+"""The fork server: a copy of the worker, made before its boot steps start, which forks the child processes.
 
 A child therefore starts in milliseconds, runs the same code as the worker even if the files have changed since, and
 inherits none of the connections and locks that the worker's tasks hold. Before its first fork the server undoes the
@@ -26,6 +26,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -33,42 +34,46 @@ from greenworker.green import unpatching
 from greenworker.green.base import Backend
 from greenworker.green.forking import fork_keeping_hub
 
-NUMBER = struct.Struct("q")
-FORK = 0  # a request; any other is the id of a child to reap
+NUMBER = struct.Struct("q")  # a request: the id of a child to reap, or the negated index of one to fork
 REPLY_TIMEOUT = 30.0  # seconds
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 # systemd and ``pkill`` send these to every process, but it is the worker that decides when a task ends.
 WORKER_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGTSTP)
 WORKER_DIED_SIGNAL = signal.SIGRTMAX - 3
 
-Serve = Callable[[int, int], None]  # a child's main function, called with the descriptors of its two sockets
+Serve = Callable[[int, int, int], None]  # a child's main function: takes its index, and the descriptors of its sockets
 
 
 class ForkServer:
     """The worker's handle on the server. Thread-safe. ``failure`` says why it can no longer fork, if so."""
 
-    def __init__(self, backend: Backend, serve: Serve, close: Iterable[int]) -> None:
-        """Start the server. ``close`` lists the descriptors that only the worker may hold. Call in the main thread."""
+    def __init__(self, backend: Backend, prepare: Callable[[], None], serve: Serve, close: Iterable[int]) -> None:
+        """``start`` calls ``prepare`` first. ``close`` lists the descriptors that only the worker may hold."""
         self.failure: OSError | None = None
         self._lock = threading.Lock()
         self._pid = 0
+        self._backend, self._prepare, self._serve, self._close = backend, prepare, serve, close
+
+    def start(self) -> None:
+        """Start the server. Call once, in the main thread, before any other method."""
+        self._prepare()
         # Not green sockets: the server never enters the event loop, so nothing that the app has spawned runs there.
         ours, theirs = _socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         flush_streams()
         try:
-            self._pid = fork_keeping_hub(backend)
+            self._pid = fork_keeping_hub(self._backend)
         except OSError as exc:
             self.failure = exc
         else:
             if self._pid == 0:
-                _run_and_exit(lambda: _serve_forks(theirs, backend, serve, (ours.detach(), *close)))
+                _run_and_exit(lambda: _serve_forks(theirs, self._backend, self._serve, (ours.detach(), *self._close)))
         theirs.close()
         self._socket = socket.socket(fileno=ours.detach())
         self._socket.settimeout(REPLY_TIMEOUT)
 
-    def fork(self, *descriptors: int) -> int:
+    def fork(self, index: int, *descriptors: int) -> int:
         """Start a child that serves these descriptors, and return its id. Raise OSError."""
-        pid = self._ask(FORK, descriptors)
+        pid = self._ask(-index, descriptors)
         if pid < 0:
             raise OSError(-pid, f"fork: {os.strerror(-pid)}")
         return pid
@@ -117,9 +122,9 @@ def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[in
         request, descriptors, _, _ = socket.recv_fds(worker, NUMBER.size, 2)
         if not request:
             break
-        if (pid := NUMBER.unpack(request)[0]) == FORK:
+        if (pid := NUMBER.unpack(request)[0]) <= 0:
             unpatching.undo()
-            reply = _fork_child(worker, backend, serve, descriptors)
+            reply = _fork_child(worker, backend, partial(serve, -pid), descriptors)
             children.add(reply)
         else:
             children.discard(pid)
@@ -132,7 +137,7 @@ def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[in
             posix.waitpid(pid, 0)
 
 
-def _fork_child(worker: Any, backend: Backend, serve: Serve, descriptors: list[int]) -> int:
+def _fork_child(worker: Any, backend: Backend, serve: Callable[[int, int], None], descriptors: list[int]) -> int:
     """Return the id of a new child, or a negative errno."""
 
     def start() -> None:

@@ -15,16 +15,23 @@ from greenworker.results.store import MAX_RESULT_DEPTH
 
 logger = logging.getLogger(__name__)
 
+START_TIMEOUT = 60.0  # seconds for worker_process_init
 FLUSH_TIMEOUT = 10.0  # seconds for the states that a task has stored with ``update_state``
 
 
 class Handoff:
     """Serves a greenworker App. The child returns the task's value, and the worker stores it and sends its links."""
 
+    start_advice = ""  # appended to the error about ``start_timeout``
+
     def __init__(self, app: App) -> None:
         self.app = app
 
     # --- in the worker ------------------------------------------------------------------------------------------
+
+    def start_timeout(self) -> float:
+        """Return the seconds that a child has for ``worker_process_init``."""
+        return START_TIMEOUT
 
     def export(self, request: Request, pid: int) -> Any:
         """Prepare a request for running in process ``pid``. Return the state that ``restore`` gets there."""
@@ -41,7 +48,7 @@ class Handoff:
 
     # --- in the child -------------------------------------------------------------------------------------------
 
-    def start_child(self) -> None:
+    def start_child(self, index: int) -> None:
         """Prepare a new child, before ``worker_process_init``."""
 
     def restore(self, request: Request, state: Any) -> None:

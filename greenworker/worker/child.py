@@ -63,24 +63,26 @@ SHORT_RUN = 0.01  # seconds
 FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
 
 
-def start_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
-    """Start the server that forks the children of ``worker``, which close the descriptors ``close``."""
-    # All children would share the connections that the app has opened so far. They reopen on demand.
-    worker.app.close()
-    if uses_django():
+def make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
+    """Create the server that forks the children of ``worker``, which close the descriptors ``close``."""
+    worker.app.close()  # or the children would keep its connections open. They reopen on demand
+    return ForkServer(worker.backend, _before_fork, partial(serve_child, worker), close)
+
+
+def _before_fork() -> None:
+    if uses_django():  # all children would share the connections
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             connection.close()
             if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
                 connection.close_pool()
     freeze_and_trim_memory()  # or each process would keep a copy of what only the imports needed
-    return ForkServer(worker.backend, partial(serve_child, worker), close)
 
 
-def serve_child(worker: WorkController, jobs: int, reports: int) -> None:
+def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> None:
     """Run the jobs that arrive on the descriptor ``jobs``, until the worker closes it."""
     job_socket = socket.socket(fileno=jobs)
     job_socket.settimeout(None)
-    child = ChildWorker(worker, reports)
+    child = ChildWorker(worker, index, reports)
     # A process that a task forks must not keep the sockets open, or the worker would not notice a crash.
     os.register_at_fork(after_in_child=partial(_detach, [jobs, reports]))
     receiver = Receiver(job_socket.recv)
@@ -103,8 +105,8 @@ def _detach(descriptors: list[int]) -> None:
 class ChildWorker:
     """The services of a child process."""
 
-    def __init__(self, worker: WorkController, reports: int) -> None:
-        """Create the services, and send ``worker_process_init``."""
+    def __init__(self, worker: WorkController, index: int, reports: int) -> None:
+        """Create the services, and send ``worker_process_init``. See ChildPool for ``index``."""
         app, engine, hostname, backend = worker.app, worker.engine, worker.hostname, worker.backend
         settings, clock = app.settings, worker.clock
         self._app = app
@@ -129,7 +131,7 @@ class ChildWorker:
             for connection in sys.modules["django.db"].connections.all(initialized_only=True):
                 connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
         self._handoff = engine.handoff(app)
-        self._handoff.start_child()
+        self._handoff.start_child(index)
         worker_process_init.send(hostname)
 
         if uses_django():
@@ -233,6 +235,7 @@ class ChildWorker:
         worker_process_shutdown.send(self._hostname, pid=os.getpid(), exitcode=0)
         self.coroutines.stop()
         self._app.close()
+        getattr(sys.modules.get("multiprocessing.util"), "_run_finalizers", int)()  # they end its pools, for example
         # These flush in exit handlers, which a child must not run: most of them belong to the worker.
         if (sentry := sys.modules.get("sentry_sdk")) is not None:
             sentry.flush(FLUSH_TIMEOUT)

@@ -84,7 +84,7 @@ class WorkController:
     * the step of the same name, in its ``create``: timer, hub, queues, pool, consumer;
     * the pool step: pool_size, loop_watch;
     * the state_db step: revocations, paused_queues, changed_at, changed_limits, changed_queues, logical_clock;
-    * the consumer step: dispatcher, running, blame, recover.
+    * the consumer step: dispatcher, running, blame, recover, prepare_project.
     """
 
     timer: Timer
@@ -103,6 +103,7 @@ class WorkController:
     dispatcher: Dispatcher
     blame: Callable[[str], None]  # see Execution.blame
     recover: Callable[[], None]
+    prepare_project: Callable[[], None]
 
     def __init__(
         self,
@@ -114,14 +115,14 @@ class WorkController:
         spawn_preflight: SpawnPreflight | None = None,
         family: str | None = None,
         handover: Handover | None = None,
-        start_fork_server: Callable[[WorkController], ForkServer] | None = None,
+        make_fork_server: Callable[[WorkController], ForkServer] | None = None,
     ) -> None:
         """Build the worker from ``steps`` (see worker/steps).
 
         ``on_ready`` is called once, with the node name, when the worker starts consuming. ``spawn_preflight`` is passed
         to ``Preflight``. Workers with the same ``family`` count as one for limits of scope "worker".
 
-        Without ``start_fork_server`` all tasks are green, as they must be in a worker embedded in another program.
+        Without ``make_fork_server`` all tasks are green, as they must be in a worker embedded in another program.
         """
         app.import_tasks()  # a no-op if a command has already loaded the app by name
         app.set_current()
@@ -167,13 +168,11 @@ class WorkController:
         http = settings.http
         self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)
-        self.isolation = Isolation(app, settings, may_fork=start_fork_server is not None)
+        self.isolation = Isolation(app, settings, may_fork=make_fork_server is not None)
         self.settings = self.isolation.settings
-        if start_fork_server is not None and self.isolation.needs_server:
-            self.isolation.server = start_fork_server(self)  # before any step opens a connection
-        if self.isolation.in_worker:
-            worker_process_init.send(self.hostname)
-        self.blueprint.apply(self)
+        if make_fork_server is not None and self.isolation.needs_server:
+            self.isolation.server = make_fork_server(self)
+        self._build()
         self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
@@ -185,6 +184,18 @@ class WorkController:
             exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
         )
+
+    def _build(self) -> None:
+        """Create the steps, start the fork server, and prepare this process for tasks."""
+        if self.isolation.server is None:
+            worker_process_init.send(self.hostname)
+            self.blueprint.apply(self)
+        else:  # as in Celery, children see what steps do when they are created, but no other process's initialization
+            self.blueprint.apply(self)
+            self.isolation.server.start()
+            if self.isolation.in_worker:
+                worker_process_init.send(self.hostname)
+        self.prepare_project()
 
     def run(self) -> int:
         """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""

@@ -73,7 +73,7 @@ class Execution:
         """Raise AppError if tasks have limits but no store for them, or SettingsError if ``release`` is invalid."""
         self._worker = worker
         self._app = app = worker.app
-        self.start_context = _prepare_project(worker)
+        self.start_context = StartContext()
         self._releases = worker_releases(worker.settings, worker.timer, limits=worker.capabilities.limits)
         self._coroutines = CoroutineRunner(
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
@@ -144,6 +144,12 @@ class Execution:
             crash_count=lambda: self._poison_detector.deaths,
             extra_prefetch=int if self._children is None else self._children.extra_prefetch,
         )
+
+    def prepare_project(self) -> None:
+        """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
+        if self._worker.isolation.in_worker:
+            _prepare_project(self._worker, self.start_context)
+            self._middleware.refresh()
 
     def start(self) -> None:
         """Start the services, before connecting. Raise StateFolderError or LimitStoreError if a file is unusable."""
@@ -331,17 +337,13 @@ class Execution:
             self._limiter.on_release(request)
 
 
-def _prepare_project(worker: WorkController) -> StartContext:
-    """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
+def _prepare_project(worker: WorkController, context: StartContext) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
-    if not worker.isolation.in_worker:
-        return StartContext()
     SharedState().watch(tasks)
     if worker.capabilities.terminate:
         track_subprocesses()
     if uses_django():
         reuse_cache_connections()
-    context = StartContext()
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
     if withheld:
         logger.warning(
@@ -349,7 +351,6 @@ def _prepare_project(worker: WorkController) -> StartContext:
             "cannot share a connection or session. Create it in the task, or set isolation = process",
             ", ".join(withheld),
         )
-    return context
 
 
 def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDispatcher:

@@ -61,8 +61,9 @@ class Isolation:
             return None
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         file = ProfileFile(state_directory(self.settings) / f"isolation-{key}.json")
+        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         self._scheduler = ChildScheduler(
-            pool=ChildPool(ChildServices(self.server, handoff, timer, soft_limit_error, send_event)),
+            pool=ChildPool(services, first_index=int(self.in_worker)),
             limits=self._limits(pool, prefetch_bytes),
             profiles=file.load(self.modes, process_uses(self._app, self.modes)),
             file=file,

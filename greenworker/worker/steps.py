@@ -184,6 +184,7 @@ class ConsumerBootStep(Step[WorkController]):
         parent.dispatcher = self._execution.tasks.dispatcher
         parent.blame = self._execution.blame
         parent.recover = self._execution.recover
+        parent.prepare_project = self._execution.prepare_project
 
         def on_ready(consumer: Consumer) -> None:
             self._execution.connected()

@@ -146,6 +146,7 @@ READ_BY_CELERY = {
     **dict.fromkeys(("worker_log_datefmt", "worker_log_format"), _LOG),
     **dict.fromkeys(("worker_task_log_datefmt", "worker_task_log_format"), _LOG),
     "worker_soft_shutdown_timeout": "[worker] shutdown_timeout sets how long TERM waits, and QUIT does not wait",
+    "worker_proc_alive_timeout": "a child process has a minute for worker_process_init",
     "worker_redirect_stdouts*": "what tasks print goes to standard output",
 }
 
@@ -178,7 +179,6 @@ WITHOUT_EFFECT = {
     "worker_pool_putlocks": "a task is only ever handed to a free slot or child process",
     "worker_pool_restarts": "SIGHUP reloads the worker, with its child processes",
     "worker_pool_start_method": "child processes are always forked",
-    "worker_proc_alive_timeout": "a child process has a minute for worker_process_init",
     "worker_state_db": "revokes are always persisted in [worker] state_directory",
     "worker_timer": "greenworker has a single, precise timer",
     "worker_timer_precision": "greenworker has a single, precise timer",

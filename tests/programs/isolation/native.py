@@ -23,7 +23,7 @@ from time import sleep
 import billiard
 import redis
 import requests
-from shop import SoftTimeLimitExceeded, app, begin, burn, note, task, wait_for_file
+from shop import SoftTimeLimitExceeded, app, begin, burn, note, task
 
 __all__ = ["app"]
 
@@ -184,7 +184,7 @@ def connections(self):
 @task
 def processes(self):
     numbers = multiprocessing.Queue()
-    process = multiprocessing.Process(target=lambda: numbers.put(in_threads(os.getpid, 0) or os.getpid()))
+    process = multiprocessing.Process(target=lambda: numbers.put(os.getpid()))
     process.start()
     assert numbers.get(timeout=30) == process.pid
     process.join(30)
@@ -240,9 +240,6 @@ def wait_in(self, where):
         {"computing": burn, "green": green_sleep, "socket": lambda _: PAIR[0].recv(1), "event": Event().wait}[where](60)
     except SoftTimeLimitExceeded:
         return "caught"
-    except SystemExit as exc:
-        note(event="exit", id=self.request.id, code=exc.code)
-        raise
 
 
 @task
@@ -257,10 +254,3 @@ async def wait_in_coroutine(self, where):
 @task
 async def leave_coroutine(self):
     asyncio.get_running_loop().call_later(0.2, lambda task_id=self.request.id: note(event="later", id=task_id))
-
-
-@task
-def identify(self, gate):
-    begin(self)
-    wait_for_file(gate)
-    return [billiard.current_process().index, billiard.current_process().name, multiprocessing.current_process().name]

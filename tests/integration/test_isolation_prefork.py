@@ -1,0 +1,76 @@
+"""A Celery project finds in a child process what it finds in one of prefork."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.worker import Worker
+
+
+def project_worker(scene: Scene, *arguments: str, **settings: object) -> Worker:
+    for name in "shop", "prefork_habits":
+        (scene.folder / f"{name}.py").write_text(load_program(f"isolation/{name}"))
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "SETTINGS": json.dumps(settings)}
+    return scene.worker(app="prefork_habits:app", arguments=arguments, environ=environ)
+
+
+@pytest.fixture(scope="module")
+def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
+    scene = open_module_scene("redis", results="redis")
+    with project_worker(scene, "--children", "2", worker_max_tasks_per_child=1):
+        yield scene
+
+
+def test_it_sees_what_boot_steps_have_set_up(scene: Scene) -> None:
+    steps = "ConsumerStep", "WorkerStep"
+    assert scene.run("read_flags") == [f"{step} {stage}" for step in steps for stage in ("built", "created")]
+
+
+def test_it_has_a_name_and_an_index_that_no_other_process_has(scene: Scene, tmp_path: Path) -> None:
+    ids = scene.send("identify", str(tmp_path / "gate"), count=5)
+    scene.wait_notes(2, *ids)
+    (tmp_path / "gate").touch()
+    assert {tuple(scene.outcome(each)) for each in ids} == {
+        (index, f"ForkPoolWorker-{index + 1}", f"ForkPoolWorker-{index + 1}") for index in (1, 2)
+    }
+    events = [(line["index"], line["event"]) for line in scene.journal.lines() if "index" in line]
+    assert events[0] == (0, "holds"), "the worker, which runs tasks too"
+    first = [event for index, event in events if index == 1]
+    assert first == (["holds", "released"] * len(first))[: len(first)]
+
+
+def test_its_programs_are_not_stopped_for_using_the_terminal(scene: Scene) -> None:
+    assert scene.run("use_terminal") == "done"
+
+
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_terminate_raises_system_exit(scene: Scene, isolation: str) -> None:
+    running = scene.call(f"catch_exit_{isolation}")
+    scene.wait_notes(1, running)
+    scene.client.control.revoke(running.id, terminate=True)
+    assert scene.wait_notes(2, running)[1]["code"] == -241
+    wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
+
+
+def test_worker_proc_alive_timeout_limits_its_start(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with project_worker(scene, worker_proc_alive_timeout=0.5) as worker:
+        (scene.folder / "slow-start").touch()
+        scene.send("read_flags")
+        worker.wait_for_line(r"did not finish within 0.5 s \(raise worker_proc_alive_timeout\)")
+        assert worker.output.count("worker_proc_alive_timeout") == 1, "it is not reported as ignored"
+
+
+@pytest.mark.full
+def test_worker_proc_alive_timeout_allows_a_start_of_over_a_minute(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with project_worker(scene, worker_proc_alive_timeout=200):
+        (scene.folder / "slow-start").write_text("62")
+        assert scene.call("read_flags").get(timeout=100)
