@@ -145,7 +145,7 @@ def _fork_child(worker: Any, backend: Backend, serve: Callable[[int, int], None]
         os.setpgid(0, 0)
         _signal_on_parent_death(signal.SIGKILL)
         signal.signal(WORKER_DIED_SIGNAL, signal.SIG_DFL)
-        os.register_at_fork(after_in_child=_restore_signals)
+        _restore_signals_after_forks()
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
         serve(*descriptors)
@@ -165,11 +165,23 @@ def _ignore(signum: int, frame: FrameType | None) -> None:
     """Do nothing. SIG_IGN would be inherited by the programs that tasks run."""
 
 
-def _restore_signals() -> None:
-    """Let a process that a task has forked be terminated as usual."""
-    for signum in WORKER_SIGNALS:
-        if signal.getsignal(signum) is _ignore:
-            signal.signal(signum, signal.SIG_DFL)
+def _restore_signals_after_forks() -> None:
+    """Let a process that a task forks be terminated as usual, even by a signal that arrives while it starts."""
+    saved = threading.local()
+
+    def block() -> None:
+        saved.mask = signal.pthread_sigmask(signal.SIG_BLOCK, WORKER_SIGNALS)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, saved.mask)
+
+    def restore() -> None:
+        for signum in WORKER_SIGNALS:
+            if signal.getsignal(signum) is _ignore:
+                signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
 
 
 def _signal_on_parent_death(signum: int) -> None:

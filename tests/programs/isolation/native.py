@@ -7,6 +7,7 @@ import logging
 import multiprocessing
 import os
 import queue
+import signal
 import socket
 import ssl
 import subprocess
@@ -189,6 +190,12 @@ def processes(self):
     assert numbers.get(timeout=30) == process.pid
     process.join(30)
     assert process.exitcode == 0
+    for _ in range(20):  # the signal must not be lost while the process is still starting
+        if (pid := os.fork()) == 0:
+            time.sleep(5)
+            os._exit(0)
+        os.kill(pid, signal.SIGTERM)
+        assert os.waitpid(pid, 0)[1] == signal.SIGTERM
     for kind in billiard.Pool, multiprocessing.Pool, ProcessPoolExecutor:
         with kind(2) as pool:
             assert list(pool.map(abs, [-1, -2])) == [1, 2]
