@@ -40,8 +40,6 @@ def patch_processes(pool: str, call_when_imported: Callable[[str, Callable[[], N
     call_when_imported("multiprocessing.context", partial(_spawn_by_default, pool))
     call_when_imported("multiprocessing.process", set_up_django_when_spawned)
     call_when_imported("multiprocessing.managers", _patch_managers)
-    if pool == "eventlet":
-        call_when_imported("multiprocessing.resource_tracker", _patch_resource_tracker)
 
 
 def _spawn_by_default(pool: str) -> None:
@@ -119,17 +117,3 @@ def _patch_managers() -> None:
 def instantiate(module: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Instantiate ``module.name``, resolving the name in the calling process."""
     return getattr(importlib.import_module(module), name)(*args, **kwargs)
-
-
-def _patch_resource_tracker() -> None:
-    """Give the resource tracker the unpatched ``os``.
-
-    All tasks write to its one pipe, and eventlet's ``os.write`` allows only one waiting greenlet. Each write is a
-    single line.
-    """
-    from multiprocessing import resource_tracker
-
-    from eventlet import patcher
-
-    module: Any = resource_tracker
-    module.os = patcher.original("os")

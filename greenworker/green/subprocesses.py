@@ -23,6 +23,7 @@ from greenworker.green.base import Backend
 from greenworker.green.block_timer import call_uncounted
 from greenworker.green.waits import Waits, poll_until
 
+PIPE_BYTES = 65_536  # a pipe's default capacity
 MAX_REAPED = 10_000  # exit statuses that are kept for ``os.waitpid``
 
 
@@ -38,6 +39,7 @@ def patch_subprocesses(backend: Backend, waits: Waits) -> None:
         _restore(backend, subprocess, *gevent.subprocess.__implements__)
         _close_at_once(waits)
     else:
+        os.write = posix.write  # eventlet's retries forever on a broken pipe
         subprocess._PopenSelector = selectors.DefaultSelector  # type: ignore[attr-defined]
     _patch_waiting(waits, reaped)
     _patch_popen(waits)
@@ -101,12 +103,7 @@ def _patch_waiting(waits: Waits, reaped: dict[int, int]) -> None:
             return found[0] != 0
 
         if not check() and not options:
-            with contextlib.suppress(OSError, AttributeError):  # not a single process, or no pidfd here: poll
-                pidfd = os.pidfd_open(pid)
-                try:
-                    waits.until_ready(pidfd)
-                finally:
-                    posix.close(pidfd)
+            _wait_for_exit(waits, pid)
         if not found[0]:
             poll_until(check)
         return found
@@ -119,6 +116,17 @@ def _patch_waiting(waits: Waits, reaped: dict[int, int]) -> None:
         return -code if code < 0 else code << 8
 
     os.waitpid, os.wait, os.system = waitpid, wait, system
+
+
+def _wait_for_exit(waits: Waits, pid: int) -> None:
+    try:
+        pidfd = os.pidfd_open(pid)
+    except (OSError, AttributeError):  # not a single process, or there are no pidfds here: the caller polls
+        return
+    try:
+        waits.until_ready(pidfd)
+    finally:
+        posix.close(pidfd)
 
 
 def _patch_popen(waits: Waits) -> None:
@@ -145,6 +153,27 @@ def _patch_popen(waits: Waits) -> None:
 
     popen.__init__, popen.poll = start, poll
     module.io = SimpleNamespace(**{**vars(io), "open": open_pipe})
+    if hasattr(popen, "_communicate"):
+        popen._communicate, module._PIPE_BUF = _with_large_writes(popen._communicate), PIPE_BYTES
+
+
+def _with_large_writes(communicate: Callable[..., Any]) -> Callable[..., Any]:
+    """Let ``communicate`` fill the pipe in each loop iteration. At 4 KB each, a busy worker would send 1 MB/s."""
+
+    def wrapper(process: Any, *args: Any, **kwargs: Any) -> Any:
+        stdin = process.stdin
+        if stdin is None or stdin.closed:
+            return communicate(process, *args, **kwargs)
+        with contextlib.suppress(BrokenPipeError):  # as ``communicate`` does
+            stdin.flush()
+        os.set_blocking(stdin.fileno(), False)
+        try:
+            return communicate(process, *args, **kwargs)
+        finally:
+            if not stdin.closed:
+                os.set_blocking(stdin.fileno(), True)
+
+    return wrapper
 
 
 class _Pipe(io.FileIO):

@@ -11,6 +11,9 @@ import threading
 import time
 from subprocess import PIPE, Popen
 
+import greenlet
+
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 
 
@@ -43,6 +46,25 @@ def pipes_wait_cooperatively():
             assert isinstance(cat.stdout, io.BufferedIOBase if size else io.RawIOBase)
             start(lambda cat=cat: (cat.stdin.write(bytes(1_000_000)), cat.stdin.close()))
             assert len(cat.stdout.read()) == 1_000_000
+
+
+def communicate_fills_the_pipe_and_survives_its_end():
+    reader = [sys.executable, "-Sc", "import os; print(len(os.read(0, 1_000_000)))"]
+    assert int(subprocess.check_output(reader, input=bytes(1_000_000))) > 4096
+    assert len(subprocess.check_output(["cat"], input=bytes(1_000_000))) == 1_000_000
+
+
+def an_interrupted_wait_raises():
+    def interrupt():
+        waiting.throw(TimeoutError())
+
+    waiting = greenlet.getcurrent()
+    with Popen(["sleep", "5"]) as process:
+        get_backend(POOL).run_soon(interrupt)
+        try:
+            raise AssertionError(process.wait())
+        except TimeoutError:
+            process.kill()
 
 
 def waits_for_a_process_yield():
@@ -95,6 +117,8 @@ def a_fork_does_not_scan_the_heap():
 
 closing_a_pipe_takes_effect_at_once()
 pipes_wait_cooperatively()
+communicate_fills_the_pipe_and_survives_its_end()
+an_interrupted_wait_raises()
 waits_for_a_process_yield()
 a_pipe_can_be_closed_while_another_thread_reads_it()
 subprocess_runs_no_fork_handlers()
