@@ -46,7 +46,7 @@ def process_use(task: Any) -> str:
             continue
         names = set(_names(function.__code__))
         values = [function.__globals__[name] for name in names if name in function.__globals__]
-        if found := _find_use(names, values + enclosed):
+        if found := _find_use(names - (_STARTERS & function.__globals__.keys()), values + enclosed):
             return found
         methods = [vars(kind)[name] for kind in inspect.getmro(type(task)) for name in names & vars(kind).keys()]
         modules |= {each.__module__ for each in methods if type(each) is FunctionType}

@@ -26,7 +26,7 @@ MIN_RUNS = 10  # a new name counts as having run this often, because a first run
 MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
 WAIT = "wait"
-# What keeps a name in child processes for good, where it could not be seen to stop
+# Causes that keep a name in child processes for good, because a child cannot see them end
 PINS = {
     FORK: "a run has forked or used multiprocessing",
     TERMINAL: "a run has opened a pseudo-terminal",
@@ -68,6 +68,7 @@ class Profile:
     load: float = 1.0
     announced: tuple[bool, str] = False, ""  # ``moved`` and ``pinned``, as last logged
     blocked_waiting: float = 0.0  # the part of ``blocked`` that was spent waiting inside C
+    first_wait: int = 0  # the number of the first run that did so
     pinned: str = ""  # a key of PINS
     uses: str = ""  # see ``process_use``; not saved, so that it follows the code
 
@@ -95,12 +96,15 @@ class Profile:
     def add_block(self, seconds: float, started: int, *, waits: bool = False) -> None:
         """Record that a run in the worker has blocked. ``started`` counts the runs since the worker's start."""
         if not self.blocked:
-            self.blocked_waiting = 0.0
+            self.blocked_waiting, self.first_wait = 0.0, 0
             self.runs = min(max(0, started - 1), WINDOW)  # runs that do not block are not tracked
         self.blocked += min(seconds, MAX_BLOCK)
-        self.blocked_waiting += min(seconds, MAX_BLOCK) if waits else 0.0
+        if waits:
+            self.blocked_waiting += min(seconds, MAX_BLOCK)
+            self.first_wait = self.first_wait or started
         self.moved = self.moved or self.blocked >= HEAVY * max(self.runs + 1, MIN_RUNS)
-        if self.moved and self.blocked_waiting > self.blocked / 2:
+        is_accident = started > MIN_RUNS and started == self.first_wait  # a stalled disk, or a suspended process
+        if self.moved and self.blocked_waiting > self.blocked / 2 and not is_accident:
             self.pin(WAIT)
 
     def add_child_run(self, seconds: float, cpu: float, blocked: float) -> None:

@@ -28,6 +28,7 @@ def use_in(source: str) -> str:
         ("import billiard\nclass Mine(billiard.Process): pass\ndef job(): Mine()", "billiard.Process"),
         ("import billiard; def other(): billiard.Process()\ndef job(): lazy.Pool()", ""),
         ("import multiprocessing; def job(): multiprocessing.cpu_count(), multiprocessing.RLock()", ""),
+        ("import billiard; from psutil import Process; def job(): Process(billiard.current_process().pid)", ""),
         ("from multiprocessing.dummy import Pool; def job(): Pool()", ""),
         ("from multiprocessing.pool import ThreadPool as Pool; def job(): Pool()", ""),
         ("def job():\n from multiprocessing.dummy import Pool", ""),

@@ -50,6 +50,16 @@ def test_a_name_that_waited_in_c_stays_although_children_cannot_see_that() -> No
     assert (profile.needs_child(8), profile.reason()) == (True, "it has waited inside a C library")
 
 
+def test_a_name_that_has_run_well_for_long_stays_only_if_it_waits_again() -> None:
+    profile = Profile("send", "auto")
+    for number in 1000, 1200:
+        profile.add_block(5.0, number, waits=True)
+        assert profile.moved
+        for _ in range(150):
+            profile.add_child_run(0.5, cpu=0.0, blocked=0.0)
+        assert profile.moved == (number == 1200)
+
+
 def test_a_name_that_mostly_computed_moves_back() -> None:
     profile = Profile("render", "auto")
     profile.add_block(0.04, 1, waits=True)
