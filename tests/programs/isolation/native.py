@@ -7,6 +7,7 @@ import logging
 import multiprocessing
 import os
 import queue
+import signal
 import socket
 import ssl
 import subprocess
@@ -23,7 +24,7 @@ from time import sleep
 import billiard
 import redis
 import requests
-from shop import SoftTimeLimitExceeded, app, begin, burn, note, task, wait_for_file
+from shop import SoftTimeLimitExceeded, app, begin, burn, note, task
 
 __all__ = ["app"]
 
@@ -184,11 +185,17 @@ def connections(self):
 @task
 def processes(self):
     numbers = multiprocessing.Queue()
-    process = multiprocessing.Process(target=lambda: numbers.put(in_threads(os.getpid, 0) or os.getpid()))
+    process = multiprocessing.Process(target=lambda: numbers.put(os.getpid()))
     process.start()
     assert numbers.get(timeout=30) == process.pid
     process.join(30)
     assert process.exitcode == 0
+    for _ in range(20):  # the signal must not be lost while the process is still starting
+        if (pid := os.fork()) == 0:
+            time.sleep(5)
+            os._exit(0)
+        os.kill(pid, signal.SIGTERM)
+        assert os.waitpid(pid, 0)[1] == signal.SIGTERM
     for kind in billiard.Pool, multiprocessing.Pool, ProcessPoolExecutor:
         with kind(2) as pool:
             assert list(pool.map(abs, [-1, -2])) == [1, 2]
@@ -240,9 +247,6 @@ def wait_in(self, where):
         {"computing": burn, "green": green_sleep, "socket": lambda _: PAIR[0].recv(1), "event": Event().wait}[where](60)
     except SoftTimeLimitExceeded:
         return "caught"
-    except SystemExit as exc:
-        note(event="exit", id=self.request.id, code=exc.code)
-        raise
 
 
 @task
@@ -257,10 +261,3 @@ async def wait_in_coroutine(self, where):
 @task
 async def leave_coroutine(self):
     asyncio.get_running_loop().call_later(0.2, lambda task_id=self.request.id: note(event="later", id=task_id))
-
-
-@task
-def identify(self, gate):
-    begin(self)
-    wait_for_file(gate)
-    return [billiard.current_process().index, billiard.current_process().name, multiprocessing.current_process().name]
