@@ -122,9 +122,9 @@ class Packed:
         if not isinstance(value, BaseException) or depth == MAX_ERROR_DEPTH:
             self._reduced: tuple[Any, ...] = _unpack, (self.data, bounded_repr(value))
             return
-        kind = type(value)
+        kind, own_args = type(value), vars(BaseException)["args"].__get__(value)  # a subclass may hide them
         # None stands for the exception itself, which is among the arguments of Celery's Retry.
-        args = [None if each is value else (Packed(each, depth + 1),) for each in value.args]
+        args = [None if each is value else (Packed(each, depth + 1),) for each in own_args]
         attributes = {name: Packed(each, depth + 1) for name, each in vars(value).items()}
         parts = _ErrorParts(Packed(kind), kind.__name__, kind.__module__, safe_str(value), args, attributes)
         self._reduced = _unpack_error, (self.data, parts)

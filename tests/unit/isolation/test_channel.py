@@ -3,6 +3,7 @@
 import io
 import pickle
 import threading
+from dataclasses import dataclass
 
 import pytest
 
@@ -21,6 +22,17 @@ class LockedError(Exception):
         self.lock, self.status = threading.Lock(), 503
 
 
+@dataclass(frozen=True)
+class CommandError(Exception):
+    status: int
+    args: None = None  # hides the exception's own
+
+
+class ResponseError(LockedError):
+    def __str__(self):
+        return f"locked: {self.lock.locked()}"  # fails without the attribute that stays in the child
+
+
 def local_error():
     class LocalError(Exception):
         def __str__(self):
@@ -30,7 +42,16 @@ def local_error():
 
 
 @pytest.mark.parametrize(
-    "error", [FileNotFoundError(2, "gone", "a.txt"), FormattingError(7), LockedError("busy"), local_error()]
+    "error",
+    [
+        FileNotFoundError(2, "gone", "a.txt"),
+        FormattingError(7),
+        LockedError("busy"),
+        local_error(),
+        CommandError(2),
+        ResponseError("busy"),
+        ExceptionGroup("several", [LockedError("busy")]),
+    ],
 )
 def test_name_and_text_survive(error):
     retry = pickle.loads(dumps_with_errors(Retry(exc=error, signature={"queue": "later"})))
