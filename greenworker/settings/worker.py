@@ -9,6 +9,7 @@ from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.settings.kinds import (
     MAX_SLOTS,
+    AutoSlots,
     Boolean,
     Choice,
     Duration,
@@ -92,8 +93,10 @@ class WorkerSettings:
     concurrency: int = setting(
         1_000,
         SlotCount(1, MAX_SLOTS),
-        "Number of tasks that run at once (slots in the pool).",
+        "Number of tasks that may run at once (slots in the pool). With auto, that is 1000, and in a green pool each "
+        "task name has a limit that grows while its tasks succeed and shrinks if load makes them fail.",
         flags=("-c", "--concurrency"),
+        default_note="1000; auto for a Celery project",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
@@ -240,6 +243,13 @@ class WorkerSettings:
     def consumed_queues(self) -> tuple[str, ...]:
         """The queues to consume from: ``queues`` without ``exclude_queues``, in order."""
         return tuple(name for name in self.queues if name not in self.exclude_queues)
+
+    @property
+    def has_auto_concurrency(self) -> bool:
+        """Whether each task name gets an adaptive limit."""
+        return (
+            isinstance(self.concurrency, AutoSlots) and self.autoscale is None and self.pool in ("gevent", "eventlet")
+        )
 
     @property
     def slots(self) -> SlotRange:

@@ -18,6 +18,7 @@ from greenworker.isolation.profiles import ProfileFile, isolation_modes, process
 from greenworker.isolation.scheduler import ChildLimits, ChildScheduler
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
+from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
@@ -110,7 +111,9 @@ class Isolation:
 
 
 def _has_concurrency(settings: Settings) -> bool:
-    return settings.worker.autoscale is not None or not settings.origin("worker", "concurrency").is_default
+    worker = settings.worker
+    is_number = not (settings.origin("worker", "concurrency").is_default or isinstance(worker.concurrency, AutoSlots))
+    return worker.autoscale is not None or is_number
 
 
 def _max_children(settings: Settings) -> int:

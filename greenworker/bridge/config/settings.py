@@ -18,7 +18,7 @@ from greenworker.base.records import record
 from greenworker.bridge.config import conf, servers
 from greenworker.bridge.config.queues import with_queues
 from greenworker.errors import SettingsError
-from greenworker.settings.kinds import ValueKind
+from greenworker.settings.kinds import AutoSlots, ValueKind
 from greenworker.settings.model import Origin, Settings
 from greenworker.settings.named import AUTO, LimitSettings
 from greenworker.settings.secrets import mask_url
@@ -262,6 +262,9 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
             merged.take(mapping, value)
+    if merged.is_unset("worker", "concurrency"):  # its origin stays the default
+        worker = merged.settings.worker
+        merged.settings = replace(merged.settings, worker=replace(worker, concurrency=AutoSlots(worker.concurrency)))
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
         merged.take(next(mapping for mapping in MAPPED if mapping.name == "timezone"), celery.conf.timezone)
     if (limit := project.get("broker_pool_limit", conf.UNSET)) is not conf.UNSET:
