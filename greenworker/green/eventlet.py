@@ -172,7 +172,7 @@ class EventletRunner:
 
     def call_when_idle(self, function: Callable[[], None], cpu_time: float = 0.0) -> None:
         """eventlet has no idle watcher, so wait for a loop iteration that takes next to no time."""
-        if time.thread_time() - cpu_time < IDLE_ITERATION:
+        if time.thread_time() - cpu_time < IDLE_ITERATION and not self._run_queue:
             function()
         else:
             self._run_queue.run_soon(partial(self.call_when_idle, function, time.thread_time()))

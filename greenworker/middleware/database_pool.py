@@ -146,7 +146,11 @@ class DatabasePool:
     def report_to(self, tasks: PacedPool) -> None:
         """Let ``tasks`` put off starting those that would wait for a connection, or for each other in the database."""
         self._tasks = tasks
-        tasks.free_connections = lambda: self._task_limit() - len(self._borrowers)
+        tasks.free_connections = self.free_permits
+
+    def free_permits(self) -> int:
+        """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
+        return self._task_limit() - len(self._borrowers)
 
     # --- permits
 

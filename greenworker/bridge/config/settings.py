@@ -262,7 +262,7 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
             merged.take(mapping, value)
-    if merged.is_unset("worker", "concurrency"):  # its origin stays the default
+    if ("worker", "concurrency") not in merged.origins:  # its origin stays the default
         worker = merged.settings.worker
         merged.settings = replace(merged.settings, worker=replace(worker, concurrency=AutoSlots(worker.concurrency)))
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE

@@ -309,7 +309,10 @@ def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
 def test_the_start_tells_what_nobody_chose() -> None:
     app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
-    early, many, pool, idle = startup_notes(merged(app), app)
+    early, pool, idle = startup_notes(merged(app), app)
+    assert merged(app).worker.has_auto_concurrency
+    assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
+    _, many, *_ = startup_notes(merged(app, environ={"GREENWORKER_WORKER_POOL": "threads"}), app)
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert many.startswith("Up to 1000 tasks run at once") and "max_running" in many
     assert "-P eventlet" in pool
