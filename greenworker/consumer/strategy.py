@@ -68,6 +68,7 @@ class Intake:
     def __init__(self, app: App, services: TaskServices) -> None:
         settings = app.settings
         self.strategies: dict[str, Strategy] = {}
+        self.received = 0
         self._registry = app.tasks
         self._services = services
         self._accept = frozenset(settings.broker.accept)
@@ -76,6 +77,7 @@ class Intake:
 
     def on_delivery(self, delivery: Delivery) -> None:
         """Process one delivery from the broker. Never raises."""
+        self.received += 1
         services = self._services
         if delivery.redelivered and services.ledger.ack_moved(delivery):
             return

@@ -165,6 +165,14 @@ class WorkerSettings:
         Number(1, 1_000),
         "Number of messages to prefetch, as a multiple of concurrency.",
         flags=("--prefetch-multiplier",),
+        default_note="about two seconds of work or 64 messages, whichever is more, but at most twice the concurrency",
+    )
+    disable_prefetch: bool = setting(
+        False,
+        Boolean(),
+        "Take a message only when its task can start. Overrides prefetch_multiplier. On brokers other than Redis and "
+        "the embedded one, a few messages may still wait: one, or a sixteenth of the concurrency.",
+        flags=("--disable-prefetch",),
     )
     prefetch_bytes: int | None = optional(
         Size(units.KIB, 1_024 * units.GIB),

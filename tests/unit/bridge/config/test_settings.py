@@ -104,6 +104,7 @@ def test_without_settings_broker_queue_and_acks_are_celerys_and_slots_are_not() 
         ("worker_concurrency", 0, "worker", "concurrency", 1_000),
         ("worker_prefetch_multiplier", 0, "worker", "prefetch_multiplier", 2.0),
         ("worker_prefetch_multiplier", 1, "worker", "prefetch_multiplier", 1.0),
+        ("worker_disable_prefetch", True, "worker", "disable_prefetch", True),
         ("worker_eta_task_limit", None, "worker", "deferred_limit", 1_000),
         ("worker_eta_task_limit", 50, "worker", "deferred_limit", 50),
         ("worker_send_task_events", True, "events", "tasks", True),
