@@ -279,7 +279,7 @@ complete -c greenworker -n '_shtab_greenworker_using inspect' -l broker-tls-ca -
 complete -c greenworker -n '_shtab_greenworker_using inspect' -l broker-tls-cert -xka "(__fish_complete_path (commandline -ct))" -d 'Client certificate to present to the broker. Default: not set.'
 complete -c greenworker -n '_shtab_greenworker_using inspect' -l broker-tls-key -xka "(__fish_complete_path (commandline -ct))" -d 'Private key for tls_cert. Default: not set.'
 complete -c greenworker -n '_shtab_greenworker_using inspect' -l broker-tls-verify -xka "yes no" -d 'Verify the broker'"'"'s certificate and hostname. Default: yes.'
-complete -c greenworker -n '_shtab_greenworker_using inspect; and test $_shtab_greenworker_npos -ge 0' -ka "active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues queue_overview registered conf report clock hub isolation deployment_facts memsample memdump objgraph hello" -d 'see the list below'
+complete -c greenworker -n '_shtab_greenworker_using inspect; and test $_shtab_greenworker_npos -ge 0' -ka "active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues queue_overview registered conf report clock hub isolation concurrency deployment_facts memsample memdump objgraph hello" -d 'see the list below'
 complete -c greenworker -n '_shtab_greenworker_using; and test $_shtab_greenworker_npos -eq 0' -a control -d 'Control running workers: revoke, limit, pause, resize, shut down.'
 complete -c greenworker -n '_shtab_greenworker_using control' -s h -l help -d 'show this help message and exit'
 complete -c greenworker -n '_shtab_greenworker_using control' -s d -l destination -x -d 'send only to these nodes, and wait only for them'
