@@ -23,6 +23,7 @@ from tests.support.worker import REPOSITORY
 OWN = "greenworker"
 FOLDER = REPOSITORY / ".bench"
 DJANGO = ("django", "psycopg[binary]", "requests")
+FOR_COMMITS = ("packaging", "redis", *DJANGO)  # not the extra "redis", which may refuse the version in .venv
 REQUIREMENTS = {
     "arq": ("arq",),
     "celery": ("celery[redis]", "gevent"),
@@ -43,7 +44,7 @@ def programs(name: str) -> Path:
     if name == OWN:
         return Path(sys.executable).parent
     folder, source = FOLDER / name, _source(name)
-    requirements = REQUIREMENTS[name] if source is None else ("--editable", f"{source}[celery,fast,redis]", *DJANGO)
+    requirements = REQUIREMENTS[name] if source is None else ("--editable", f"{source}[celery,fast]", *FOR_COMMITS)
     made, wanted = folder / "made", " ".join(requirements)  # the file says what was installed
     if not made.exists() or made.read_text() != wanted:
         venv.create(folder, clear=True, with_pip=True)
