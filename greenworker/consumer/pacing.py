@@ -134,8 +134,8 @@ class Pacing:
 
     def room(self) -> int:
         """Return how many messages could start right now, for ``disable_prefetch``."""
-        pool = self._parts.pool
-        if pool.waiting or self._parts.services.extra_prefetch():
+        pool, services = self._parts.pool, self._parts.services
+        if pool.waiting or services.extra_prefetch() or services.spread_waiting():
             return 0
         # No more than are running, because the new ones may turn out to wait for a child or for the CPU.
         return max(0, min(pool.size - self._in_hand(), max(1, pool.busy)))
@@ -146,7 +146,7 @@ class Pacing:
 
     def _load(self, source: Source) -> Load:
         pool, services = self._parts.pool, self._parts.services
-        received, waiting = self._intake.received, pool.waiting
+        received, waiting = self._intake.received, pool.waiting + services.spread_waiting()
         elsewhere = services.dispatcher.deferred + services.ledger.moving
         if self._disabled:
             waiting += services.extra_prefetch()

@@ -60,6 +60,7 @@ class TaskServices:
     set_aside: Callable[[Delivery], bool] | None = None
     crash_count: Callable[[], int] = lambda: 0
     extra_prefetch: Callable[[], int] = lambda: 0  # for tasks that wait for a child process
+    spread_waiting: Callable[[], int] = lambda: 0  # tasks that do so too, but count as waiting for a slot
 
 
 class Intake:

@@ -111,6 +111,7 @@ class Execution:
             pool=worker.pool,
             timer=worker.timer,
             key=inflight_key(worker),
+            queues=worker.queues,
             prefetch_bytes=worker.prefetch_bytes,
             send_event=self.events.send,
             restart=worker.restart,
@@ -147,6 +148,7 @@ class Execution:
             set_aside=None if self._limiter is None else self._limiter.set_aside,
             crash_count=lambda: self._poison_detector.deaths,
             extra_prefetch=int if self._children is None else self._children.extra_prefetch,
+            spread_waiting=int if self._children is None else self._children.spread_waiting,
         )
 
     def prepare_project(self) -> None:
