@@ -37,6 +37,14 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # ignored under nohup; un
 MISSING_PREFIX = "not here: "  # prefix of the skip reason when a broker is missing
 
 
+# The unit tests that start an interpreter for each case, and so are not in the fast tier
+NOT_FAST = (
+    *("cli/commands/test_config", "cli/test_output", "execution/test_coroutines", "green/", "pool/test_slots"),
+    *("pool/test_throws", "scripts/", "settings/test_reference", "supervisor/test_supervisor", "testing/", "watchdog/"),
+    "worker/process/test_signals",
+)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Freeze the collected tests: a GC pass over them stalls this process and any proxy running in it."""
@@ -51,11 +59,15 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)  # before pytest deselects by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slowest file first, and move eventlet integration and fault tests to the full tier.
+    """Run the slowest file first, mark the fast tier, and move eventlet integration and fault tests to the full tier.
 
     In the quick tier, ``test_worker_matrix`` and the unit tests cover eventlet.
     """
     for item in items:
+        unit = item.nodeid.partition("tests/unit/")[2]
+        needs_server = {"redis_session", "rabbitmq_session"} & {*getattr(item, "fixturenames", ())}
+        if unit and not unit.startswith(NOT_FAST) and not needs_server:
+            item.add_marker(pytest.mark.fast)
         pool = (
             item.callspec.params.get("pool")
             if isinstance(item, pytest.Function) and hasattr(item, "callspec")

@@ -24,7 +24,6 @@ from greenlet import getcurrent
 
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend, HubCaller
-from greenworker.green.block_timer import call_uncounted
 from greenworker.green.libraries.transactions import TransactionOwner
 
 logger = logging.getLogger(__name__)
@@ -75,7 +74,7 @@ class DriverThreads:
             call.wait()
             call.result()
         else:
-            call_uncounted(function)
+            function()
 
     def _serve(self, inbox: Any, caller: HubCaller) -> None:
         while True:
@@ -141,7 +140,7 @@ class Session:
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
         """Return ``function()``. Unless it ``blocks``, it needs no thread, and only waits for the call before it."""
         if not self.threads.can_wait():
-            return call_uncounted(function) if blocks else function()
+            return function()
         self.owner.enter()
         with self._lock:
             try:
