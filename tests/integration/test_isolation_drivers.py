@@ -1,14 +1,16 @@
-"""In a child process, only what would block the worker counts as blocking."""
+"""Database and gRPC drivers in child processes."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.conftest import skip_or_fail
+from tests.support.celery_versions import install
 from tests.support.polling import wait_until
 from tests.support.postgres import Postgres, missing
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
+from tests.support.worker import REPOSITORY
 
 
 @pytest.mark.full
@@ -29,3 +31,12 @@ def test_slow_queries_do_not_keep_a_name_in_child_processes(
                 40,
                 "the move back",
             )
+
+
+@pytest.mark.full
+def test_grpcio_works_in_the_threads_of_a_child(open_scene: OpenScene) -> None:
+    scene = open_scene("sqlite", results=True)
+    (scene.folder / "calls.py").write_text(load_program("isolation/with_grpcio"))
+    environ = {"PYTHONPATH": f"{install('grpcio', ['grpcio'])}:{scene.folder}:{REPOSITORY}"}
+    with scene.worker(app="calls:app", environ=environ):
+        assert [scene.run("call", 5, how) for how in ("threads", "futures")] == [5, 5]
