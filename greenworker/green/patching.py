@@ -105,6 +105,8 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
     _patch_libraries(pool)
     patch_when_imported("uvloop", _replace_uvloop)
     patch_when_imported("trio", _refuse_trio)
+    module, name = ("gevent.monkey", "patch_all") if pool == "gevent" else ("eventlet", "monkey_patch")
+    unpatching.repeat_after_undo(sys.modules[module], name)
     return tuple(findings)
 
 
@@ -176,7 +178,8 @@ def _patch_gevent() -> list[PatchFinding]:
 
     patch_tls()
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
-    vars(threading)["Event"] = type("Event", (threading.Event, native_event), {"__module__": "threading"})
+    members = {"__module__": "threading", "__repr__": object.__repr__}  # the standard one needs the standard fields
+    vars(threading)["Event"] = type("Event", (threading.Event, native_event), members)
     return [
         PatchFinding("gevent", " ".join(str(warning.message).split()), "import it after patching")
         for warning in caught

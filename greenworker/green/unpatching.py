@@ -8,7 +8,7 @@ Rules:
 
 * A patch needs no registration. Whatever changes in a module, or in a class that it defines, inside ``recording`` is
   restored. Other state needs ``on_undo``, and hooks that cannot be removed must check ``is_undone``.
-* What the project or an APM agent has put on top of a patch stays.
+* What the project or an APM agent has put on top of a patch stays. So do patches that the project has asked for.
 * gevent and eventlet themselves keep working, as in any unpatched process.
 
 ``leftovers`` converts the objects that were created while patched. This module is imported before patching.
@@ -16,6 +16,7 @@ Rules:
 
 from __future__ import annotations
 
+import functools
 import importlib
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -46,6 +47,7 @@ class Patch(NamedTuple):
 class _State:
     patches: list[Patch] = []  # noqa: RUF012 - there is one process
     callbacks: list[Callable[[], object]] = []  # noqa: RUF012
+    repeats: dict[str, Callable[[], object]] = {}  # noqa: RUF012 - by their arguments
     undone = False
 
 
@@ -70,6 +72,19 @@ def recording(modules: Iterable[ModuleType]) -> Iterator[None]:
 def on_undo(callback: Callable[[], object]) -> None:
     """Have ``undo`` call ``callback``, once it has restored the modules."""
     _State.callbacks.append(callback)
+
+
+def repeat_after_undo(module: ModuleType, name: str) -> None:
+    """Repeat the project's own calls of a function that patches. Its prefork children would be patched too."""
+    function = getattr(module, name)
+
+    @functools.wraps(function)
+    def remembering(*args: Any, **kwargs: Any) -> Any:
+        if not _State.undone:
+            _State.repeats[repr((args, kwargs))] = functools.partial(function, *args, **kwargs)
+        return function(*args, **kwargs)
+
+    setattr(module, name, remembering)
 
 
 def is_undone() -> bool:
@@ -98,7 +113,7 @@ def undo() -> None:
     for module_name, module in list(sys.modules.items()):
         if issubclass(type(module), ModuleType) and not _is_green(module_name):
             _rebind(module, natives)
-    for callback in _State.callbacks:
+    for callback in *_State.callbacks, *_State.repeats.values():
         try:
             callback()
         except Exception:  # they use private names of other libraries, and most tasks work without them

@@ -51,7 +51,7 @@ class ReportKind(enum.IntEnum):
 
 
 class Usage(NamedTuple):
-    """What a run took, in seconds: in total, without yielding (``green/block_timer``), and of CPU."""
+    """What a run took, in seconds: in total, of computing that would block the worker, and of wanting a CPU."""
 
     total: float
     blocked: float

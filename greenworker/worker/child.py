@@ -1,4 +1,4 @@
-"""The main loop of a child process, which runs one task at a time in its main thread.
+"""The main loop of a child process, which runs one task at a time in its main thread. It is not monkey-patched.
 
 The child has the same executor as the worker, and the middleware that runs the project's code: signals, hooks and
 releases. The worker keeps the delivery, the time limits and all settlement (``isolation/children``).
@@ -6,6 +6,8 @@ releases. The worker keeps the delivery, the time limits and all settlement (``i
 
 from __future__ import annotations
 
+import _socket
+import _thread
 import logging
 import operator
 import os
@@ -32,6 +34,7 @@ from greenworker.execution.middleware import MiddlewareStack
 from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
+from greenworker.green.backends import is_patched
 from greenworker.green.block_timer import MIN_BLOCK, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.isolation.channel import (
@@ -111,9 +114,10 @@ class ChildWorker:
         settings, clock = app.settings, worker.clock
         self._app = app
         self._hostname = hostname
-        self._reports = socket.socket(fileno=reports)
+        # Not green even if the project patches: a write must not yield halfway, and a signal handler reads from it.
+        self._reports = _socket.socket(fileno=reports)
         self._reports.setblocking(True)
-        self._send_lock = threading.RLock()
+        self._send_lock = _thread.RLock()
         self._interrupts = Receiver(lambda size: self._reports.recv(size, socket.MSG_DONTWAIT))
         self._pending: list[tuple[int, BaseException]] = []  # job number, and an exception to raise in that job
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
@@ -121,7 +125,7 @@ class ChildWorker:
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
-        if backend.green:  # as in the worker
+        if backend.green and not is_patched():  # as in the worker
             native.inherit_context()
         self._timer = timer = HeapTimer(clock)
         releases = worker_releases(settings, timer, limits=True)

@@ -10,6 +10,7 @@ import pytest
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
+from tests.support.tiers import quick_only
 
 SETUPS = [
     ("celery", "gevent"),
@@ -72,3 +73,20 @@ def test_time_limits_reach_a_coroutine(scene: Scene, where: str) -> None:
     assert scene.run("wait_in_coroutine", where, soft_time_limit=0.5) == "caught"
     stopped = scene.call("wait_in_coroutine", where, time_limit=0.3)
     assert type(stopped.get(timeout=20, propagate=False)).__name__ == "TimeLimitExceeded"
+
+
+PATCHES = [(pool, when) for pool in ("gevent", "eventlet") for when in ("at import", "in the task")]
+
+
+@pytest.mark.parametrize(("pool", "when"), quick_only(PATCHES, PATCHES[0]))
+def test_a_project_that_patches_itself_has_patched_children(open_scene: OpenScene, pool: str, when: str) -> None:
+    scene = open_scene("redis", results="redis")
+    for name in "shop", "self_patching":
+        (scene.folder / f"{name}.py").write_text(load_program(f"isolation/{name}"))
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "PATCH": when}
+    arguments = ["-P", pool, "--isolation", "process", "-c", "1"]
+    with scene.worker(app="self_patching:app", arguments=arguments, environ=environ) as worker:
+        assert scene.run("talk") == ["hello", False]
+        assert scene.run("clean_up", soft_time_limit=0.2) == "caught"
+        assert scene.run("coroutine") != worker.pid
+    assert "Exception ignored" not in worker.output

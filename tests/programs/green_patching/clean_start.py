@@ -19,4 +19,5 @@ import time
 for thing in (socket.socket, ssl.SSLContext.wrap_socket):
     assert thing.__module__.startswith(sys.argv[1]), thing
 assert time.sleep.__globals__["__name__"].startswith(sys.argv[1])
+assert "Event" in repr(threading.Event())
 assert said.getvalue() == "", said.getvalue()

@@ -7,8 +7,13 @@ MODULES = [
     *("subprocess", "threading", "time", "psycopg2", "billiard.connection", "billiard.synchronize"),
     *("multiprocessing.connection", "multiprocessing.synchronize", "multiprocessing.util"),
 ]
-# Children replace these, so that threads inherit the task's context.
-EXPECTED = ("threading._start_new_thread", "threading._start_joinable_thread", "threading.Thread.start")
+# Children replace the first three, so that threads inherit the task's context. The project wraps the last two.
+EXPECTED = (
+    "threading._start_new_thread",
+    "threading._start_joinable_thread",
+    "threading.Thread.start",
+    "socket.socketpair",
+)
 
 
 def describe(prefix, owner):

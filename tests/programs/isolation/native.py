@@ -1,6 +1,7 @@
 """Adds to ``shop`` the tasks that need a plain Python process, and objects that are created while it is patched."""
 
 import asyncio
+import contextvars
 import dataclasses
 import http.server
 import logging
@@ -81,6 +82,7 @@ QUEUES = [queue.Queue(1), queue.SimpleQueue(), Stack()]
 CONDITION = threading.Condition(threading.Lock())
 LOCAL = Local()
 LOCAL.value = "set at import"
+VARIABLE = contextvars.ContextVar("variable")
 PAIR = socket.socketpair()
 CONTEXTS = [ssl.create_default_context(), Context(ssl.PROTOCOL_TLS_CLIENT)]
 EXECUTOR = ThreadPoolExecutor(4)
@@ -94,6 +96,17 @@ STARTED = threading.Thread(target=time.sleep, args=[3600], daemon=True)
 STARTED.start()
 subprocess.run("true", check=True)
 multiprocessing.get_context()
+WRAPPED = []
+
+
+def wrap(owner, name):
+    """Do what APM agents do."""
+    original = getattr(owner, name)
+    setattr(owner, name, lambda *args: (WRAPPED.append(name), original(*args))[1])
+
+
+wrap(threading.Thread, "start")
+wrap(socket, "socketpair")
 
 
 def in_threads(function, count=4):
@@ -115,6 +128,10 @@ def names_imported_earlier(self):
     assert (sleep, imported_socket) == (time.sleep, socket.socket)
     assert green_sleep is GREEN.sleep
     assert type(connect(":memory:")).__module__ == "sqlite3"
+    WRAPPED.clear()
+    threading.Thread().start()
+    assert [type(each) for each in socket.socketpair()] == [socket.socket] * 2
+    assert WRAPPED == ["start", "socketpair"]
     assert threading.current_thread() is threading.main_thread()
 
 
@@ -153,6 +170,12 @@ def events_and_queues(self):
 @task
 def threads(self):
     assert (LOCAL.value, in_threads(lambda: LOCAL.value, 1)) == ("set at import", ["default"])
+    seen = []
+    VARIABLE.set("inherited")
+    thread = threading.Thread(target=lambda: seen.append(VARIABLE.get(None)))
+    thread.start()
+    thread.join(30)
+    assert seen == ["inherited"]
     assert not STARTED.is_alive()
     for each in UNSTARTED, (thread := Thread()):
         each.start()
