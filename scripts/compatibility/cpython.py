@@ -117,25 +117,26 @@ def compare(module: str, places: list[str], pattern: str) -> list[tuple[str, str
     tests = [test for test, result in plain.items() if result.outcome == "passed" and re.search(pattern, test)]
     if not tests and not pattern:
         raise RuntimeError(f"plain Python passed no test of test_{module}: see {OUTPUT / module}")
-    ours = {place: run(place, module, tests, plain) for place in places}
-    prefork = run("prefork", module, sorted({test for each in ours.values() for test in failures(each)}), plain)
     rows = []
-    for place, results in ours.items():
+    for place in places:
+        known = {test: kind for test in tests if place == "green" and (kind := known_kind(test))}
+        results = run(place, module, [test for test in tests if test not in known], plain)
+        prefork = run("prefork", module, failures(results), plain)
+        results |= run(place, module, list(known), plain)  # apart, since some of them shut the worker down
         for test, result in results.items():
             if result.outcome == "passed":
                 verdict = "passed"
+            elif test in known:
+                verdict = f"known: {known[test]}"
             elif test in failures(prefork):
                 verdict = "prefork fails too"
-            elif place == "green" and (kind := known_kind(test)):
-                verdict = f"known: {kind}"
             elif not failures(run(place, module, [test], plain)):
                 verdict = "passed alone"
             else:
                 verdict = "UNEXPECTED"
             rows.append((place, test, verdict, result))
-    (OUTPUT / module / "results.json").write_text(json.dumps(rows, indent=1))
-    for place in places:
         print(f"{module}, {place}: {dict(Counter(row[2] for row in rows if row[0] == place))}", flush=True)
+    (OUTPUT / module / "results.json").write_text(json.dumps(rows, indent=1))
     return rows
 
 

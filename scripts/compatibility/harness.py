@@ -67,8 +67,6 @@ def running(command: str, folder: Path, environ: Mapping[str, str] = {}) -> Iter
             stderr=log,
             start_new_session=True,
         )
-    with suppress(OSError):  # where Linux schedules by session, a new one escapes `nice`; elsewhere there is no file
-        Path(f"/proc/{process.pid}/autogroup").write_text(str(os.nice(0)))
     try:
         yield process
     finally:
