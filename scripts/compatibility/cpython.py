@@ -1,8 +1,8 @@
 """Runs CPython's regression tests inside a task, and compares the outcomes with plain Python's and prefork's.
 
-A test that plain Python and a prefork child both pass must pass in our child. It must also pass in a green task,
-unless ``cpython_known.toml`` says why not. An unexpected failure is run again alone before it counts, because some
-of these tests depend on timing or leave things behind.
+A test that plain Python passes must pass in our child, unless a prefork child fails it too. It must pass in a green
+task, unless ``cpython_known.toml`` says why not. An unexpected failure is run again alone before it counts, because
+some of these tests depend on timing or leave things behind.
 """
 
 from __future__ import annotations
@@ -121,17 +121,16 @@ def compare(module: str, places: list[str], pattern: str) -> list[tuple[str, str
     for place in places:
         known = {test: kind for test in tests if place == "green" and (kind := known_kind(test))}
         results = run(place, module, [test for test in tests if test not in known], plain)
-        prefork = run("prefork", module, failures(results), plain)
         results |= run(place, module, list(known), plain)  # apart, since some of them shut the worker down
         for test, result in results.items():
             if result.outcome == "passed":
                 verdict = "passed"
             elif test in known:
                 verdict = f"known: {known[test]}"
-            elif test in failures(prefork):
-                verdict = "prefork fails too"
             elif not failures(run(place, module, [test], plain)):
                 verdict = "passed alone"
+            elif place == "child" and failures(run("prefork", module, [test], plain)):
+                verdict = "prefork fails too"
             else:
                 verdict = "UNEXPECTED"
             rows.append((place, test, verdict, result))
@@ -152,13 +151,13 @@ def main() -> int:
     with ThreadPoolExecutor(options.jobs) as pool:
         modules = pool.map(partial(compare, places=places, pattern=options.k), options.modules)
         rows = [row for module in modules for row in module]
-    unexpected = [row for row in rows if row[2] == "UNEXPECTED"]
-    for place, test, _, result in unexpected:
-        print(f"\n{place}: {test} {result.outcome}\n{result.detail[-1500:]}")
+    for place, test, verdict, result in rows:
+        if verdict != "passed" and not verdict.startswith("known"):
+            print(f"\n{place}, {verdict}: {test} {result.outcome}\n{result.detail[-1000:]}")
     print(f"\nPython {sys.version.split()[0]}; logs and all results are in {OUTPUT}")
     for (place, verdict), count in sorted(Counter((row[0], row[2]) for row in rows).items()):
         print(f"{count:6} {place}: {verdict}")
-    return 1 if unexpected or not rows else 0
+    return 0 if rows and all(row[2] != "UNEXPECTED" for row in rows) else 1
 
 
 if __name__ == "__main__":
