@@ -20,7 +20,7 @@ from typing import Any
 from greenlet import getcurrent, settrace
 
 from greenworker.green.base import Backend
-from greenworker.green.unpatching import is_undone
+from greenworker.green.unpatching import is_undone, referrers
 
 READ, WRITE = 1, 2  # libev's events
 SOCKET_SLOTS = ("hub", "_read_event", "_write_event")  # of gevent's sockets
@@ -93,15 +93,6 @@ def _use_as_file(function: Callable[..., Any], fd: int, *args: Any, **kwargs: An
 _ABANDONED: list[object] = []  # watchers of a destroyed loop, whose finalizers would fail
 
 
-def _referrers(target: object) -> list[Any]:
-    """Return the objects that refer to ``target``, even frozen ones. This only reads memory, so it copies no pages."""
-    gc.unfreeze()
-    try:
-        return gc.get_referrers(target)
-    finally:
-        gc.freeze()
-
-
 def fork_keeping_hub(backend: Backend, *, again: bool = False) -> int:
     """Like an unpatched ``os.fork``: everything open stays usable, and threads that wait for I/O or a timer end.
 
@@ -126,7 +117,7 @@ def fork_keeping_hub(backend: Backend, *, again: bool = False) -> int:
 
 
 def _stop_watchers(loop: Any) -> None:
-    for each in _referrers(loop):
+    for each in referrers(loop):
         kind = type(each)
         if kind.__name__ in ("io", "timer", "child") and kind.__module__.startswith("gevent."):
             each.stop()

@@ -6,7 +6,6 @@ connection pools and executors are plain Python on top of locks, and need nothin
 
 from __future__ import annotations
 
-import gc
 import math
 import select
 import signal
@@ -16,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.green.unpatching import copy_function, forward_calls
+from greenworker.green.unpatching import copy_function, forward_calls, referrers
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.000_05, 0.002  # seconds
 READ = 1  # libev's event
@@ -46,12 +45,8 @@ def prepare(pool: str) -> Callable[[], None]:
 
 
 def instances_of(*classes: type) -> list[Any]:
-    """Return the objects of exactly these classes. This only reads memory, so it copies no pages."""
-    gc.unfreeze()
-    try:
-        return [each for each in gc.get_referrers(*classes) if type(each) in classes]
-    finally:
-        gc.freeze()
+    """Return the objects of exactly these classes."""
+    return [each for each in referrers(*classes) if type(each) in classes]
 
 
 def _leave_gevent(lock_class: Any) -> None:
