@@ -20,10 +20,11 @@ from __future__ import annotations
 import functools
 import gc
 import importlib
+import operator
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from types import FunctionType, MemberDescriptorType, ModuleType
+from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
 from typing import Any, NamedTuple
 
 MISSING: Any = object()
@@ -113,21 +114,25 @@ def undo() -> None:
             and name not in KEPT_CLASSES + ALIASES
         ):
             natives[id(green)] = green, native
-            _redirect(patch, natives)
+            _attempt(_redirect, patch, natives)
     # Going through all modules would copy most of the memory that is shared with the worker.
-    holders = [each for each in referrers(*(green for green, _ in natives.values())) if type(each) is dict]
+    holders = [each for each in _holders(natives) if type(each) is dict]
     for module_name in {str(each.get("__module__") or each.get("__name__")) for each in holders}:
         module = sys.modules.get(module_name)
         if module is not None and issubclass(type(module), ModuleType) and not _is_green(module_name):
-            _rebind(module, natives)
+            _attempt(_rebind, module, natives)
     for callback in *_State.callbacks, *_State.repeats.values():
-        try:
-            callback()
-        except Exception:  # they use private names of other libraries, and most tasks work without them
-            importlib.import_module("logging").getLogger(__name__).exception(
-                "Objects that the project created at import may not work in the threads of child processes: create "
-                "them in worker_process_init instead"
-            )
+        _attempt(callback)
+
+
+def _attempt(step: Callable[..., object], *args: Any) -> None:
+    try:
+        step(*args)
+    except Exception:  # it involves the project's classes or other libraries' private names. Most tasks work anyway
+        importlib.import_module("logging").getLogger(__name__).exception(
+            "Something that the project created at import stays green in child processes. If a task fails because of "
+            "that, create it in worker_process_init instead"
+        )
 
 
 def referrers(*targets: object) -> list[Any]:
@@ -222,6 +227,23 @@ def _copy_class(cls: type, bases: tuple[type, ...]) -> type:
                 if cell.cell_contents is cls:  # for super()
                     cell.cell_contents = copy
     return copy
+
+
+def _holders(natives: Natives) -> list[Any]:
+    """Return what refers to green objects. Add tuples and unions of them (for ``isinstance``) to ``natives``."""
+    holders: list[Any] = []
+    targets = [green for green, _ in natives.values()]
+    for _ in range(3):  # a class is in a tuple, which is in a union, which is in a dictionary
+        found = referrers(*targets) if targets else []
+        holders += found
+        targets = [each for each in found if type(each) in (tuple, UnionType) and id(each) not in natives]
+        for each in targets:
+            if type(each) is tuple:
+                natives[id(each)] = each, tuple(_native(item, natives) for item in each)
+                continue
+            with suppress(TypeError):  # until Python 3.13, the native ``threading.Lock`` is not a class
+                natives[id(each)] = each, functools.reduce(operator.or_, _native(each.__args__, natives))
+    return holders
 
 
 def _rebind(module: ModuleType, natives: Natives) -> None:

@@ -83,6 +83,9 @@ CONDITION = threading.Condition(threading.Lock())
 LOCAL = Local()
 LOCAL.value = "set at import"
 VARIABLE = contextvars.ContextVar("variable")
+ALLOWED_TYPES = (ssl.SSLContext, bool)  # as in aiohttp
+ALLOWED_UNION = socket.socket | None
+ANNOTATION = type(threading.Lock()) | None
 PAIR = socket.socketpair()
 CONTEXTS = [ssl.create_default_context(), Context(ssl.PROTOCOL_TLS_CLIENT)]
 EXECUTOR = ThreadPoolExecutor(4)
@@ -126,6 +129,8 @@ def patched_names(self):
 @task
 def names_imported_earlier(self):
     assert (sleep, imported_socket) == (time.sleep, socket.socket)
+    assert isinstance(ssl.create_default_context(), ALLOWED_TYPES)
+    assert socket.socket | None == ALLOWED_UNION
     assert green_sleep is GREEN.sleep
     assert type(connect(":memory:")).__module__ == "sqlite3"
     WRAPPED.clear()
