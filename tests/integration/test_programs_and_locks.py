@@ -44,6 +44,7 @@ def test_random_is_seeded_again_after_the_import(scene: Scene) -> None:
         ("with_sh", [300_000, "hi\n"]),
         ("with_pexpect", ["hello you", 3]),
         ("with_timeout", ["begun\n", True]),
+        ("terminate_at_once", -15),
         ("billiard_pool", TABLES),
         ("multiprocessing_pool", TABLES),
         ("joblib_parallel", TABLES),
@@ -53,7 +54,7 @@ def test_random_is_seeded_again_after_the_import(scene: Scene) -> None:
 )
 def test_a_task_starts_processes(scene: Scene, name: str, expected: list) -> None:
     """By default the first run is green, and the second is in a child if the first has forked."""
-    assert [scene.run(name) for _ in range(2)] == [expected] * 2
+    assert [scene.call(name).get(timeout=50) for _ in range(2)] == [expected] * 2
 
 
 @pytest.mark.parametrize("kind", ["flock", "lockf", "shared flock", "shared lockf", "RLock"])

@@ -11,6 +11,7 @@ def run(name):
     if name == "joblib_parallel":
         import joblib
 
-        return joblib.Parallel(2)(joblib.delayed(table)(each) for each in (1, 2))
+        with joblib.parallel_config("loky", idle_worker_timeout=5):  # so that no process outlives the test for long
+            return joblib.Parallel(2)(joblib.delayed(table)(each) for each in (1, 2))
     with (billiard if name == "billiard_pool" else multiprocessing).Pool(2) as pool:
         return pool.map(table, [1, 2])

@@ -4,6 +4,7 @@ import fcntl
 import multiprocessing
 import os
 import random
+import signal
 import subprocess
 import sys
 import time
@@ -72,7 +73,18 @@ def visible_joblib():
     import joblib
     from site_models import table
 
-    return joblib.Parallel(2)(joblib.delayed(table)(each) for each in (1, 2))
+    with joblib.parallel_config("loky", idle_worker_timeout=5):
+        return joblib.Parallel(2)(joblib.delayed(table)(each) for each in (1, 2))
+
+
+@task
+def terminate_at_once():
+    """Do what a pool does that has finished before all of its processes have been scheduled."""
+    if (pid := os.fork()) == 0:
+        time.sleep(5)
+        os._exit(0)
+    os.kill(pid, signal.SIGTERM)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
 def increment(path):
