@@ -9,11 +9,13 @@ gevent and eventlet do not patch ``multiprocessing`` or billiard, whose pipes an
 from __future__ import annotations
 
 import importlib
+import os
 import posix
 import select
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -63,8 +65,16 @@ def _patch_connections(package: str, pool: str, waits: Waits) -> None:
         waits.until_ready(fd, writing=True)
         return posix.write(fd, data[: select.PIPE_BUF])
 
+    def make_blocking(self: Any, *args: Any, **kwargs: Any) -> None:
+        """A duplex pipe is made of green sockets, which are non-blocking. An unpatched process could not wait on it."""
+        init(self, *args, **kwargs)
+        with suppress(OSError):  # an invalid descriptor is reported when it is used
+            os.set_blocking(self.fileno(), True)
+
     pipe = module.Connection
-    receive, send = pipe._recv, pipe._send
+    init, receive, send = pipe.__init__, pipe._recv, pipe._send
+    if package == "multiprocessing":  # billiard's pipes may be non-blocking on purpose
+        pipe.__init__ = make_blocking
     pipe._recv = lambda self, size: receive(self, size, read)
     pipe._send = lambda self, data: send(self, data, write)
     if pool == "eventlet":

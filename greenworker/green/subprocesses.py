@@ -102,6 +102,7 @@ def _patch_waiting(waits: Waits, reaped: dict[int, int]) -> None:
             found = try_wait(pid, options | os.WNOHANG)
             return found[0] != 0
 
+        time.sleep(0)  # a loop over short processes must yield too
         if not check() and not options:
             _wait_for_exit(waits, pid)
         if not found[0]:
