@@ -95,8 +95,10 @@ def unnamed(answer: Answer) -> Answer:
 
 
 def childless(answer: Answer) -> Answer:
-    """Without the children of the result."""
-    return [{key: value for key, value in answer[0].items() if key != "children"}, answer[1]]
+    """Without the children of the result, and with the remaining ids numbered again."""
+    text = json.dumps([{key: value for key, value in answer[0].items() if key != "children"}, answer[1]])
+    ids = list(dict.fromkeys(re.findall(r"<id \d+>", text)))
+    return list(json.loads(re.sub(r"<id \d+>", lambda found: f"<id {ids.index(found[0]) + 1}>", text)))
 
 
 def unread(answer: Answer) -> Answer:
