@@ -40,3 +40,14 @@ def test_grpcio_works_in_the_threads_of_a_child(open_scene: OpenScene) -> None:
     environ = {"PYTHONPATH": f"{install('grpcio', ['grpcio'])}:{scene.folder}:{REPOSITORY}"}
     with scene.worker(app="calls:app", environ=environ):
         assert [scene.run("call", 5, how) for how in ("threads", "futures")] == [5, 5]
+
+
+@pytest.mark.full
+def test_two_threads_of_a_child_use_psycopg2(request: pytest.FixtureRequest, open_scene: OpenScene) -> None:
+    skip_or_fail(request, missing())
+    scene = open_scene("redis", results="redis")
+    (scene.folder / "queries.py").write_text(load_program("isolation/queries"))
+    with Postgres(30) as server:
+        environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
+        with scene.worker(app="queries:app", environ=environ):
+            assert scene.run("lock_in_two_threads") == "psycopg2.extensions"

@@ -1,6 +1,7 @@
-"""A Celery project with a task that computes and then waits for PostgreSQL."""
+"""A Celery project whose tasks wait for PostgreSQL."""
 
 import os
+import threading
 import time
 from contextlib import closing
 
@@ -18,3 +19,14 @@ def query(computes, waits):
     with closing(psycopg2.connect(os.environ["DATABASE"])) as connection:
         connection.cursor().execute("SELECT pg_sleep(%s)", [waits])
     return os.getpid()
+
+
+@app.task(name="tests.lock_in_two_threads", isolation="process")
+def lock_in_two_threads():
+    """Wait in the driver for a lock that another thread releases."""
+    url = os.environ["DATABASE"]
+    with closing(psycopg2.connect(url)) as first, closing(psycopg2.connect(url)) as second:
+        first.cursor().execute("SELECT pg_advisory_xact_lock(1)")
+        threading.Timer(0.1, first.commit).start()
+        second.cursor().execute("SELECT pg_advisory_xact_lock(1)")
+        return type(second).__module__
