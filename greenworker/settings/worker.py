@@ -262,7 +262,8 @@ class WorkerSettings:
     @property
     def slots(self) -> SlotRange:
         """The pool's maximum size and initial size."""
-        return self.autoscale or SlotRange(self.concurrency, self.concurrency)
+        count = int(self.concurrency)  # not AutoSlots, which replies to remote control could not encode
+        return self.autoscale or SlotRange(count, count)
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,7 @@ MAPPED = (
     SettingMapping("task_time_limit", "task", "time_limit", conf.or_none),
     SettingMapping("task_track_started", "task", "track_started"),
     SettingMapping("timezone", "beat", "timezone", conf.zone),
-    SettingMapping("worker_concurrency", "worker", "concurrency", conf.slots),
+    SettingMapping("worker_concurrency", "worker", "concurrency", conf.slots, int),
     SettingMapping("worker_disable_prefetch", "worker", "disable_prefetch"),
     SettingMapping("worker_enable_remote_control", "cluster", "control"),
     SettingMapping("worker_eta_task_limit", "worker", "deferred_limit"),
