@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -460,7 +461,7 @@ def logs() -> None:
 
 def _ways_to_spawn() -> list[Callable[[], object]]:
     """Return functions that each log from a new greenlet of the worker's backend, and wait for it."""
-    if getattr(time.sleep, "__module__", "").startswith("gevent"):
+    if "gevent.monkey" in sys.modules and sys.modules["gevent.monkey"].is_module_patched("time"):
         import gevent
         import gevent.pool
 

@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.programs.event_loops.common import files, side_by_side
+from tests.support.polling import wait_until
 
 lock, rlock, event, line = threading.Lock(), threading.RLock(), threading.Event(), queue.Queue()
 ours, theirs = socket.socketpair()
@@ -51,4 +52,4 @@ before = None
 for _ in range(2):  # half in native threads, half in green ones
     side_by_side(10, lambda n: asyncio.run(asyncio.to_thread(use, n)) if n % 2 else use(n))
     before = before or files()
-assert files() <= before, (before, files())
+wait_until(lambda: files() <= before)  # a native thread closes its hub's files as it exits, after its result is in
