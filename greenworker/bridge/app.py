@@ -16,7 +16,6 @@ from celery.app.trace import setup_worker_optimizations
 
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base import units
-from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.base.node_names import node_name
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.config.queues import project_queues
@@ -87,7 +86,6 @@ class CeleryApp(CeleryClient):
         if not reason_for_fallback():
             install_shortcuts(self.celery)
         connect_new_relic()
-        restore_gc_threshold()
         return settings
 
     def _queues_in_code(self) -> Iterable[object]:

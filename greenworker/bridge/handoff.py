@@ -21,6 +21,7 @@ from celery.app.defaults import DEFAULTS
 from celery.worker.request import Request as BaseRequest
 from kombu.entity import Queue
 
+from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import count_accepted
 from greenworker.bridge.requests import CeleryRequest, CeleryTask, TraceState
@@ -139,6 +140,7 @@ class CeleryHandoff(Handoff):
 
     def start_child(self, index: int) -> None:
         app, celery = self.app, self.app.celery
+        restore_gc_threshold()
         for process in billiard.current_process(), multiprocessing.current_process():
             vars(process).update(_name=f"ForkPoolWorker-{index + 1}", _identity=(index + 1,), index=index)
         # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.

@@ -110,10 +110,9 @@ def test_a_task_still_finishes_with_remap_sigterm(open_scene: OpenScene, how: st
     assert scene.events(task_id) == ["start", "end"]
 
 
-@pytest.mark.parametrize("arguments", [(), ("--isolation", "process")], ids=["green", "child"])
-def test_garbage_is_collected_as_often_as_in_prefork(open_scene: OpenScene, arguments: tuple[str, ...]) -> None:
-    """With the threshold of greenworker's own App, about 100 clients would be open at once."""
+def test_a_child_collects_garbage_as_often_as_prefork(open_scene: OpenScene) -> None:
+    """With the worker's threshold, about 100 clients would be open at once."""
     scene = open_scene("redis")
     scene.results_url = scene.url
-    with project_worker(scene, *arguments):
+    with project_worker(scene, "--isolation", "process"):
         assert scene.celery.send_task("shop.leaves_clients_open").get(timeout=30) < 60
