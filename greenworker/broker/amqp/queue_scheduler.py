@@ -43,10 +43,8 @@ class _Flow:
         self.awaited_since: float | None = None
 
     def open(self, window: int) -> None:
-        """Set the window. A smaller one has a new consumer, and earlier deliveries do not count against it."""
-        if window > self.window > 0:
-            self.window = window
-        elif window != self.window:
+        """Start a new consumer's window. Deliveries to the previous consumer do not count against it."""
+        if window != self.window:
             is_first = self.window == 0
             self.window, self.used, self.backlog, self.awaited_since = window, 0, is_first and window > 0, None
 
