@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks import django_tasks, fleet, memory, mixed, rates, scraping, waiting
+from benchmarks import django_tasks, fleet, memory, mixed, overload, rates, scraping, waiting
 from benchmarks.contenders import CONTENDERS
+from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
 from benchmarks.trial import Figures, Trial
 
@@ -22,6 +23,7 @@ CHILDREN_4, PREFORK_4 = "greenworker (4 children)", "celery (prefork, 4)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
 DJANGO = "greenworker (Django)"
 DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
+NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 TRACED = "greenworker (traced)"
 MANY_TASKS = "greenworker (200 names)"
@@ -156,6 +158,30 @@ def django_workflow_cell(title: str, send: django_tasks.Send, least: float) -> C
     )
 
 
+def over_older_commit(medians: Medians) -> float:
+    """greenworker's successful tasks a second, over those of the first commit that ``--against`` names."""
+    older = next((who for who in medians if "@" in who), "")  # KeyError if there is none
+    return ratio(NO_FLAGS, older, SUCCEEDED)(medians)
+
+
+def more_failures(medians: Medians) -> float:
+    return medians[NO_FLAGS][FAILED] - medians[CELERY_NO_FLAGS][FAILED]
+
+
+AS_GOOD_AS_PREFORK = (
+    Goal("% of the tasks fail beyond those in prefork", more_failures, most=0),
+    Goal("times the rate of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, SUCCEEDED), least=0.9),
+    Goal("times the run time of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, RUN_TIME), most=2),
+)
+AS_FAST_AS_BEFORE = (Goal("times the rate of the older commit", over_older_commit, least=0.85),)
+
+
+def overload_cell(title: str, goals: Sequence[Goal], task: str, count: int, delay: float = 0.0) -> Cell:
+    return Cell(
+        title, partial(overload.backlog, task=task, count=count, delay=delay), (NO_FLAGS, CELERY_NO_FLAGS), goals
+    )
+
+
 CELLS = {
     "django-webhook": django_cell(
         "Read a row, POST to a 200 ms server, write the row",
@@ -182,6 +208,22 @@ CELLS = {
     "django-empty": django_cell("An empty task", "empty", 1, 6),
     "django-chain": django_workflow_cell("Chains of three empty tasks", django_tasks.chain_of_three, 3),
     "django-chord": django_workflow_cell("Chords of 50 empty tasks", django_tasks.chord_of_fifty, 4),
+    "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
+    "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),
+    "report": overload_cell("8 ms of CPU time between four queries", AS_GOOD_AS_PREFORK, "report", 1_500),
+    "partner": Cell(
+        "Call a 200 ms server that takes 20 calls at once",
+        partial(overload.backlog, task="partner", count=1_000, capacity=20),
+        (NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED),
+        (
+            Goal("% of the tasks fail", read(NO_FLAGS, FAILED), most=1),
+            Goal("times the rate of the best fixed -c", ratio(NO_FLAGS, BEST_FIXED, SUCCEEDED), least=0.7),
+        ),
+    ),
+    "crawl": overload_cell("Fetch a 200 ms page; three in ten links are dead", AS_FAST_AS_BEFORE, "crawl", 4_000),
+    "query": overload_cell("A query that takes 200 ms", AS_FAST_AS_BEFORE, "query", 1_000),
+    "query-distant": overload_cell("The same, with the database 5 ms away", AS_FAST_AS_BEFORE, "query", 1_000, 0.005),
+    "lookup-distant": overload_cell("Five short queries, 5 ms away", AS_FAST_AS_BEFORE, "lookup", 3_000, 0.005),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",
         rates.empty_tasks,

@@ -14,6 +14,7 @@ GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} 
 CELERY = "celery -A benchmarks.apps.celery worker -P gevent -c {slots} -l WARNING"
 MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
 SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
+OFFICE = "-A benchmarks.apps.office.celery worker"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
 TASKIQ = "taskiq worker benchmarks.apps.taskiq:broker --workers 1 --max-async-tasks {slots} --no-parse"
@@ -73,6 +74,9 @@ CONTENDERS = {
         for pool, sizes in SHOP_POOLS.items()
         for size in sizes
     },
+    "greenworker (no flags)": Contender("greenworker", f"greenworker {OFFICE}", all_processors=True),
+    "celery (no flags)": Contender("celery-django", f"celery {OFFICE}", package="celery", all_processors=True),
+    "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
     "greenworker": _GREENWORKER,
     "greenworker (Celery project)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable
+from contextlib import closing
 
 from celery import Celery, chain, chord
 
 from benchmarks.memory import MEGABYTE
 from benchmarks.mixed import PSS
 from benchmarks.rates import Sample
+from benchmarks.servers import slow_server
 from benchmarks.trial import Figures, Trial
 
 ROWS = 1_000
-RESPONSE_SECONDS = 0.2
 MEASURED_SHARE = 0.97  # of the backlog; Celery's gevent pool leaves its last few messages for a long time
 TIMEOUT = 120.0
 
@@ -47,7 +45,7 @@ def backlog(trial: Trial, *, task: str, share: float = 1.0, send: Send = single)
         closing(
             Celery(broker=stand.broker, backend=None if send is single else stand.environ["BENCH_RESULTS"])
         ) as client,
-        _slow_server() as url,
+        slow_server() as url,
     ):
         database.execute(
             "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
@@ -66,28 +64,3 @@ def backlog(trial: Trial, *, task: str, share: float = 1.0, send: Send = single)
             before = Sample.take(worker, tally)
             worker.expect("the backlog to end", lambda: tally.ended >= count * MEASURED_SHARE, TIMEOUT)
             return {**before.until(Sample.take(worker, tally)), PSS: worker.pss_bytes() / MEGABYTE}
-
-
-@contextmanager
-def _slow_server() -> Iterator[str]:
-    """Yield the URL of a server that answers each request after RESPONSE_SECONDS."""
-    loop = asyncio.new_event_loop()
-    server = loop.run_until_complete(loop.create_server(SlowResponder, "127.0.0.1", 0, backlog=4_096))
-    thread = threading.Thread(target=loop.run_forever, daemon=True)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
-    finally:
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join(TIMEOUT)
-        server.close()
-        loop.close()
-
-
-class SlowResponder(asyncio.Protocol):
-    """Answers the one request of a connection. It parses nothing, to leave the processors to the contender."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.WriteTransport)
-        response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
-        asyncio.get_running_loop().call_later(RESPONSE_SECONDS, transport.write, response)

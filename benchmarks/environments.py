@@ -9,6 +9,7 @@ only its code makes a difference.
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import venv
@@ -21,10 +22,12 @@ from tests.support.worker import REPOSITORY
 
 OWN = "greenworker"
 FOLDER = REPOSITORY / ".bench"
+DJANGO = ("django", "psycopg[binary]", "requests")
+FOR_COMMITS = ("packaging", "redis", *DJANGO)  # not the extra "redis", which may refuse the version in .venv
 REQUIREMENTS = {
     "arq": ("arq",),
     "celery": ("celery[redis]", "gevent"),
-    "celery-django": ("celery[redis]", "django", "gevent", "psycopg[binary]", "requests"),
+    "celery-django": ("celery[redis]", "gevent", *DJANGO),
     "dramatiq": ("dramatiq[gevent,rabbitmq,redis]",),
     "huey": ("huey", "gevent", "redis"),
     "rq": ("rq",),
@@ -41,7 +44,7 @@ def programs(name: str) -> Path:
     if name == OWN:
         return Path(sys.executable).parent
     folder, source = FOLDER / name, _source(name)
-    requirements = REQUIREMENTS[name] if source is None else ("--editable", f"{source}[celery,fast,redis]")
+    requirements = REQUIREMENTS[name] if source is None else ("--editable", f"{source}[celery,fast]", *FOR_COMMITS)
     made, wanted = folder / "made", " ".join(requirements)  # the file says what was installed
     if not made.exists() or made.read_text() != wanted:
         venv.create(folder, clear=True, with_pip=True)
@@ -49,6 +52,8 @@ def programs(name: str) -> Path:
             requirements = (*requirements, "--constraint", str(_take_out(name, source)))
         _run([folder / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check", *requirements])
         made.write_text(wanted)
+    if source is not None:
+        _link_newer_apps(source)
     return folder / "bin"
 
 
@@ -88,6 +93,14 @@ def _take_out(name: str, source: Path) -> Path:
         "".join(f"{each.name}=={each.version}\n" for each in distributions() if each.name.lower() != OWN)
     )
     return versions
+
+
+def _link_newer_apps(source: Path) -> None:
+    """Give an older commit the apps that were added since, so that it can be measured in their cells."""
+    for app in (REPOSITORY / "benchmarks" / "apps").iterdir():
+        link = source / app.relative_to(REPOSITORY)
+        if not os.path.lexists(link):
+            link.symlink_to(app)
 
 
 def _run(command: Sequence[str | Path]) -> str:

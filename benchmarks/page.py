@@ -7,8 +7,9 @@ from functools import partial
 from html import escape
 
 from benchmarks import record
-from benchmarks.cells import CELLS, DJANGO, DJANGO_POOLS, OURS, over_best_celery
+from benchmarks.cells import CELLS, DJANGO, DJANGO_POOLS, NO_FLAGS, OURS, over_best_celery
 from benchmarks.mixed import PSS
+from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured
 from benchmarks.tables import number
@@ -45,7 +46,7 @@ greenworker uses its defaults; the other columns are Celery's pools. Tasks per s
 PostgreSQL, Redis and the web server share the cores with the worker. Celery opens a database connection per task, which
 is its default, so its concurrency stays below PostgreSQL's limit of 100. In the first row, greenworker is CPU-bound on
 one core, mostly in requests and the ORM.
-
+{overload}
 ## Overhead, latency and memory
 
 ![{drawn}](performance.svg)
@@ -74,6 +75,15 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 
 Measured on {places}.
 """
+OVERLOAD = """
+## Tasks written for prefork
+
+Another Django project drains a backlog of tasks that may fail or slow down when too many run at once. Both workers run
+without flags, so with early acks, and Celery with one child per core. The figures are {rounds}, and
+include the time that greenworker needs to adapt.
+
+{table}
+"""
 
 
 def files(cells: Mapping[str, Measured]) -> dict[str, Callable[[], str]]:
@@ -95,9 +105,13 @@ def write() -> None:
 def _page(cells: Mapping[str, Measured]) -> str:
     measured = {name: cells[name] for name in CELLS if name in cells}
     django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
-    others = {name: cell for name, cell in measured.items() if name not in django}
+    overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
+    others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
     return TEXT.format(
         django="\n".join(_django_rows(django)),
+        overload=OVERLOAD.format(rounds=_rounds(overload), table="\n".join(_overload_rows(overload)))
+        if overload
+        else "",
         drawn=CELLS[DRAWN].title,
         table="\n".join(_rows(others)),
         django_rounds=_rounds(django),
@@ -129,6 +143,19 @@ def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
                 for who in (DJANGO, *DJANGO_POOLS)
             ]
             yield f"| {CELLS[name].title} | {' | '.join(figures)} | {over_best_celery(medians):.1f} | `{name}` |"
+
+
+def _overload_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    """A row for each task and worker."""
+    units = (SUCCEEDED, FAILED, RUN_TIME)
+    yield f"| Task | Worker | {' | '.join(units)} | `scripts/bench` |"
+    yield f"|---|---|{'---:|' * len(units)}---|"
+    for name, cell in measured.items():
+        title = CELLS[name].title
+        for who, medians in cell.medians().items():
+            figures = " | ".join(number(medians[unit]) for unit in units)
+            yield f"| {title} | {who.removesuffix(' (no flags)')} | {figures} | `{name}` |"
+            title = ""
 
 
 def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:

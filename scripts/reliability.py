@@ -84,7 +84,8 @@ A task is *confirmed* once its `delay()` has returned. For power failures, see [
 - If RabbitMQ is killed, a delayed task may run three minutes late, or twice. In a 3.10 cluster that has lost a node, all
   of them may be up to six minutes late.
 - A task received through a RabbitMQ node that dies may stay unacked until that node returns, if the worker has since
-  changed its prefetch, as it does for ETAs.
+  stopped consuming its queue (a pause, a shutdown, a full result buffer) or reached `prefetch_bytes`. On a queue with a
+  single active consumer, any change of prefetch has that effect.
 - While a RabbitMQ node is down, Celery's clients with `confirm_publish` may fail to send commands. Revokes and pauses
   may reach only the running workers, which is reported as an error.
 - A shutdown has 25 s to requeue unfinished tasks. With more than about 50,000 running in one process, that may not be

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import resource
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path, PurePosixPath
 
 GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
@@ -45,6 +45,11 @@ def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:
 
 def cpu_count(groups: Path = GROUPS, root: Path = ROOT) -> int:
     """Return the number of CPUs this process can use, rounded up."""
+    return max(1, math.ceil(cpu_limit(groups, root)))
+
+
+def cpu_limit(groups: Path = GROUPS, root: Path = ROOT) -> float:
+    """Return the number of CPUs this process can use, which a quota can make a fraction."""
     shares = [float(len(os.sched_getaffinity(0)))]
     for directory in _directories("cpu", groups, root):
         quota, period = (*_read(directory / "cpu.max").split(), "", "")[:2]
@@ -52,7 +57,14 @@ def cpu_count(groups: Path = GROUPS, root: Path = ROOT) -> int:
             quota, period = _read(directory / "cpu.cfs_quota_us"), _read(directory / "cpu.cfs_period_us")
         if quota.isdigit() and period.isdigit():  # otherwise "max" or -1
             shares.append(int(quota) / int(period))
-    return max(1, math.ceil(min(shares)))
+    return min(shares)
+
+
+def idle_seconds(cpus: Collection[int], stat: Path = Path("/proc/stat")) -> float:
+    """Return the seconds that these CPUs have been idle or waited for I/O in total, or 0 if the kernel does not say."""
+    names = {f"cpu{number}" for number in cpus}
+    rows = (line.split() for line in _read(stat).splitlines() if line.startswith("cpu"))
+    return sum(int(row[4]) + int(row[5]) for row in rows if row[0] in names) / os.sysconf("SC_CLK_TCK")
 
 
 def _directories(controller: str, groups: Path, root: Path) -> Iterator[Path]:

@@ -188,6 +188,12 @@ class QueueSpec:
     internal: bool = False
 
     @property
+    def has_single_consumer(self) -> bool:
+        """Whether RabbitMQ delivers to only one of the queue's consumers at a time."""
+        arguments = getattr(self.kombu_queue, "queue_arguments", None) or self.arguments
+        return bool(arguments.get("x-single-active-consumer"))
+
+    @property
     def kombu_queue(self) -> Any:
         """``entity``, or None if this spec was derived with ``replace`` and describes a different queue."""
         return self.entity if self.entity is not None and self.entity.name == self.name else None

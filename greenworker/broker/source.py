@@ -66,7 +66,9 @@ class SourceOptions:
     by_priority: bool = False  # whether a higher priority in any queue comes before the order of the queues
     for_celery: bool = False  # whether the worker serves a Celery project
 
-    lease_timeout: float = 60.0  # Redis and the embedded broker
+    # Redis and the embedded broker
+    lease_timeout: float = 60.0
+    room: Callable[[], int] | None = None  # returns the most messages to take right now, whatever the prefetch allows
 
     # Embedded broker only
     synchronous: str = "normal"
@@ -163,14 +165,23 @@ class Source(Protocol):
 
 
 def capacity_by_queue(
-    queues: Sequence[str], prefetch: int, unsettled: Counter[str], settling: Counter[str], *, strict: bool
+    queues: Sequence[str],
+    prefetch: int,
+    unsettled: Counter[str],
+    settling: Counter[str],
+    *,
+    strict: bool,
+    room: int | None = None,
 ) -> dict[str, int]:
     """Return how many more messages may be fetched from each of ``queues``.
 
     ``unsettled`` counts unsettled messages per queue, and ``settling`` counts those about to be settled. Without
     ``strict``, the queues share the prefetch. With it, each queue may use the whole prefetch, but once a queue has done
-    so the queues after it get nothing, so the first queue is always served first.
+    so the queues after it get nothing, so the first queue is always served first. No queue gets more than ``room``.
     """
+    if room is not None:
+        capacities = capacity_by_queue(queues, prefetch, unsettled, settling, strict=strict)
+        return {name: min(room, capacity) for name, capacity in capacities.items()}
     if strict:
         each = {name: prefetch - unsettled[name] + settling[name] for name in queues}
         return dict(itertools.takewhile(lambda queue: queue[1] > 0, each.items()))

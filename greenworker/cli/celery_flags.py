@@ -21,7 +21,6 @@ _IGNORED_OPTIONS = {
     ("--executable",): _FORKED,
 }
 _IGNORED_SWITCHES = {
-    ("--disable-prefetch",): "prefetching cannot be disabled; the minimum is [worker] prefetch_multiplier = 1",
     ("--without-mingle",): "revoked tasks are always synchronized, and this does not delay a worker that is alone",
 }
 _IGNORED_BEAT_SWITCHES = {("--enable-remote-control",): "beat does not answer pings; beat --list shows what it sends"}

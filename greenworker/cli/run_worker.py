@@ -35,6 +35,7 @@ from greenworker.green.backends import get_backend
 from greenworker.green.patching import PatchFinding, blocking_drivers, check
 from greenworker.middleware.django_connections import share_connections
 from greenworker.middleware.release import uses_django
+from greenworker.pool.paced import PacedPool
 from greenworker.service.handover import HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, WorkerIdentity
 from greenworker.service.logs import use_native_handler_locks
@@ -126,9 +127,11 @@ def _run(
     )
     if uses_django():  # after the fork server has started: its children use plain connections
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
-        share_connections(
+        database = share_connections(
             backend, size, controller.isolation.child_count, share=settings.worker.share_database_connections
         )
+        if isinstance(controller.pool, PacedPool):
+            database.report_to(controller.pool)
     finish = _start_reporting(controller, identity, invocation.environ)
     if not (namespace.quiet or (settings.worker.processes is not None and STARTED_VARIABLE in invocation.environ)):
         announce(banner(controller))
@@ -253,13 +256,14 @@ def banner(controller: WorkController) -> str:
     settings, app = controller.settings, controller.app
     bounds = settings.worker.autoscale
     slots = f"{bounds.minimum} to {bounds.maximum}" if bounds else str(controller.pool.size)
+    auto = " (concurrency = auto)" if settings.worker.has_auto_concurrency else ""
     reason = reason_for_no_hub(controller.capabilities.green, settings.broker.url[0])
     loop = (
         f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"
     )
     rows = {
         "app": f"{app.name}, {task_count(app)} tasks",
-        "pool": f"{settings.worker.pool}, {slots} slots",
+        "pool": f"{settings.worker.pool}, {slots} slots{auto}",
         "broker": ", ".join(mask_url(url) for url in settings.broker.url),
         "results": mask(settings.results.url) or "none",
         "queues": ", ".join(_queue(queue) for queue in controller.queues.values()),

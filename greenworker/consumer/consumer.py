@@ -33,6 +33,7 @@ from greenworker.broker.events import EventDispatcher
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
 from greenworker.consumer.custom_consumers import CustomConsumers
+from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, needs_delays
 from greenworker.consumer.strategy import Intake
@@ -137,10 +138,11 @@ class Consumer:
         self.agents: Mapping[str, Any] = {}  # by name; see consumer/actor
         self.prefetch = Prefetch(
             parts.pool,
-            parts.settings.worker.prefetch_multiplier,
+            1 if parts.settings.worker.disable_prefetch else parts.settings.worker.prefetch_multiplier,
             parts.settings.worker.deferred_limit,
             parts.prefetch_bytes,
         )
+        self.pacing = Pacing(parts, self.intake, self.prefetch)
         self.queues = ConsumedQueues(
             parts.queues,
             lambda: parts.results.full,
@@ -402,7 +404,8 @@ class Consumer:
                 logger.exception("A scheduled call failed in the consumer loop: %r", call)
         if self.source is not None and not self.closing.is_set():
             services = self.parts.services
-            waiting = services.dispatcher.deferred + services.extra_prefetch()
+            for_children = 0 if self.parts.settings.worker.disable_prefetch else services.extra_prefetch()
+            waiting = services.dispatcher.deferred + for_children
             self.prefetch.apply(self.source, waiting, services.ledger.moving)
             if services.dispatcher.started:
                 self.prefetch.apply_bytes(self.source, services.crash_count())

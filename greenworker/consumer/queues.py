@@ -14,9 +14,9 @@ Invariants:
 * If the broker refuses to add a queue, nothing changes.
 
 The prefetch is the number of unsettled messages this worker may hold: the number of slots times ``[worker]
-prefetch_multiplier``, plus headroom for messages that need no slot (deferred tasks, and messages being moved to another
-queue). Without the headroom, those would block other deliveries. The prefetch changes in a few large steps, because on
-quorum queues every change requires a new consumer.
+prefetch_multiplier``, or less if it is paced (consumer/pacing), plus headroom for messages that need no slot (deferred
+tasks, and messages being moved to another queue). Without the headroom, those would block other deliveries. The
+prefetch changes in a few large steps, because on quorum queues every change requires a new consumer.
 
 The total size of prefetched messages is limited too. The limit is lower while the worker holds tasks that may have been
 running when a process crashed, because their size may have caused the crash. It is also lower until the first task has
@@ -234,6 +234,7 @@ class Prefetch:
 
     def __init__(self, pool: Pool, multiplier: float, deferred_limit: int, max_bytes: int = sys.maxsize) -> None:
         self.adjustment = 0
+        self.paced: int | None = None  # the part of ``base`` that is needed now; None means all of it
         self._max_bytes = self._bytes = max_bytes
         self._tasks_started = False
         self._pool = pool
@@ -247,9 +248,17 @@ class Prefetch:
         """The count that the settings ask for."""
         return math.ceil(self._pool.size * self._multiplier)
 
+    @property
+    def headroom(self) -> int:
+        """The part of the count that is for messages that need no slot."""
+        return self._deferred_headroom + self._moving_headroom
+
     def target(self) -> int:
         """Return the prefetch count for the current state, at least 1."""
-        return max(1, self.base + self.adjustment) + self._deferred_headroom + self._moving_headroom
+        count = self.base + self.adjustment
+        if self.paced is not None:
+            count = min(count, self.paced + max(0, self.adjustment))
+        return max(1, count) + self.headroom
 
     def begin_bytes(self) -> int:
         """Return the limit on the total size of unsettled messages for a new connection."""
@@ -275,6 +284,14 @@ class Prefetch:
         """Update the prefetch of ``source`` if needed. ``moving`` counts messages being moved to other queues."""
         self._deferred_headroom = headroom_for(deferred, self._deferred_headroom, self._deferred_limit)
         self._moving_headroom = headroom_for(moving, self._moving_headroom, MOVING_LIMIT)
+        self._set(source)
+
+    def pace(self, source: Source, count: int) -> None:
+        """Set ``paced``, and update the prefetch of ``source`` if needed."""
+        self.paced = count
+        self._set(source)
+
+    def _set(self, source: Source) -> None:
         target = self.target()
         if target != self._applied:
             self._applied = target

@@ -94,6 +94,7 @@ class ConnectionStep(ConsumerStep[Consumer]):
                 by_priority=for_celery or settings.worker.queue_order == "shared",
                 for_celery=for_celery,
                 prefetch_bytes=consumer.prefetch.begin_bytes(),
+                room=consumer.pacing.room if settings.worker.disable_prefetch else None,
                 has_failover=len(settings.broker.url) > 1,
                 waits_for_queues=consumer.blueprint.restart_count > 0,
                 on_deliveries_requeued=consumer.forget_deliveries,
@@ -151,6 +152,7 @@ class Tasks(ConsumerStep[Consumer]):
             consumer.intake.strategies[task.name] = make_strategy(task, parts.services, consumer)
         parts.services.middleware.refresh()
         assert consumer.source is not None
+        consumer.pacing.begin()
         consumer.source.start(consumer.queues.begin(), consumer.prefetch.begin())
 
     def close(self, consumer: Consumer) -> None:
@@ -244,8 +246,9 @@ def receive(consumer: Consumer) -> None:
         if consumer.called or state != seen:
             seen = state
             consumer.run_calls()
+        wait = consumer.pacing.update(source)
         busy = pool.run_waiting()
-        source.pump(0.0 if busy else MAX_WAIT)
+        source.pump(0.0 if busy else min(wait, MAX_WAIT))
     source.flush()
 
 

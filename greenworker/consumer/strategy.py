@@ -60,6 +60,7 @@ class TaskServices:
     set_aside: Callable[[Delivery], bool] | None = None
     crash_count: Callable[[], int] = lambda: 0
     extra_prefetch: Callable[[], int] = lambda: 0  # for tasks that wait for a child process
+    spread_waiting: Callable[[], int] = lambda: 0  # tasks that do so too, but count as waiting for a slot
 
 
 class Intake:
@@ -68,6 +69,7 @@ class Intake:
     def __init__(self, app: App, services: TaskServices) -> None:
         settings = app.settings
         self.strategies: dict[str, Strategy] = {}
+        self.received = 0
         self._registry = app.tasks
         self._services = services
         self._accept = frozenset(settings.broker.accept)
@@ -76,6 +78,7 @@ class Intake:
 
     def on_delivery(self, delivery: Delivery) -> None:
         """Process one delivery from the broker. Never raises."""
+        self.received += 1
         services = self._services
         if delivery.redelivered and services.ledger.ack_moved(delivery):
             return

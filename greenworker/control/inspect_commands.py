@@ -420,6 +420,16 @@ def isolation(node: Node) -> Any:
     return node.worker.info()["pool"]["isolation"]
 
 
+@commands.inspect
+def concurrency(node: Node) -> Any:
+    """Show how many tasks of each name may run at once, and why.
+
+    The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each name that has run. It is empty unless
+    ``[worker] concurrency`` is ``auto``. Celery nodes do not support this command.
+    """
+    return node.pool.limits()
+
+
 @commands.command("inspect", internal=True)
 def deployment_facts(node: Node) -> Any:
     """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""

@@ -57,6 +57,11 @@ class EarlyAcks:
         self._sent: list[Request] = []  # acked, but not yet confirmed
         self._scheduled = False
         self._warned = False
+        self.on_acked: Callable[[], None] = lambda: None  # called when no slot waits any longer
+
+    def pending(self) -> int:
+        """Return the number of slots that wait for their acks."""
+        return len(self._waiting)
 
     def record_session(self) -> None:
         """Record the session of a new connection, so that another worker can release it after a crash."""
@@ -132,6 +137,8 @@ class EarlyAcks:
             elif request.inflight is not None:
                 request.inflight.mark(ACK_STORED)
             self._wake(request)
+        if not self._waiting:
+            self.on_acked()
         return not (postponed or self._sent)
 
     def _wake(self, request: Request) -> None:

@@ -100,6 +100,9 @@ class SlotRunner(Protocol):
         ``body`` should be a plain function: a bound method costs 0.2 KB per greenlet.
         """
 
+    def call_when_idle(self, function: Callable[[], None]) -> None:
+        """Call ``function`` in the hub, once, when it has nothing else to run. Only one may be pending."""
+
 
 class HubCaller(Protocol):
     """Lets native threads schedule calls in the hub."""

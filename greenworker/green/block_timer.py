@@ -44,6 +44,8 @@ class BlockTimer:
     """The timer for native threads, which block each other only by computing with the GIL. It counts CPU time."""
 
     needs_reset = True  # whether ``reset`` must be called at the start of each task
+    # If set, a green timer calls it about every MIN_BLOCK for the code that is running, with the CPU time since then.
+    on_sample: OnBlock | None = None
 
     def __init__(self, backend: Backend, owner: ContextVar[Any], on_block: OnBlock) -> None:
         self._backend = backend
@@ -87,11 +89,12 @@ class HubBlockTimer(BlockTimer):
         self._since = 0.0  # monotonic time of the last switch
         self._collecting_since = 0.0  # CPU time at the start of a collection
         self._check_at = float("inf")  # reading the CPU wait takes 10 us, so it is only done every MIN_BLOCK
-        self._cpu_wait = 0.0
+        self._cpu_wait = self._sampled_cpu = 0.0
 
     def start(self) -> None:
         self._thread, self._cpu_wait = self._get_ident(), cpu_wait()
         self._since = self._check_at = monotonic()
+        self._sampled_cpu = thread_time()
         self._other = settrace(self._on_switch)  # a profiler's, perhaps
         gc.callbacks.append(self._on_collection)
         sys.meta_path.insert(0, self)
@@ -140,6 +143,10 @@ class HubBlockTimer(BlockTimer):
         before, self._cpu_wait, self._check_at = self._cpu_wait, cpu_wait(), now + MIN_BLOCK
         old, new = self._usage, resource.getrusage(resource.RUSAGE_SELF)
         seconds, self._usage = now - self._since, new
+        if self.on_sample is not None:
+            sampled_cpu, self._sampled_cpu = self._sampled_cpu, thread_time()
+            if greenlet.gr_context is not None:
+                self.on_sample(greenlet.gr_context.get(self._owner), self._sampled_cpu - sampled_cpu)
         if seconds > MIN_BLOCK and greenlet is not self._backend.hub():
             self._recent.append((now, seconds))
             own = seconds - (self._cpu_wait - before)

@@ -12,6 +12,7 @@ import contextvars
 import os
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -37,6 +38,8 @@ from greenworker.green.shared import (
     cancel_pending,
     track_timeouts,
 )
+
+IDLE_ITERATION = 0.0003  # seconds of CPU time
 
 
 class HubWakeup:
@@ -166,6 +169,13 @@ class EventletRunner:
         # One function serves both purposes, because the hub always polls between rounds of scheduled calls.
         run_soon = partial(self._hub.schedule_call_global, 0)
         self._run_queue = RunQueue(run_soon, run_soon)
+
+    def call_when_idle(self, function: Callable[[], None], cpu_time: float = 0.0) -> None:
+        """eventlet has no idle watcher, so wait for a loop iteration that takes next to no time."""
+        if time.thread_time() - cpu_time < IDLE_ITERATION and not self._run_queue:
+            function()
+        else:
+            self._run_queue.run_soon(partial(self.call_when_idle, function, time.thread_time()))
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return EventletSlot(body, owner, run, self._hub, self._run_queue)

@@ -164,6 +164,14 @@ class GeventRunner:
         # Run after ready timers and sockets, or each of them would have to wait for one more CPU-bound task.
         self._after_poll.priority = self._hub.loop.MINPRI
         self._run_queue = RunQueue(self._hub.loop.run_callback, self._run_after_poll)
+        self._idle: Any = self._hub.loop.idle(priority=self._hub.loop.MINPRI)
+
+    def call_when_idle(self, function: Callable[[], None]) -> None:
+        self._idle.start(self._on_idle, function)
+
+    def _on_idle(self, function: Callable[[], None]) -> None:
+        self._idle.stop()
+        self._run_queue.run_soon(function)  # not here, where it could not start the watcher again
 
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return GeventSlot(body, owner, run, self._hub, self._run_queue)

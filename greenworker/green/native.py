@@ -105,6 +105,9 @@ class NativeRunner:
     def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return NativeSlot(body, owner, run)
 
+    def call_when_idle(self, function: Callable[[], None]) -> None:
+        raise NotImplementedError("native threads have no event loop")
+
 
 class NativeBackend(Backend):
     """The Backend for native threads."""

@@ -34,6 +34,9 @@ class RunQueue:
         self._calls: deque[Callable[[], None]] = deque()
         self._scheduled = False
 
+    def __len__(self) -> int:
+        return len(self._calls)
+
     def add(self, wake: Callable[[], None]) -> None:
         """Schedule ``wake`` to be called in the hub."""
         self._calls.append(wake)

@@ -60,6 +60,7 @@ class Profile:
     name: str
     mode: str
     moved: bool = False  # its tasks run in child processes
+    spread: bool = False  # they do for now, to use the other cores: see isolation/spreading
     known: bool = False  # a run has been seen, so ``moved`` means something
     runs: float = 0.0
     blocked: float = 0.0
@@ -144,6 +145,8 @@ class Profile:
             return f"its code uses {self.uses}"
         if self.pinned:
             return PINS[self.pinned]
+        if self.spread and not self.moved:
+            return "it mostly computes, and its backlog needs more than one core"
         return f"its average run keeps other tasks from running for {self.mean_blocked * 1000:.0f} ms"
 
 

@@ -5,18 +5,20 @@ Rules:
 * A task that waits for a child has not started: it has no slot, is not acked, and its time limits are not running. The
   exception is a task whose name moved while it was being acked early (``after_early_ack``).
 * Waiting tasks do not use up the prefetch of green tasks. The prefetch grows by their number, and those that would wait
-  for long are parked on the broker, where other workers can take them too.
+  for long are parked on the broker, where other workers can take them too. Neither applies to the short tasks
+  of a spread name (``isolation/spreading``), which would hold up the others no less in the worker.
 * By default no more children compute than there are CPUs. Otherwise tasks would hit time limits that they used to meet.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from greenworker.app.context import CURRENT
@@ -31,6 +33,8 @@ from greenworker.green.block_timer import block_timer
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children import ChildPool, ChildProcess
 from greenworker.isolation.profiles import Profile, ProfileFile
+from greenworker.isolation.spreading import Spreader
+from greenworker.isolation.waiting import QueueOrder, WaitingRequests
 from greenworker.settings.named import AUTO, PROCESS
 
 logger = logging.getLogger(__name__)
@@ -42,7 +46,7 @@ SAMPLE_WEIGHT = 0.3  # in a running task's load; one short wait must not give it
 # All in seconds
 TRIAL_TIMEOUT = 1.0
 CHECK_INTERVAL = 0.1  # between checks of the queue, while tasks are waiting
-MAX_WAIT = 20.0  # a task that would wait longer for a child is parked
+MAX_WAIT = 20.0  # a task that would wait longer for a child is parked, once the backlog has lasted that long
 MAX_PARK_DELAY = 300.0
 START_RETRY_DELAY = 10.0  # after a child could not be started
 SAVE_DELAY = 0.5
@@ -53,13 +57,14 @@ class ChildLimits:
     """``children`` returns how many may run at once, and ``cpus`` is how many of those may compute (None: all).
 
     ``shared`` means that the worker has green tasks too. Only then are waiting tasks parked, beyond ``waiting_bytes``
-    at the latest.
+    at the latest. ``may_spread`` means that it has more than one CPU.
     """
 
     children: Callable[[], int]
     cpus: int | None
     shared: bool
     waiting_bytes: int
+    may_spread: bool
 
 
 class ChildScheduler(Middleware):
@@ -72,6 +77,7 @@ class ChildScheduler(Middleware):
         *,
         pool: ChildPool,
         limits: ChildLimits,
+        order: QueueOrder,
         profiles: dict[str, Profile],
         file: ProfileFile,
         backend: Backend,
@@ -86,14 +92,19 @@ class ChildScheduler(Middleware):
         self._timer = timer
         self._restart = restart
         self._block_timer = block_timer(backend, CURRENT, self._on_block, partial(self._on_block, waits=True))
+        self._spreader: Spreader | None = None
+        if limits.may_spread and backend.green:
+            self._spreader = Spreader(profiles, time.monotonic())
+            self._block_timer.on_sample = self._on_sample
         self._lock = threading.Lock()  # guards everything below
-        self._waiting: dict[Request, threading.Event | None] = {}  # in order; with an event if it waits in its slot
+        self._waiting = WaitingRequests(order)
+        self._spread_waiting: set[Request] = set()  # those of them whose names are only spread
         self._loads: dict[Request, float] = {}  # requests that have a child or may take one -> their share of a CPU
         self._trials: dict[str, int] = {}  # new name -> runs started
         self._after_trial: dict[str, list[Request]] = {}
         self._unsaved: dict[str, Profile] = {}
         self._checking = False
-        self._retry_at = self._parked_until = 0.0  # monotonic
+        self._retry_at = self._parked_until = self._backlog_since = 0.0  # monotonic
 
     def start(self) -> None:
         """Start measuring, and log what is remembered. Call in the thread of the hub."""
@@ -112,7 +123,7 @@ class ChildScheduler(Middleware):
 
     def info(self) -> dict[str, Any]:
         """Return the children, the names that use them, and the average CPU time of those, as JSON-compatible data."""
-        moved = {name: profile for name, profile in self._profiles.items() if profile.moved}
+        moved = {name: profile for name, profile in self._profiles.items() if profile.moved or profile.spread}
         return {
             "children": self._pool.pids,
             "max_children": self._limits.children(),
@@ -128,7 +139,11 @@ class ChildScheduler(Middleware):
 
     def extra_prefetch(self) -> int:
         """Return the number of waiting tasks for which the prefetch must grow."""
-        return len(self._waiting) if self._limits.shared else 0
+        return len(self._waiting) - len(self._spread_waiting) if self._limits.shared else 0
+
+    def spread_waiting(self) -> int:
+        """Return the number of the other waiting tasks, which are like those that wait for a slot."""
+        return len(self._spread_waiting)
 
     # --- hooks --------------------------------------------------------------------------------------------------
 
@@ -137,7 +152,7 @@ class ChildScheduler(Middleware):
 
     def may_start(self, request: Request) -> bool:
         profile = self._profiles.get(request.message.task)
-        if profile is None or (profile.known and not profile.moved) or request.stopping is not None:
+        if profile is None or (profile.known and not (profile.moved or profile.spread)) or request.stopping is not None:
             return True
         if not profile.known and not profile.moved:
             return self._start_trial(request, profile)
@@ -173,9 +188,13 @@ class ChildScheduler(Middleware):
     def after_run(self, request: Request, outcome: Outcome) -> None:
         self._block_timer.lap()  # now, while the request is still the current one
         profile = self._profiles.get(request.message.task)
-        if profile is None or (profile.known and not profile.blocked and not profile.moved):
+        if profile is None:
             return
-        child = request.child
+        child, spreader = request.child, self._spreader
+        if spreader is not None and (profile.spread or profile.name in spreader.sampled):
+            self._report_run(spreader, request)
+        if profile.known and not profile.moved and (child is not None or not profile.blocked):
+            return
         if not isinstance(child, ChildProcess):
             seconds = time.monotonic() - request.started_at
             profile.add_run(seconds, seconds - self._block_timer.blocked_since(request.started_at))
@@ -193,7 +212,8 @@ class ChildScheduler(Middleware):
         if isinstance(child, ChildProcess):
             self._pool.release(child)
         with self._lock:
-            self._waiting.pop(request, None)
+            self._waiting.remove(request)
+            self._spread_waiting.discard(request)
             self._loads.pop(request, None)
             self._grant()
 
@@ -205,6 +225,20 @@ class ChildScheduler(Middleware):
             profile = self._profiles.get(request.message.task)
             if profile is not None:
                 profile.add_block(seconds, self.dispatcher.started.get(profile.name, 0), waits=waits)
+
+    def _on_sample(self, request: object, seconds: float) -> None:
+        """Called in the middle of a greenlet switch, too."""
+        if isinstance(request, Request) and request.child is None and request.name in self._profiles:
+            assert self._spreader is not None
+            self._spreader.add_sample(request.name, seconds)
+
+    def _report_run(self, spreader: Spreader, request: Request) -> None:
+        child, now = request.child, time.monotonic()
+        if not isinstance(child, ChildProcess):
+            spreader.add_green_run(request.name, now - request.started_at)
+        elif child.usage is not None:
+            spreader.add_child_run(request.name, child.usage.total, child.usage.cpu)
+        spreader.review(now, has_backlog=bool(self._spread_waiting))
 
     def _on_fork(self, cause: str) -> None:
         """Called in the middle of a fork, so it must not log, lock or wait either."""
@@ -255,6 +289,8 @@ class ChildScheduler(Middleware):
 
     def _needs_child(self, profile: Profile) -> bool:
         can_do_without = profile.mode == AUTO and time.monotonic() < self._retry_at
+        if profile.spread and not profile.moved:  # it must not wait behind tasks that may take minutes
+            return not can_do_without and not any(self._profiles[each.name].moved for each in self._loads)
         return profile.needs_child(self._limits.children()) and not can_do_without
 
     def _has_room(self, profile: Profile, divisor: int = 1) -> bool:
@@ -289,15 +325,20 @@ class ChildScheduler(Middleware):
             self._timer.call_later(CHECK_INTERVAL, self._restart)
 
     def _enqueue(self, request: Request, woken: threading.Event | None = None) -> None:
-        self._waiting[request] = woken
-        if self._limits.shared:
+        if not self._waiting:
+            self._backlog_since = time.monotonic()
+        self._waiting.add(request, woken)
+        if not self._profiles[request.name].moved:
+            self._spread_waiting.add(request)
+        elif self._limits.shared:
             self.dispatcher.refresh_prefetch()
         if not self._checking:
             self._checking = True
             self._timer.call_later(CHECK_INTERVAL, self._check)
 
     def _dequeue(self, request: Request, park_delay: float | None = None) -> None:
-        woken = self._waiting.pop(request)
+        woken = self._waiting.remove(request)
+        self._spread_waiting.discard(request)
         if woken is None:
             self.dispatcher.resume(request, park_delay)
         else:
@@ -306,14 +347,17 @@ class ChildScheduler(Middleware):
     def _grant(self) -> None:
         """Resume as many waiting requests as there is room for."""
         while self._waiting:
-            request = next(iter(self._waiting))
+            request = self._waiting.first()
             profile = self._profiles[request.name]
             if not self._has_room(profile):
                 return
             self._loads[request] = profile.load
+            self._waiting.end_turn(request)
             self._dequeue(request)
 
     def _check(self) -> None:
+        if self._spreader is not None and self._spread_waiting:  # the runs in children may all hang
+            self._spreader.review(time.monotonic(), has_backlog=True)
         with self._lock:
             # A task that has stopped computing leaves its CPU to the next one, which may be what it is waiting for.
             for request, load in self._loads.items():
@@ -333,22 +377,31 @@ class ChildScheduler(Middleware):
         # Until a name has finished a run, the oldest running task gives an estimate.
         elapsed = max((now - each.started_at for each in self._loads if each.started_at), default=CHECK_INTERVAL)
         room, free_bytes = self.dispatcher.deferral_room(), self._limits.waiting_bytes
+        # An estimate from the first runs of a backlog can be wrong by any factor.
+        max_wait = MAX_WAIT if now - self._backlog_since >= MAX_WAIT else math.inf
         wait, kept = 0.0, 0
-        for request, in_slot in list(self._waiting.items()):
+        needs_child = cache(self._needs_child)
+        for request, in_slot in self._waiting:
             profile = self._profiles[request.name]
             seconds = (profile.seconds or elapsed) / parallel
             free_bytes -= request.delivery.size
-            if not self._needs_child(profile):
+            if not needs_child(profile):
                 self._dequeue(request)
-            elif in_slot or room is None or kept < parallel or (wait < MAX_WAIT and kept < room and free_bytes > 0):
+            elif not profile.moved:
+                continue
+            elif in_slot or room is None or kept < parallel or (wait < max_wait and kept < room and free_bytes > 0):
                 wait, kept = wait + seconds, kept + 1
             else:
                 self._dequeue(request, self._park_delay(now, wait, seconds))
 
     def _park_delay(self, now: float, wait: float, seconds: float) -> float:
-        """Return a delay that brings parked tasks back twice as fast as they can run, so that no child stays idle."""
+        """Return a delay that brings parked tasks back twice as fast as they can run, so that no child stays idle.
+
+        In case they turn out faster, it is no longer than the backlog has lasted.
+        """
+        longest = min(max(now - self._backlog_since, MAX_WAIT / 2), MAX_PARK_DELAY)
         self._parked_until = max(self._parked_until, now + wait / 2) + seconds / 2
-        if self._parked_until <= now + MAX_PARK_DELAY:
+        if self._parked_until <= now + longest:
             return self._parked_until - now
-        self._parked_until = now + MAX_PARK_DELAY
-        return MAX_PARK_DELAY * random.uniform(0.5, 1.0)
+        self._parked_until = now + longest
+        return longest * random.uniform(0.5, 1.0)

@@ -35,6 +35,7 @@ from weakref import ref
 
 from greenworker.base.current import current_run
 from greenworker.green.base import Backend
+from greenworker.pool.paced import PacedPool
 
 logger = logging.getLogger(__name__)
 
@@ -134,12 +135,22 @@ class DatabasePool:
 
     def _reset(self) -> None:
         self._is_maintaining = False
+        self._tasks: PacedPool | None = None
         self._acquired: set[Permit] = set()
         self._borrowers: dict[Any, Borrower] = {}  # those with permits or waiters, by key
         self._admitted: set[Borrower] = set()
         self._has_reserve: Borrower | None = None
         self._queue: list[Waiter] = []  # a heap, for admission; entries that no longer wait for that are skipped
         self._idle: dict[Hashable, deque[Session]] = defaultdict(deque)  # by server, the longest idle first
+
+    def report_to(self, tasks: PacedPool) -> None:
+        """Let ``tasks`` put off starting those that would wait for a connection, or for each other in the database."""
+        self._tasks = tasks
+        tasks.free_connections = self.free_permits
+
+    def free_permits(self) -> int:
+        """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
+        return self._task_limit() - len(self._borrowers)
 
     # --- permits
 
@@ -193,7 +204,11 @@ class DatabasePool:
                 self._grant()
 
     def _borrower(self, key: Any) -> Borrower:
-        return self._borrowers.get(key) or self._borrowers.setdefault(key, Borrower(key))
+        if key not in self._borrowers:
+            self._borrowers[key] = Borrower(key)
+            if self._tasks is not None:
+                self._tasks.on_database_entered(key)
+        return self._borrowers[key]
 
     def _task_limit(self) -> int:
         until, lowered = self._backoff
@@ -209,6 +224,8 @@ class DatabasePool:
                 heapq.heappush(self._queue, borrower.waiters[0])
             else:
                 del self._borrowers[borrower.key]
+                if self._tasks is not None:
+                    self._tasks.on_database_left(borrower.key)
 
     def _give(self, permit: Permit) -> None:
         self._acquired.add(permit)

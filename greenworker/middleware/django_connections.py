@@ -120,7 +120,7 @@ def session_touchers() -> dict[str, str]:
 
 def share_connections(
     backend: Backend, size: int, children: Callable[[], int] = int, timeout: float = WAIT_TIMEOUT, *, share: bool = True
-) -> None:
+) -> DatabasePool:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
@@ -155,6 +155,7 @@ def share_connections(
         return (plain if is_plain else pooled(plain))(settings, alias)
 
     db.connections.create_connection = create_connection
+    return pool
 
 
 def _own_pool_size(options: Mapping[str, Any]) -> int | None:

@@ -1,7 +1,7 @@
 """The pool interface, and the capabilities of each kind of pool.
 
-Pools are created in ``worker/steps.py``. A job is a callable that receives its own Run; pools know nothing about tasks
-or messages.
+Pools are created in ``worker/steps.py``. A job is a callable that receives its own Run; only ``pool/paced`` knows about
+tasks.
 """
 
 from __future__ import annotations
@@ -106,7 +106,14 @@ class Pool(Protocol):
 
     @property
     def waiting(self) -> int:
-        """The number of jobs waiting for a slot."""
+        """The number of jobs that have not started."""
+
+    @property
+    def held(self) -> int:
+        """The number of waiting jobs that those of other task names may pass: see ``pool/paced``."""
+
+    def limits(self) -> dict[str, dict[str, Any]]:
+        """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
 
     def start(self) -> None: ...
 

@@ -123,6 +123,13 @@ class SlotPool:
     def waiting(self) -> int:
         return len(self._queue)
 
+    @property
+    def held(self) -> int:
+        return 0
+
+    def limits(self) -> dict[str, dict[str, Any]]:
+        return {}
+
     def start(self) -> None:
         self._open = True
 
@@ -130,6 +137,10 @@ class SlotPool:
         if not self._open:
             raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
         run = JobRun(self, job, subject)
+        self._hand_over(run)
+        return run
+
+    def _hand_over(self, run: JobRun) -> None:
         if self._parked:
             slot = self._parked.pop()
             slot.run = run
@@ -138,7 +149,6 @@ class SlotPool:
             self._spawn(run)
         else:
             self._queue.append(run)
-        return run
 
     def run_waiting(self) -> bool:
         return False

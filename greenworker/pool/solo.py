@@ -42,7 +42,7 @@ class SoloPool:
     outlasts two heartbeats or a lease would be redelivered to another worker.
     """
 
-    size = 1
+    size, held = 1, 0
 
     def __init__(self, capabilities: Capabilities, wake: Callable[[], None], keep_alive: Callable[[], None]) -> None:
         """``keep_alive`` is called from a separate thread a few times per second while a job runs."""
@@ -62,6 +62,9 @@ class SoloPool:
     @property
     def waiting(self) -> int:
         return len(self._queue)
+
+    def limits(self) -> dict[str, dict[str, Any]]:
+        return {}
 
     def start(self) -> None:
         self._open = True

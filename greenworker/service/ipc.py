@@ -104,7 +104,8 @@ class WorkerIdentity:
             return replace(settings, worker=replace(settings.worker, processes=None))
         worker = settings.worker
         span = worker.autoscale and SlotRange(*map(self.share_of, worker.autoscale))
-        return replace(settings, worker=replace(worker, concurrency=self.share_of(worker.concurrency), autoscale=span))
+        slots = type(worker.concurrency)(self.share_of(worker.concurrency))  # auto stays auto
+        return replace(settings, worker=replace(worker, concurrency=slots, autoscale=span))
 
     def start_reporting(
         self, get_report: Callable[[], Report], on_lost: Callable[[], None], inspector: Inspector | None = None

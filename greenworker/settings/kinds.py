@@ -76,14 +76,23 @@ class Integer(_OneLine):
         return str(value)
 
 
+class AutoSlots(int):
+    """The number of slots with ``concurrency = auto``, where each task name has a limit of its own below it."""
+
+    __slots__ = ()
+
+
 @record
 class SlotCount(Integer):
-    """The number of slots in a pool. ``auto``, which means the CPU count in Celery, means ``default`` here."""
+    """The number of slots in a pool. ``auto`` has ``default`` slots."""
 
     default: int = 1_000
 
     def parse(self, text: str) -> int:
-        return self.default if text.lower() == "auto" else Integer.parse(self, text)
+        return AutoSlots(self.default) if text.lower() == "auto" else Integer.parse(self, text)
+
+    def format(self, value: int) -> str:
+        return "auto" if isinstance(value, AutoSlots) else str(value)
 
 
 @record

@@ -9,6 +9,7 @@ from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.settings.kinds import (
     MAX_SLOTS,
+    AutoSlots,
     Boolean,
     Choice,
     Duration,
@@ -92,8 +93,10 @@ class WorkerSettings:
     concurrency: int = setting(
         1_000,
         SlotCount(1, MAX_SLOTS),
-        "Number of tasks that run at once (slots in the pool).",
+        "Number of tasks that may run at once (slots in the pool). With auto, that is 1000, and in a green pool each "
+        "task name has a limit that grows while its tasks succeed and shrinks if load makes them fail.",
         flags=("-c", "--concurrency"),
+        default_note="1000; auto for a Celery project",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
@@ -162,6 +165,14 @@ class WorkerSettings:
         Number(1, 1_000),
         "Number of messages to prefetch, as a multiple of concurrency.",
         flags=("--prefetch-multiplier",),
+        default_note="about two seconds of work or 64 messages, whichever is more, but at most twice the concurrency",
+    )
+    disable_prefetch: bool = setting(
+        False,
+        Boolean(),
+        "Take a message only when its task can start. Overrides prefetch_multiplier. On brokers other than Redis and "
+        "the embedded one, a few messages may still wait: one, or a sixteenth of the concurrency.",
+        flags=("--disable-prefetch",),
     )
     prefetch_bytes: int | None = optional(
         Size(units.KIB, 1_024 * units.GIB),
@@ -242,9 +253,17 @@ class WorkerSettings:
         return tuple(name for name in self.queues if name not in self.exclude_queues)
 
     @property
+    def has_auto_concurrency(self) -> bool:
+        """Whether each task name gets an adaptive limit."""
+        return (
+            isinstance(self.concurrency, AutoSlots) and self.autoscale is None and self.pool in ("gevent", "eventlet")
+        )
+
+    @property
     def slots(self) -> SlotRange:
         """The pool's maximum size and initial size."""
-        return self.autoscale or SlotRange(self.concurrency, self.concurrency)
+        count = int(self.concurrency)  # not AutoSlots, which replies to remote control could not encode
+        return self.autoscale or SlotRange(count, count)
 
 
 @dataclass(frozen=True, slots=True)

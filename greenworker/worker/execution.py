@@ -43,6 +43,7 @@ from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.limits.client import LimitClient
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.middleware.django_caches import reuse_cache_connections
+from greenworker.middleware.failures import MarkFailures
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import Hooks
 from greenworker.middleware.max_running import MaxRunningLimiter, RemovedLimits
@@ -53,6 +54,7 @@ from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
+from greenworker.pool.paced import PacedPool
 from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
@@ -109,6 +111,7 @@ class Execution:
             pool=worker.pool,
             timer=worker.timer,
             key=inflight_key(worker),
+            queues=worker.queues,
             prefetch_bytes=worker.prefetch_bytes,
             send_event=self.events.send,
             restart=worker.restart,
@@ -120,6 +123,8 @@ class Execution:
         self._early_acks = EarlyAcks(
             directory, inflight_key(worker), worker.timer, worker.call_soon, lambda: worker.consumer.source
         )
+        if isinstance(worker.pool, PacedPool):
+            worker.pool.pending_acks, self._early_acks.on_acked = self._early_acks.pending, worker.pool.on_acked
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self._settler, self._replacer)
         dispatcher = self._make_dispatcher(executor, rates)
@@ -143,6 +148,7 @@ class Execution:
             set_aside=None if self._limiter is None else self._limiter.set_aside,
             crash_count=lambda: self._poison_detector.deaths,
             extra_prefetch=int if self._children is None else self._children.extra_prefetch,
+            spread_waiting=int if self._children is None else self._children.spread_waiting,
         )
 
     def prepare_project(self) -> None:
@@ -212,6 +218,8 @@ class Execution:
             yield self._children  # after the limits, or one tenant's backlog would fill the queue for children
         if self._limit_calls is not None:
             yield UniqueLocks(self._limit_calls, worker.clock)  # unlocks before anything reports the task as done
+        if worker.settings.worker.has_auto_concurrency:
+            yield MarkFailures()
         yield TaskEvents(self.events)
         yield self.history
         if worker.measures is not None:

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from greenworker.app.app import App
 from greenworker.base.clock import Timer
-from greenworker.base.resources import cpu_count
+from greenworker.base.resources import cpu_count, cpu_limit
 from greenworker.green.backends import get_backend
 from greenworker.isolation.children import ChildPool, ChildServices
 from greenworker.isolation.fork_server import ForkServer
 from greenworker.isolation.profiles import ProfileFile, isolation_modes, process_uses
 from greenworker.isolation.scheduler import ChildLimits, ChildScheduler
+from greenworker.isolation.waiting import QueueOrder
 from greenworker.middleware.release import uses_django
 from greenworker.pool.base import Pool
+from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 from greenworker.settings.state import state_directory
+from greenworker.settings.urls import scheme_of
 from greenworker.worker.engine import Engine
 
 CHILDREN_PER_CPU = 4
+MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
 CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 
 
@@ -52,6 +56,7 @@ class Isolation:
         pool: Pool,
         timer: Timer,
         key: str,
+        queues: Collection[str],
         prefetch_bytes: int,
         send_event: Callable[[str, Mapping[str, Any]], object],
         restart: Callable[[], None],
@@ -65,6 +70,7 @@ class Isolation:
         self._scheduler = ChildScheduler(
             pool=ChildPool(services, first_index=int(self.in_worker)),
             limits=self._limits(pool, prefetch_bytes),
+            order=self._queue_order(queues),
             profiles=file.load(self.modes, process_uses(self._app, self.modes)),
             file=file,
             backend=get_backend(self.settings.worker.pool),
@@ -73,9 +79,19 @@ class Isolation:
         )
         return self._scheduler
 
+    def _queue_order(self, queues: Collection[str]) -> QueueOrder:
+        order, scheme = self.settings.worker.queue_order, scheme_of(self.settings.broker.url[0])
+        is_redis = any(word in scheme for word in ("redis", "valkey", "sentinel"))
+        return QueueOrder(
+            strict=queues if order == "strict" else (),
+            lowest_first=is_redis,
+            across_queues=is_redis and (order == "shared" or self._app.engine is not None),
+        )
+
     def _limits(self, pool: Pool, prefetch_bytes: int) -> ChildLimits:
         settings = self.settings
-        limits = partial(ChildLimits, shared=self.in_worker, waiting_bytes=prefetch_bytes // 4)
+        may_spread = cpu_limit() / (settings.worker.processes or 1) >= MIN_SPREAD_CPUS and AUTO in self.modes.values()
+        limits = partial(ChildLimits, shared=self.in_worker, waiting_bytes=prefetch_bytes // 4, may_spread=may_spread)
         children = _max_children(settings)
         if settings.worker.children is not None:
             return limits(lambda: children, None)
@@ -110,7 +126,9 @@ class Isolation:
 
 
 def _has_concurrency(settings: Settings) -> bool:
-    return settings.worker.autoscale is not None or not settings.origin("worker", "concurrency").is_default
+    worker = settings.worker
+    is_number = not (settings.origin("worker", "concurrency").is_default or isinstance(worker.concurrency, AutoSlots))
+    return worker.autoscale is not None or is_number
 
 
 def _max_children(settings: Settings) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.app.app import App
+from greenworker.base.resources import cpu_count
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
 from greenworker.broker.task_stores import this_process
@@ -19,6 +20,7 @@ from greenworker.errors import SettingsError, StopTask
 from greenworker.execution.request import Request
 from greenworker.green.base import Backend
 from greenworker.pool.base import CAPABILITIES, Pool
+from greenworker.pool.paced import PacedPool
 from greenworker.pool.size import PoolSize
 from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.pool.solo import SoloPool
@@ -80,6 +82,20 @@ def make_pool(
     return pool_class(backend.make_runner(), size, capabilities, reuse=reuse)
 
 
+def make_paced_pool(parent: WorkController) -> Pool:
+    """Create the green pool of a worker. With several processes, each begins with its share of the cores."""
+    worker = parent.settings.worker
+    return PacedPool(
+        parent.backend.make_runner(),
+        worker.slots.minimum,
+        parent.capabilities,
+        reuse=worker.reuse_greenlets,
+        timer=parent.timer,
+        clock=parent.clock,
+        auto_floor=max(1, cpu_count() // (worker.processes or 1)) if worker.has_auto_concurrency else None,
+    )
+
+
 class PoolStep(Step[WorkController]):
     """Provides the slots that tasks run in: ``worker.pool``, ``worker.pool_size`` and ``worker.loop_watch``."""
 
@@ -90,13 +106,17 @@ class PoolStep(Step[WorkController]):
         worker = parent.settings.worker
         parent.backend.install_context_inheritance()
         parent.backend.track_timeouts()
-        parent.pool = make_pool(
-            worker.pool,
-            parent.backend,
-            worker.slots.minimum,
-            reuse=worker.reuse_greenlets,
-            wake=parent.wake,
-            keep_alive=parent.keep_alive,
+        parent.pool = (
+            make_paced_pool(parent)
+            if parent.capabilities.green
+            else make_pool(
+                worker.pool,
+                parent.backend,
+                worker.slots.minimum,
+                reuse=worker.reuse_greenlets,
+                wake=parent.wake,
+                keep_alive=parent.keep_alive,
+            )
         )
         parent.pool_size = PoolSize(parent.pool, worker.autoscale, parent.wake)
         hang_after = parent.settings.guardian.hang_after

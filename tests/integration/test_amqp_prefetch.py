@@ -50,3 +50,7 @@ def test_in_strict_order_the_first_queue_goes_first(pool: str, rabbitmq_url: str
         load_program("amqp_prefetch/strict_order"),
         rabbitmq_url,
     )
+
+
+def test_a_consumer_of_a_quorum_queue_is_kept_while_it_holds_messages(rabbitmq_url: str) -> None:
+    run("threads", load_program("amqp_prefetch/quorum_holders"), rabbitmq_url)

@@ -181,6 +181,7 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
     much["broker"] = {"product": "Redis", "alarms": ["memory"], "evicted_keys": 7, "evicted_at": real["time"]}
     much["results_fault"] = "Connection refused"
     much["isolation"] = {"busy": 1, "max_children": 2, "waiting": 3, "tasks": [{"name": "a.b", "reason": "it blocks"}]}
+    much["concurrency"] = [{"name": "a.b", "limit": 15, "running": 14, "waiting": 1_200, "reason": "runs failed"}]
     for each in much["tasks"]:
         each["lately"] = {"ended": 0, "failed": 0, "retried": 0}
     storm = {"name": "a.b", "state": "RETRY", "exception": "OSError", "count": 895, "streak": 895, "at": real["time"]}
@@ -227,6 +228,7 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
     browser.wait_for(f"{text_of('running-note')}.includes('10,000, the oldest 100 are listed')")
     assert "1 of up to 2 busy, 3 tasks waiting" in browser.evaluate(text_of("isolated-box"))
     assert "it blocks" in browser.evaluate(text_of("isolated"))
+    assert "a.b 15 14 1,200 runs failed" in " ".join(browser.evaluate(text_of("concurrency-box")).split())
 
     browser.evaluate("Object.defineProperty(document, 'hidden', {value: true})")
     browser.evaluate("new Promise(done => wait(done, 100))")  # until what was asked is answered

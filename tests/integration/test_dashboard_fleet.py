@@ -56,8 +56,8 @@ class Site:
 def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[Scene, Site, dict[str, str]]]:
     """A worker with the HTTP port, another one without it in which things go wrong, and a queue without a worker."""
     scene = open_module_scene(request.param, **{"route tests.add": {"queue": "forgotten"}})
-    isolated = {"task tests.size": {"isolation": "process"}}
-    with scene.worker(http=HTTP, **isolated) as worker, scene.worker("far", worker={"queues": "far"}):
+    sections = {"task tests.size": {"isolation": "process"}, "worker": {"concurrency": "auto"}}
+    with scene.worker(http=HTTP, **sections) as worker, scene.worker("far", worker={"queues": "far"}):
         scene.send("add", 1, 2, count=5, queue="forgotten")
         ids = {
             "failed": scene.send("fail", "secret", queue="far")[0],
@@ -113,6 +113,20 @@ def test_it_counts_child_processes(fleet: tuple[Scene, Site, dict[str, str]]) ->
     scene.send("size", "text")
     site.wait_for_metrics('task_isolated{task="tests.size"} 1.0', "children 1.0", "tasks_waiting_for_child 0.0")
     assert [task["name"] for task in site.get("/status").json()["isolation"]["tasks"]] == ["tests.size"]
+
+
+def test_it_shows_the_concurrency_limit_of_each_task(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+    scene, site, _ = fleet
+    scene.send("held", str(scene.folder / "gate"))
+    found = site.wait("/status", lambda found: any(task["running"] for task in found["concurrency"]))["concurrency"]
+    (task,) = (task for task in found if task.pop("name") == "tests.held")
+    assert task["limit"] >= task["running"] == 1 and "one per core" in task["reason"]
+    site.wait_for_metrics(
+        f'task_concurrency_limit{{task="tests.held"}} {task["limit"]}.0', 'tasks_held{task="tests.held"} 0.0'
+    )
+    replies = scene.client.control.inspect(timeout=DEADLINE, limit=2).concurrency()
+    assert replies.pop(node("far")) == {}
+    assert [reply["tests.held"] for reply in replies.values()] == [task]
 
 
 @pytest.mark.full

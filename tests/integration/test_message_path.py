@@ -11,7 +11,7 @@ from tests.support.scene import OpenScene
 from tests.support.worker import REPOSITORY
 
 MESSAGES = 12
-MOST_FILES = 13
+MOST_FILES = 15
 ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",

@@ -113,8 +113,7 @@ def test_connections_are_withheld_with_a_warning(project: Project) -> None:
 
 
 def test_the_default_concurrency_is_announced(project: Project) -> None:
-    line = project.worker.wait_for_line("Up to 1000 tasks run at once")
-    assert f"Celery would run {os.cpu_count()}" in line
+    project.worker.wait_for_line(r"gevent, 1000 slots \(concurrency = auto\)")
 
 
 def test_caching_and_taking_turns_are_quiet(project: Project) -> None:

@@ -144,6 +144,14 @@ class InspectMethods:
         """
         return self.ask("isolation")
 
+    def concurrency(self) -> Any:
+        """Show how many tasks of each name may run at once, and why.
+
+        The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each name that has run. It is empty
+        unless ``[worker] concurrency`` is ``auto``. Celery nodes do not support this command.
+        """
+        return self.ask("concurrency")
+
     def deployment_facts(self) -> Any:
         """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
         return self.ask("deployment_facts")
@@ -353,8 +361,8 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
-queue_overview registered conf report clock hub isolation deployment_facts memsample memdump objgraph hello revoke
-revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer cancel_consumer drop_waiting pause
-resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
+queue_overview registered conf report clock hub isolation concurrency deployment_facts memsample memdump objgraph hello
+revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer cancel_consumer drop_waiting
+pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

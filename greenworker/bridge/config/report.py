@@ -104,11 +104,11 @@ def _connection_note(settings: Settings, limit: Any) -> Iterator[str]:
 
 
 def _has_default_slots(settings: Settings) -> bool:
-    """Return whether tasks run concurrently and nobody chose how many."""
+    """Return whether tasks run concurrently, without pacing, and nobody chose how many."""
     worker = settings.worker
     if settings.task.isolation == PROCESS:
         return False
-    return settings.origin("worker", "concurrency").is_default and worker.autoscale is None and worker.pool != "solo"
+    return settings.origin("worker", "concurrency").is_default and worker.autoscale is None and worker.pool == "threads"
 
 
 def _some_ack_early(celery: Any) -> bool:

@@ -18,7 +18,7 @@ from greenworker.base.records import record
 from greenworker.bridge.config import conf, servers
 from greenworker.bridge.config.queues import with_queues
 from greenworker.errors import SettingsError
-from greenworker.settings.kinds import ValueKind
+from greenworker.settings.kinds import AutoSlots, ValueKind
 from greenworker.settings.model import Origin, Settings
 from greenworker.settings.named import AUTO, LimitSettings
 from greenworker.settings.secrets import mask_url
@@ -64,7 +64,8 @@ MAPPED = (
     SettingMapping("task_time_limit", "task", "time_limit", conf.or_none),
     SettingMapping("task_track_started", "task", "track_started"),
     SettingMapping("timezone", "beat", "timezone", conf.zone),
-    SettingMapping("worker_concurrency", "worker", "concurrency", conf.slots),
+    SettingMapping("worker_concurrency", "worker", "concurrency", conf.slots, int),
+    SettingMapping("worker_disable_prefetch", "worker", "disable_prefetch"),
     SettingMapping("worker_enable_remote_control", "cluster", "control"),
     SettingMapping("worker_eta_task_limit", "worker", "deferred_limit"),
     SettingMapping("worker_log_color", "log", "color", conf.color, conf.to_color),
@@ -171,7 +172,6 @@ WITHOUT_EFFECT = {
     "worker_cancel_long_running_tasks_on_connection_loss": "tasks keep running, and their redeliveries are detected",
     "worker_deduplicate_successful_tasks": "redeliveries of tasks that this worker has finished are always detected",
     "worker_detect_quorum_queues": "greenworker always detects the queue type",
-    "worker_disable_prefetch": "thousands of slots need prefetch; the minimum is [worker] prefetch_multiplier = 1",
     "worker_enable_prefetch_count_reduction": "prefetch always follows the number of running tasks",
     "worker_enable_soft_shutdown_on_idle": "tasks waiting for their ETA are requeued at every shutdown",
     "worker_lost_wait": "the crash of a child process is noticed at once",
@@ -262,6 +262,9 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:
             merged.take(mapping, value)
+    if ("worker", "concurrency") not in merged.origins:  # its origin stays the default
+        worker = merged.settings.worker
+        merged.settings = replace(merged.settings, worker=replace(worker, concurrency=AutoSlots(worker.concurrency)))
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
         merged.take(next(mapping for mapping in MAPPED if mapping.name == "timezone"), celery.conf.timezone)
     if (limit := project.get("broker_pool_limit", conf.UNSET)) is not conf.UNSET:

@@ -1,8 +1,8 @@
 """The channels on which task messages are received and settled.
 
 RabbitMQ limits unsettled messages either per channel, where the consumers share the limit, or per consumer (its
-window). A window is fixed when the consumer starts. To change it, we start a new consumer with the new window and then
-cancel the old one, which causes neither a gap nor duplicates.
+window). A window is fixed when the consumer starts. To enlarge it, we add a consumer for the difference. To reduce it,
+we start a new consumer and then cancel the old ones, which causes neither a gap nor duplicates.
 
 Settlements are buffered per channel and flushed for all channels in a single write, according to these rules:
 
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import logging
 import struct
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -205,11 +205,13 @@ class ReceiverState:
 
 
 class _QueueSink:
-    """Turns the messages of one consumer into Deliveries."""
+    """One consumer, which turns its messages into Deliveries. With ``requeuing``, it requeues them instead."""
 
-    __slots__ = ("_channel", "_exchange", "_queue", "_receiver", "_route", "_routing_key")
+    __slots__ = ("_channel", "_exchange", "_queue", "_receiver", "_route", "_routing_key", "requeuing", "window")
 
-    def __init__(self, channel: TaskChannel, receiver: ReceiverState, queue: str) -> None:
+    def __init__(self, channel: TaskChannel, receiver: ReceiverState, queue: str, window: int) -> None:
+        self.window = window  # 0 means none
+        self.requeuing = False
         self._channel = channel
         self._receiver = receiver
         self._queue = queue
@@ -221,9 +223,11 @@ class _QueueSink:
     def __call__(self, tag: int, redelivered: bool, route: bytes, properties: bytes, body: bytes) -> None:
         channel, receiver = self._channel, self._receiver
         channel.settlements.delivered(tag, len(body))
-        if receiver.requeuing:
+        if receiver.requeuing or self.requeuing:
             channel.settlements.put(tag, Settlement.REQUEUE)
             return
+        if receiver.on_settled is not None:
+            channel.holders[tag] = self
         if route != self._route:
             self._read_route(route)
         delivery = Delivery(
@@ -319,14 +323,15 @@ class ConsumeRefusedError(BrokerError):
 
 
 class TaskChannel(_BaseChannel):
-    """A channel that consumes task queues."""
+    """A channel that consumes task queues. With windows, ``holders`` maps each unsettled tag to its consumer."""
 
     def __init__(self, receiver: ReceiverState, number: int) -> None:
         super().__init__(receiver)
         self._number = number
         self._generation = 0
         self._shared_limit = 0  # 0 means none
-        self._consumers: dict[str, tuple[str, int]] = {}  # queue name -> (consumer tag, its window or 0)
+        self._consumers: defaultdict[str, dict[str, _QueueSink]] = defaultdict(dict)  # by queue name and consumer tag
+        self.holders: dict[object, _QueueSink] = {}
 
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
@@ -334,6 +339,7 @@ class TaskChannel(_BaseChannel):
             self.settlements.put(delivery.tag, settlement)  # type: ignore[arg-type]  # AMQP tags are ints
             if receiver.on_settled is not None:
                 receiver.on_settled(delivery.queue)
+                self.holders.pop(delivery.tag, None)
             receiver.wake()
 
     def consume_shared(self, queues: Sequence[QueueSpec], limit: int) -> None:
@@ -342,9 +348,9 @@ class TaskChannel(_BaseChannel):
         A single queue uses its consumer's window as the limit, which is cheaper for RabbitMQ. Once the limit has
         changed, it uses the channel's limit too.
         """
-        has_changed = self._shared_limit or any(window != limit for _, window in self._consumers.values())
+        has_changed = self._shared_limit or any(self.window(queue) not in {0, limit} for queue in self._consumers)
         if len(queues) == 1 and not has_changed:
-            self._consume(queues[0], limit)
+            self._replace(queues[0], limit)
             return
         if limit != self._shared_limit:
             if not self._shared_limit:
@@ -353,10 +359,10 @@ class TaskChannel(_BaseChannel):
             self._channel.basic_qos(0, limit, True)
             self._shared_limit = limit
         for queue in queues:
-            self._consume(queue, 0)
+            self._replace(queue, 0)
 
     def consume_windows(self, queues: Sequence[QueueSpec], windows: Mapping[str, int]) -> None:
-        """Consume ``queues``, each with its own window."""
+        """Consume ``queues``, each with its own window. A window of 0 stops consuming the queue."""
         if self._shared_limit:
             # Setting a window for new consumers removes the shared limit, and the old consumers would then receive
             # their entire queues. So they are cancelled first. This is the only change that leaves a gap.
@@ -364,13 +370,33 @@ class TaskChannel(_BaseChannel):
             self._channel.basic_qos(0, 0, True)
             self._shared_limit = 0
         for queue in queues:
-            self._consume(queue, windows[queue.name])
+            window, current = windows[queue.name], self.window(queue.name)
+            if not window:
+                self.cancel(queue.name)
+            elif window > current and not queue.has_single_consumer:
+                self._consume(queue, window - current)
+            elif window != current:
+                self._replace(queue, window)
+
+    def window(self, queue: str) -> int:
+        """Return the sum of the windows of the consumers of ``queue``."""
+        return sum(consumer.window for consumer in self._consumers[queue].values())
+
+    def idle_consumers(self, queue: str) -> list[str]:
+        """Return the tags of the consumers of ``queue`` that hold no message."""
+        holding = set(self.holders.copy().values())  # a copy, because other threads settle
+        return [tag for tag, consumer in self._consumers[queue].items() if consumer not in holding]
+
+    def cancel_if_idle(self, queue: str, tag: str) -> None:
+        """Cancel a consumer unless it holds a message, and requeue the messages that are in transit to it."""
+        if tag in self.idle_consumers(queue):
+            self._consumers[queue][tag].requeuing = True
+            self._cancel_consumer(queue, tag)
 
     def cancel(self, queue: str) -> None:
         """Stop consuming ``queue``, if it is being consumed."""
-        consumer = self._consumers.pop(queue, None)
-        if consumer is not None:
-            self._cancel_consumer(consumer[0])
+        for tag in list(self._consumers[queue]):
+            self._cancel_consumer(queue, tag)
 
     def cancel_all(self) -> None:
         """Stop consuming all queues."""
@@ -378,21 +404,26 @@ class TaskChannel(_BaseChannel):
             self.cancel(queue)
 
     def abandon(self) -> None:
-        for tag, _ in self._consumers.values():
-            self._remove_sink(tag)
+        for consumers in self._consumers.values():
+            for tag in consumers:
+                self._remove_sink(tag)
         super().abandon()
+
+    def _replace(self, spec: QueueSpec, window: int) -> None:
+        old = dict(self._consumers[spec.name])
+        if [consumer.window for consumer in old.values()] != [window]:
+            self._consume(spec, window)
+            for tag in old:
+                self._cancel_consumer(spec.name, tag)
 
     def _consume(self, spec: QueueSpec, window: int) -> None:
         queue = spec.name
-        old = self._consumers.get(queue)
-        if old is not None and old[1] == window:
-            return
         if window:
             self._channel.basic_qos(0, window, False)  # applies to consumers started after this
         self._generation += 1
         tag = f"{queue[:50]}.{self._number}.{self._generation}"
-        self._receiver.connection.sinks[self._id, tag.encode()] = _QueueSink(self, self._receiver, queue)
-        self._consumers[queue] = (tag, window)
+        consumer = self._consumers[queue][tag] = _QueueSink(self, self._receiver, queue, window)
+        self._receiver.connection.sinks[self._id, tag.encode()] = consumer
         try:
             self._channel.basic_consume(
                 queue, tag, on_cancel=self._on_cancelled_by_broker, arguments=spec.consumer_arguments
@@ -401,10 +432,9 @@ class TaskChannel(_BaseChannel):
             if exc.method_sig != Basic.Consume:
                 raise
             raise ConsumeRefusedError(queue, exc) from exc
-        if old is not None:
-            self._cancel_consumer(old[0])
 
-    def _cancel_consumer(self, tag: str) -> None:
+    def _cancel_consumer(self, queue: str, tag: str) -> None:
+        self._consumers[queue].pop(tag, None)
         self._channel.basic_cancel(tag)
         # Not earlier, because deliveries may arrive until the broker has replied.
         self._remove_sink(tag)
@@ -417,9 +447,8 @@ class TaskChannel(_BaseChannel):
         """
         self._channel.basic_cancel(tag, nowait=True)
         self._remove_sink(tag)
-        for queue, (own_tag, _) in list(self._consumers.items()):
-            if own_tag == tag:
-                del self._consumers[queue]
+        for queue, consumers in self._consumers.items():
+            if consumers.pop(tag, None) is not None:
                 self._receiver.on_cancelled(queue)
 
     def _remove_sink(self, tag: str) -> None:

@@ -6,6 +6,10 @@ The prefetch is enforced in one of two ways:
 * Windows: each queue has its own limit, and a QueueScheduler limits the total that is dispatched. Used for quorum
   queues, RabbitMQ 4, queues of unknown type, weighted queues and strict order.
 
+A change of prefetch never cancels a consumer of a quorum queue that holds messages: if our node died, the queue would
+not take them back until the node returned. Such a window therefore shrinks only once its queue is empty, and until then
+the QueueScheduler buffers the excess. The exceptions are running out of memory, and a single active consumer.
+
 A large prefetch is spread over several channels. To process an ack, RabbitMQ scans the channel's unacked deliveries,
 oldest first. If tasks finish out of order, an ack costs the broker 15 us with 1,000 unacked deliveries and 238 us with
 10,000. A limit also has only 16 bits.
@@ -43,6 +47,7 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 MIN_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 30.0  # seconds between attempts to consume a queue
+SHRINK_INTERVAL = 1.0  # seconds between attempts to shrink the window of a quorum queue
 MAX_WINDOW = 65_535  # basic.qos has a 16-bit count, and 0 would mean unlimited
 PREFERRED_MAX_SHARE = 2_000  # max unacked deliveries per channel, unless that needs too many channels
 GROWTH_FACTOR = 4  # factor by which a throttled prefetch grows while messages are small
@@ -85,12 +90,15 @@ class Consumption:
         # How many messages fit into prefetch_bytes, judging by the sizes seen so far.
         self._fitting = math.inf if prefetch_bytes >= AMPLE_BYTES else max(1, prefetch_bytes // EXPECTED_BYTES)
         self._binds_delays = False
+        self._classic: dict[str, bool] = {}  # whether each queue is known to be classic
+        self._shrink_at = math.inf  # when to try again to shrink a window (monotonic)
 
     # --- queues -----------------------------------------------------------------------------------------------------
 
     def start(self, queues: Sequence[QueueSpec], prefetch: int) -> None:
         """Declare and consume ``queues``. Raise MissingQueueError if one is missing and may not be declared."""
         classic = [self._declare(queue) for queue in queues]
+        self._classic = {queue.name: each for queue, each in zip(queues, classic, strict=True)}
         self._rebind_delays([queue for queue in queues if queue.name not in self._unavailable])
         self._queues = {queue.name: queue for queue in queues}
         self._choose_limit(all(classic))
@@ -196,7 +204,7 @@ class Consumption:
         Raise ChannelError if the broker refuses. That closes only a temporary channel, whereas a refusal on a consuming
         channel would requeue the messages of all running tasks.
         """
-        classic = declare(self._connection, queue) and is_classic(self._connection, queue)
+        classic = self._classic[queue.name] = declare(self._connection, queue) and is_classic(self._connection, queue)
         self._rebind_delays([queue])
         if not queue.auto_delete:  # the check would delete it
             check_consumable(self._connection, queue.name)
@@ -317,12 +325,12 @@ class Consumption:
     def maintain(self) -> None:
         """Apply a changed prefetch and retry unavailable queues."""
         prefetch = self._effective_prefetch()
-        if prefetch != self._prefetch:
+        if prefetch != self._prefetch or time.monotonic() >= self._shrink_at:
             self._prefetch = prefetch
             self._apply()
         if not self.receiver.stopped:
             self._try_queues(self._unavailable.due())
-        self.due_at = math.inf if self.receiver.stopped else self._unavailable.next_at
+        self.due_at = math.inf if self.receiver.stopped else min(self._unavailable.next_at, self._shrink_at)
 
     def replace_channels(self) -> None:
         """Resume consuming on new channels. The broker redelivers the unsettled messages of the old ones."""
@@ -349,20 +357,43 @@ class Consumption:
         shares = split_prefetch(self._prefetch)
         while len(self._channels) < len(shares):
             self._channels.append(TaskChannel(self.receiver, len(self._channels) + 1))
-        for channel in self._channels[len(shares) :]:  # they have no share, and a limit of 0 would mean unlimited
-            channel.cancel_all()
         consumed = [queue for name, queue in self._queues.items() if name not in self._unavailable]
         if self.scheduler is not None:
-            windows = [split_windows(share, consumed, strict=self._strict) for share in shares]
+            self._shrink_at = math.inf
+            wanted = [split_windows(share, consumed, strict=self._strict) for share in shares]
+            windows = {
+                queue.name: self._plan_windows(queue, [each[queue.name] for each in wanted]) for queue in consumed
+            }
             self.scheduler.set_queues(
                 {name: queue.weight for name, queue in self._queues.items()},
-                {queue.name: sum(each[queue.name] for each in windows) for queue in consumed},
+                {name: sum(each) for name, each in windows.items()},
             )
-            for channel, each in zip(self._channels, windows, strict=False):
-                channel.consume_windows(consumed, each)
+            for number, channel in enumerate(self._channels):
+                channel.consume_windows(consumed, {name: each[number] for name, each in windows.items()})
             return
+        for channel in self._channels[len(shares) :]:  # they have no share, and a limit of 0 would mean unlimited
+            channel.cancel_all()
         for channel, share in zip(self._channels, shares, strict=False):
             channel.consume_shared(consumed, share)
+
+    def _plan_windows(self, queue: QueueSpec, wanted: list[int]) -> list[int]:
+        """Return the queue's window on each channel, as close to ``wanted`` as is safe."""
+        name, channels = queue.name, self._channels
+        too_large = sum(channel.window(name) for channel in channels) > sum(wanted)
+        if queue.has_single_consumer or (too_large and (self._classic.get(name) or self.receiver.requeuing)):
+            return wanted + [0] * (len(channels) - len(wanted))
+        if too_large:
+            idle = [(channel, tag) for channel in channels for tag in channel.idle_consumers(name)]
+            if idle and not self._has_backlog(name):  # otherwise whole windows are in transit, and would be requeued
+                for channel, tag in idle:
+                    channel.cancel_if_idle(name, tag)
+        windows = [channel.window(name) for channel in channels]
+        for number, window in enumerate(wanted):
+            windows[number] += max(0, min(window - windows[number], sum(wanted) - sum(windows)))
+        if sum(windows) > sum(wanted):
+            self._shrink_at = time.monotonic() + SHRINK_INTERVAL
+            self.due_at = min(self.due_at, self._shrink_at)
+        return windows
 
 
 class UnavailableQueues:

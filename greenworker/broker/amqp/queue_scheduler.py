@@ -43,8 +43,10 @@ class _Flow:
         self.awaited_since: float | None = None
 
     def open(self, window: int) -> None:
-        """Start a new consumer's window. Deliveries to the previous consumer do not count against it."""
-        if window != self.window:
+        """Set the window. A smaller one has a new consumer, and earlier deliveries do not count against it."""
+        if window > self.window > 0:
+            self.window = window
+        elif window != self.window:
             is_first = self.window == 0
             self.window, self.used, self.backlog, self.awaited_since = window, 0, is_first and window > 0, None
 

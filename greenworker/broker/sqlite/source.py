@@ -127,6 +127,7 @@ class SqliteSource:
         self._sizes: dict[int, int] = {}  # message id -> bytes of its body, for those in _tags
         self._bytes = 0  # their sum
         self._prefetch = 0
+        self._room = options.room
         self._prefetch_bytes = options.prefetch_bytes
         self._due_at: float | None = None  # Unix time at which the next parked message is due
         self._poll_again = False  # there may be more messages: run the next iteration without waiting
@@ -304,7 +305,10 @@ class SqliteSource:
         """Return how many messages may be claimed from each queue. See capacity_by_queue."""
         if self._stopped or self._bytes >= self._prefetch_bytes:
             return {}
-        return capacity_by_queue(self._order.names, self._prefetch, self._unsettled, settling, strict=self._strict)
+        room = None if self._room is None else self._room()
+        return capacity_by_queue(
+            self._order.names, self._prefetch, self._unsettled, settling, strict=self._strict, room=room
+        )
 
     def _transact(self) -> list[ClaimedMessage]:
         """Write the outbox and claim messages in one transaction. With nothing to do, only read."""

@@ -68,6 +68,10 @@ def _isolation(key: str) -> Callable[[Overview], Values]:
     return lambda overview: [((), overview.isolation()[key])]
 
 
+def _concurrency(key: str) -> Callable[[Overview], Values]:
+    return lambda overview: [((each["name"],), each[key]) for each in overview.concurrency()]
+
+
 def _free_slots(overview: Overview) -> Values:
     yield (), sum(max(0, each.metrics.get("slots", 0) - each.report.running) for each in overview.workers)
 
@@ -156,6 +160,20 @@ METRICS = (
     MetricRow("greenworker_slots", "gauge", "Slots: the maximum number of concurrent tasks.", (), _sum("slots")),
     MetricRow(
         "greenworker_tasks_prefetched", "gauge", "Prefetched tasks that have not started.", (), _sum("prefetched")
+    ),
+    MetricRow(
+        "greenworker_task_concurrency_limit",
+        "gauge",
+        "How many tasks of this name may run at once, with concurrency = auto.",
+        ("task",),
+        _concurrency("limit"),
+    ),
+    MetricRow(
+        "greenworker_tasks_held",
+        "gauge",
+        "Prefetched tasks that wait for their name's concurrency limit or for the database, with concurrency = auto.",
+        ("task",),
+        _concurrency("waiting"),
     ),
     MetricRow("greenworker_children", "gauge", "Child processes for tasks.", (), _isolation("children")),
     MetricRow(

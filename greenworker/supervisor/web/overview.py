@@ -238,6 +238,7 @@ class Overview:
             "processes": [self.process(child) for child in workers],
             "tasks": tasks,
             "isolation": self.isolation(),
+            "concurrency": self.concurrency(),
             "failures": [
                 {
                     "exception": exception,
@@ -266,6 +267,21 @@ class Overview:
             **{key: sum(each[key] for each in found) for key in ("max_children", "busy", "waiting")},
             "tasks": [{"name": name, "reason": reason} for name, reason in reasons.items()],
         }
+
+    def concurrency(self) -> list[dict[str, Any]]:
+        """Return each task's limit under ``concurrency = auto``, summed over the workers, with the lowest's reason."""
+        by_name: dict[str, list[Mapping[str, Any]]] = {}
+        for child in self.workers:
+            for name, limit in child.metrics.get("concurrency", {}).items():
+                by_name.setdefault(name, []).append(limit)
+        return [
+            {
+                "name": name,
+                **{key: sum(each[key] for each in limits) for key in ("limit", "running", "waiting")},
+                "reason": min(limits, key=lambda each: each["limit"])["reason"],
+            }
+            for name, limits in list(by_name.items())[:MAX_SERIES]
+        ]
 
     def history(self, hours: bool = False) -> dict[str, Any]:
         """Return the body of /history."""

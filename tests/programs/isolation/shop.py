@@ -109,6 +109,14 @@ def fetch_then_compute(self):
 
 
 @task
+def compute_in_pieces(self, pause=0.0001):
+    for _ in range(4):
+        time.sleep(pause)
+        burn(0.002)
+    return os.getpid()
+
+
+@task
 def block_in_c(self, seconds):
     ctypes.CDLL(None).usleep(int(seconds * 1e6))
     return os.getpid()

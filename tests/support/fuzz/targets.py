@@ -152,10 +152,11 @@ def amqp_frames(data: bytes) -> None:
     source: Any = SimpleNamespace(
         stopped=False,
         requeuing=False,
+        on_settled=None,
         decode=PropertyDecoder().decode,
         receive=lambda delivery: take_message(delivery.envelope),
     )
-    connection.sinks[CHANNEL, CONSUMER] = _QueueSink(channel, source, "q")
+    connection.sinks[CHANNEL, CONSUMER] = _QueueSink(channel, source, "q", 0)
     with contextlib.suppress(AMQPError, OSError):  # a source treats these as a lost connection
         while True:
             connection.drain_events(timeout=0)

@@ -51,6 +51,7 @@ def test_every_flag_of_the_installed_celery_is_accepted() -> None:
         (["--time-limit=300"], "task", "time_limit", 300.0),
         (["--soft-time-limit", "1.5"], "task", "soft_time_limit", 1.5),
         (["--prefetch-multiplier", "1"], "worker", "prefetch_multiplier", 1.0),
+        (["--disable-prefetch"], "worker", "disable_prefetch", True),
         (["-I", "shop.tasks,shop.mail"], "worker", "include", ("shop.tasks", "shop.mail")),
         (["--events", "-l", "debug"], "events", "tasks", True),
         (["--events", "-l", "debug"], "log", "level", "DEBUG"),

@@ -44,6 +44,17 @@ def test_follows_the_pool() -> None:
     assert source.prefetches == [30]
 
 
+def test_a_paced_count_leaves_room_for_batches_and_deferred_tasks() -> None:
+    prefetch, _, source = make(size=1_000)
+    prefetch.begin()
+    prefetch.adjustment = 500
+    prefetch.pace(source, 64)  # type: ignore[arg-type]
+    prefetch.apply(source, 5)  # type: ignore[arg-type]
+    prefetch.adjustment = -1_990
+    prefetch.apply(source, 0)  # type: ignore[arg-type]
+    assert source.prefetches == [564, 564 + MIN_HEADROOM, 10]
+
+
 def test_never_zero_which_would_be_unlimited() -> None:
     assert make(size=1, multiplier=0.1)[0].begin() == 1
 

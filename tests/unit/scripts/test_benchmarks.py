@@ -9,9 +9,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import environments, mixed, page, record
+from benchmarks import environments, mixed, overload, page, record
 from benchmarks.__main__ import choose, read_arguments
-from benchmarks.cells import ALL_GREEN, CELLS, DEFAULT, OURS, PREFORK_32
+from benchmarks.cells import ALL_GREEN, CELERY_NO_FLAGS, CELLS, DEFAULT, NO_FLAGS, OURS, PREFORK_32
 from benchmarks.contenders import find
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured, Rounds
@@ -97,6 +97,16 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
     assert "\n|  | MB (PSS) | 111 | 888 |  | `mixed` |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
     assert {OURS, "11,000"} <= {text.text for text in drawn}
+
+
+def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
+    ours, celery = overload.summarize([0.1, 0.2, 0.6, -9.0], seconds=2), overload.summarize([0.1], seconds=1)
+    cell = curve({NO_FLAGS: ours, CELERY_NO_FLAGS: celery})
+    assert [value for _, value in goals("invoice", cell)] == [25, 1.5, 2]
+    assert not list(goals("crawl", cell))
+    assert [value for _, value in goals("crawl", curve({NO_FLAGS: ours, f"{NO_FLAGS}@abc": celery}))] == [1.5]
+    text = page.files({**record.read(), "invoice": cell})[page.PAGE]()
+    assert "| greenworker | 1.5 | 25 | 200 | `invoice` |\n|  | celery | 1 | 0 | 100 | `invoice` |" in text
 
 
 def test_a_goal_whose_peer_did_not_run_is_left_out() -> None:

@@ -29,6 +29,7 @@ class Prefetcher:
     def __init__(self, *, strict_order: bool, by_priority: bool = False) -> None:
         self.prefetch = 1
         self.prefetch_bytes = sys.maxsize
+        self.room: Callable[[], int] | None = None  # see SourceOptions.room
         self.stopped = False  # if True, no more messages are taken
         self.more = True  # whether the queues may have messages: there was a wakeup, or the last take was full
         self._strict = strict_order
@@ -160,12 +161,20 @@ class Prefetcher:
         self._bytes += len(message.raw)
 
     def _capacities(self, settling: Counter[str]) -> dict[str, int]:
-        return capacity_by_queue(self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._separate)
+        room = None if self.room is None else 0 if self._arrived else self.room()
+        return capacity_by_queue(
+            self.names, self.prefetch, self._unsettled_by_queue, settling, strict=self._separate, room=room
+        )
 
     # --- unsettled messages
 
     def __len__(self) -> int:
         return len(self._unsettled)
+
+    @property
+    def undispatched(self) -> int:
+        """The number of messages that were taken and have not been passed on yet."""
+        return len(self._arrived)
 
     def __contains__(self, tag: object) -> bool:
         return tag in self._unsettled

@@ -79,6 +79,7 @@ class RedisSource:
         self._outbox = Outbox()
         self._prefetcher = Prefetcher(strict_order=options.strict_order, by_priority=options.by_priority)
         self._prefetcher.prefetch_bytes = options.prefetch_bytes
+        self._prefetcher.room = options.room
         self._refusal = RefusalBackoff()
         self._session = RedisSession(options.lease_timeout, options.visibility_timeout, Layout.of(connecting))
         self._on_reconnect = options.on_reconnect
@@ -122,7 +123,7 @@ class RedisSource:
 
     @property
     def unsettled(self) -> int:
-        return len(self._prefetcher)
+        return len(self._prefetcher) - self._prefetcher.undispatched
 
     @property
     def session(self) -> str:

@@ -104,6 +104,7 @@ def test_without_settings_broker_queue_and_acks_are_celerys_and_slots_are_not() 
         ("worker_concurrency", 0, "worker", "concurrency", 1_000),
         ("worker_prefetch_multiplier", 0, "worker", "prefetch_multiplier", 2.0),
         ("worker_prefetch_multiplier", 1, "worker", "prefetch_multiplier", 1.0),
+        ("worker_disable_prefetch", True, "worker", "disable_prefetch", True),
         ("worker_eta_task_limit", None, "worker", "deferred_limit", 1_000),
         ("worker_eta_task_limit", 50, "worker", "deferred_limit", 50),
         ("worker_send_task_events", True, "events", "tasks", True),
@@ -309,7 +310,10 @@ def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
 def test_the_start_tells_what_nobody_chose() -> None:
     app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
-    early, many, pool, idle = startup_notes(merged(app), app)
+    early, pool, idle = startup_notes(merged(app), app)
+    assert merged(app).worker.has_auto_concurrency
+    assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
+    _, many, *_ = startup_notes(merged(app, environ={"GREENWORKER_WORKER_POOL": "threads"}), app)
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert many.startswith("Up to 1000 tasks run at once") and "max_running" in many
     assert "-P eventlet" in pool

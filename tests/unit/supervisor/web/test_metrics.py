@@ -70,6 +70,15 @@ def samples(totals: Totals) -> dict[tuple[str, ...], float]:
     return found[0]
 
 
+def test_concurrency_limits_are_summed_and_the_lowest_gives_the_reason(totals: Totals) -> None:
+    workers = [
+        SimpleNamespace(metrics={"concurrency": {"a": {"limit": limit, "running": 2, "waiting": 5, "reason": reason}}})
+        for limit, reason in ((900, "it grows"), (15, "runs failed"))
+    ]
+    found = overview(totals, *workers, SimpleNamespace(metrics={})).concurrency()
+    assert found == [{"name": "a", "limit": 915, "running": 4, "waiting": 10, "reason": "runs failed"}]
+
+
 def test_sums_go_on_when_workers_are_replaced(totals: Totals) -> None:
     for _ in range(2):
         worker = Worker(totals)

@@ -1,0 +1,145 @@
+"""Decides which task names run in child processes to use the other cores, although they never block for long.
+
+Rules:
+
+* A name is *spread* when the event loop is saturated, a core is idle, and much of the loop's time goes to that name's
+  runs, which do little else than compute.
+* It stays so only while the children finish more of its runs than the loop did, mostly by computing. So the end of a
+  backlog, runs that hang and children that are busy with other names all bring it back.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from greenworker.base.resources import idle_seconds
+from greenworker.green.block_timer import cpu_wait
+from greenworker.isolation.profiles import Profile
+
+logger = logging.getLogger(__name__)
+
+# All in seconds
+INTERVAL = 0.5  # between looks at the loop
+MIN_CPU = 0.003  # of a run; below that, handing it to a child saves the loop too little
+JUDGE_INTERVAL = 2.0  # between looks at a spread name; its children have to start first
+RETRY_DELAY = 30.0  # after children did no better with a backlog
+ADVICE_DELAY = 30.0
+
+SATURATED = 0.8  # the share of its time in which the loop runs or waits for a CPU
+IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
+MIN_LOOP_SHARE = 0.25
+MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
+MIN_CPU_SHARE = 0.4  # the same the other way round, in a child
+
+
+@dataclass(slots=True)
+class RunTotals:
+    """Sums over the runs of one name."""
+
+    count: int = 0
+    seconds: float = 0.0
+    cpu: float = 0.0
+
+
+@dataclass(slots=True)
+class SpreadName:
+    """A spread name: the runs a second that the loop did, and those in children in the ``period`` from ``since``."""
+
+    green_rate: float
+    period: float
+    since: float
+    runs: RunTotals
+
+
+def measure() -> tuple[float, float]:
+    """Return the seconds that the calling thread has wanted a CPU, and that the CPUs it may use have been idle."""
+    return time.thread_time() + cpu_wait(), idle_seconds(os.sched_getaffinity(0))
+
+
+class Spreader:
+    """Sets ``Profile.spread``. Use only in the thread of the hub. It has no timer, so that an idle worker sleeps."""
+
+    def __init__(
+        self, profiles: Mapping[str, Profile], now: float, measure: Callable[[], tuple[float, float]] = measure
+    ) -> None:
+        self.sampled: dict[str, RunTotals] = {}  # the names that the loop was seen running in this interval
+        self._profiles = profiles
+        self._measure = measure
+        self._since, self._measured = now, measure()
+        self._spread: dict[str, SpreadName] = {}
+        self._retry_at: dict[str, float] = {}
+        self._advise_at: float | None = now + ADVICE_DELAY  # None once it is done
+
+    def add_sample(self, name: str, seconds: float) -> None:
+        """Record that the loop has spent about ``seconds`` of CPU time on a name. Does not log, lock or wait."""
+        self.sampled.setdefault(name, RunTotals()).cpu += seconds
+
+    def add_green_run(self, name: str, seconds: float) -> None:
+        if (runs := self.sampled.get(name)) is not None:
+            runs.count += 1
+            runs.seconds += seconds
+
+    def add_child_run(self, name: str, seconds: float, cpu: float) -> None:
+        if (spread := self._spread.get(name)) is not None:
+            spread.runs.count += 1
+            spread.runs.seconds += seconds
+            spread.runs.cpu += cpu
+
+    def review(self, now: float, *, has_backlog: bool) -> None:
+        """Spread names and bring them back, if that is due. ``has_backlog``: spread tasks wait for a child."""
+        elapsed = now - self._since
+        if elapsed < INTERVAL:
+            return
+        before, sampled = self._measured, self.sampled
+        self._since, self._measured, self.sampled = now, self._measure(), {}
+        busy, idle = ((new - old) / elapsed for old, new in zip(before, self._measured, strict=True))
+        could_use_cores = busy >= SATURATED and idle >= IDLE_CORES
+        for name, spread in list(self._spread.items()):
+            if now - spread.since >= spread.period:
+                self._judge(name, spread, now, has_backlog)
+        if could_use_cores:
+            loop_cpu = sum(runs.cpu for runs in sampled.values())
+            for name, runs in sampled.items():
+                if runs.cpu >= MIN_LOOP_SHARE * loop_cpu:
+                    self._consider(self._profiles[name], runs, now, elapsed)
+        self._advise(now, could_use_cores and not self._spread)
+
+    def _consider(self, profile: Profile, runs: RunTotals, now: float, elapsed: float) -> None:
+        if profile.moved or profile.spread or now < self._retry_at.get(profile.name, 0.0) or not runs.count:
+            return
+        if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu:
+            period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
+            self._spread[profile.name] = SpreadName(runs.count / elapsed, period, now, RunTotals())
+            profile.spread, profile.load = True, 1.0
+            logger.info("Task %s moves to child processes: %s", profile.name, profile.reason())
+
+    def _judge(self, name: str, spread: SpreadName, now: float, has_backlog: bool) -> None:
+        runs, profile = spread.runs, self._profiles[name]
+        is_faster = runs.count > spread.green_rate * (now - spread.since)
+        spread.since, spread.runs = now, RunTotals()
+        if is_faster and runs.cpu >= MIN_CPU_SHARE * runs.seconds and not profile.moved:
+            return
+        del self._spread[name]
+        profile.spread = False
+        if has_backlog:
+            self._retry_at[name] = now + RETRY_DELAY
+        if not profile.moved:
+            reason = "it is no faster there" if has_backlog else "its backlog has ended"
+            logger.info("Task %s moves back from child processes: %s", name, reason)
+
+    def _advise(self, now: float, applies: bool) -> None:
+        if self._advise_at is None:
+            return
+        if not applies:
+            self._advise_at = now + ADVICE_DELAY
+        elif now >= self._advise_at:
+            self._advise_at = None
+            logger.warning(
+                "This worker has used all of one core for %g s while others were idle, with tasks that are too short "
+                "or wait too much to gain from child processes. To use more cores, start it with --processes",
+                ADVICE_DELAY,
+            )

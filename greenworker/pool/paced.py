@@ -1,0 +1,370 @@
+"""A green pool that starts a task only when it can make progress, so that a backlog waits unstarted and not half done.
+
+Rules:
+
+* Tasks start when the event loop has nothing else to run, and no started task still waits for its early ack. They start
+  in batches that are expected to keep the loop busy for BATCH_TIME, so that fast tasks share a round trip for the acks.
+* A task is *held* while its name is at one of its limits (``pool/adaptive``), or uses the database and no connection is
+  free. Tasks of other names pass it. Within a name, the order stays.
+* No start is put off for long, because running tasks may be waiting for those that have not started: see ``_check``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from greenworker.base.clock import Clock, Timer
+from greenworker.green.base import SlotHandle, SlotRunner
+from greenworker.green.block_timer import cpu_wait
+from greenworker.pool.adaptive import AutoLimit, DatabaseLimit
+from greenworker.pool.base import Capabilities, Job, PoolClosedError, Run
+from greenworker.pool.slots import WAITING, JobRun, SlotPool
+
+logger = logging.getLogger(__name__)
+
+# All in seconds
+BATCH_TIME, MAX_BATCH_TIME = 0.01, 0.25  # of CPU time; more than the first only if the broker is slow to confirm acks
+MIN_COST = 1e-5
+CHECK_INTERVAL = 0.05  # between checks while tasks wait, and so the longest wait for an idle loop
+GROWTH_INTERVAL = 0.2  # between doublings of the limit of a name whose tasks merely wait
+MIN_STALL, POOL_STALL, MAX_STALL = 0.25, 1.0, 5.0  # without a task entering or leaving the database, until one starts
+
+ACK_FACTOR = 4  # a batch is worth this many waits for its acks
+BUSY_CHECKS, MAX_DOUBLINGS = 10, 10  # checks without an idle loop after which each starts twice as many tasks
+DATABASE_MEMORY = 20  # runs without the database after which a name no longer counts as using it
+NAME_SHARE = 0.95  # of the slots, for one name
+
+
+def busy_time() -> float:
+    """Return the seconds for which the calling thread has run or, on a busy machine, has been ready to."""
+    return time.thread_time() + cpu_wait()
+
+
+class TaskName:
+    """The state of one task name. All of it belongs to the hub's thread, except ``in_database`` and ``database``."""
+
+    __slots__ = (
+        *("active_at", "auto", "cost", "database", "grown_at", "held"),
+        *("in_database", "running", "starting", "uses_database"),
+    )
+
+    def __init__(self, auto: AutoLimit | None) -> None:
+        self.auto = auto
+        self.database = DatabaseLimit()
+        self.held: deque[PacedRun] = deque()
+        self.running = self.in_database = 0
+        self.starting = 0  # in the batch that is being put together
+        self.uses_database = 0  # a countdown of runs
+        self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
+        self.active_at = self.grown_at = 0.0  # monotonic: its last start or exit from the database, and last growth
+
+    @property
+    def is_at_limit(self) -> bool:
+        return self.auto is not None and self.running >= self.auto.limit
+
+
+class PacedRun(JobRun):
+    """The run of a request. ``queue`` is where it waits, until it is handed to a slot."""
+
+    __slots__ = ("database_since", "epoch", "failed", "name", "queue", "request")
+
+    name: TaskName
+    request: Any  # the subject, until the run has been counted
+    queue: deque[PacedRun] | None
+    epoch: int
+    failed: bool
+    database_since: float
+
+
+class PacedPool(SlotPool):
+    """A SlotPool that paces the jobs whose subjects are requests. Other jobs start as soon as a slot is free.
+
+    ``pending_acks`` and ``free_connections`` are set by the owners of those figures, which also call the ``on_``
+    methods.
+    """
+
+    def __init__(
+        self,
+        runner: SlotRunner,
+        size: int,
+        capabilities: Capabilities,
+        *,
+        reuse: bool,
+        timer: Timer,
+        clock: Clock,
+        auto_floor: int | None,
+    ) -> None:
+        """``auto_floor`` is the limit with which each name begins, or None unless ``concurrency = auto``."""
+        super().__init__(runner, size, capabilities, reuse=reuse)
+        self.pending_acks: Callable[[], int] = lambda: 0
+        self.free_connections: Callable[[], int] = lambda: self._size
+        self._timer = timer
+        self._now = clock.monotonic
+        self._auto_floor = auto_floor
+        self._thread = threading.get_native_id()
+        self._names: dict[str, TaskName] = {}  # no more than there are registered tasks
+        self._incoming: deque[PacedRun] = deque()
+        self._holding: dict[TaskName, None] = {}  # the names that may have held runs, the least recently served first
+        self._unstarted = 0  # incoming and held
+        self._batch: list[TaskName] = []  # the names in the last batch, while its cost is being measured
+        self._expected = self._batch_cpu = self._batch_at = 0.0  # its expected cost, and the two clocks at its start
+        self._batch_time = BATCH_TIME
+        self._is_watching = self._is_checking = self._was_idle = False
+        self._busy_checks = 0
+
+    @property
+    def waiting(self) -> int:
+        return len(self._queue) + self._unstarted
+
+    @property
+    def held(self) -> int:
+        """Leaves out those that wait only for a turn in the database, which comes soon."""
+        is_full = self.free_connections() <= 0
+        return sum(len(name.held) for name in self._holding if name.is_at_limit or (is_full and name.uses_database))
+
+    def limits(self) -> dict[str, dict[str, Any]]:
+        return {
+            key: {"limit": auto.limit, "running": name.running, "waiting": len(name.held), "reason": auto.reason}
+            for key, name in self._names.items()
+            if (auto := name.auto) is not None
+        }
+
+    def submit(self, job: Job, subject: Any = None) -> JobRun:
+        if subject is None:
+            return super().submit(job)
+        if not self._open:
+            raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
+        run = PacedRun(self, job, subject)
+        run.name = name = self._names.get(subject.message.task) or self._add_name(subject.message.task)
+        run.request, run.failed = subject, False
+        if subject.run is None:
+            run.queue = self._incoming
+        else:  # middleware has deferred it, and may have reserved a permit or a child process for it since
+            run.queue = name.held
+            self._holding[name] = None
+        run.queue.append(run)
+        self._unstarted += 1
+        if self._unstarted == 1 and len(self._slots) == len(self._parked):
+            self._start_batch()  # no task is running, so this one need not wait for the loop
+        elif not self._is_watching:
+            self._watch()
+        return run
+
+    def grow(self, n: int) -> None:
+        super().grow(n)
+        self._watch()
+
+    def cancel_run(self, run: JobRun) -> bool:
+        if isinstance(run, PacedRun) and run.state is WAITING and run.queue is not None:
+            run.queue.remove(run)
+            run.queue = run.request = None
+            self._unstarted -= 1
+        return super().cancel_run(run)
+
+    def abandon(self, run: Run) -> bool:
+        if not super().abandon(run):
+            return False
+        if isinstance(run, PacedRun):
+            run.failed = True
+            self._count(run)
+        self._watch()
+        return True
+
+    # --- what others report ---------------------------------------------------------------------------------------
+
+    def on_acked(self) -> None:
+        """Note that no task waits for its early ack any longer."""
+        if self._batch:
+            waited = self._now() - self._batch_at - (time.thread_time() - self._batch_cpu)
+            self._batch_time = min(max(BATCH_TIME, ACK_FACTOR * waited), MAX_BATCH_TIME)
+        self._watch()
+
+    def on_database_entered(self, run: object) -> None:
+        """Note that a task holds a connection or waits for one. Any thread may call this."""
+        if isinstance(run, PacedRun):
+            run.database_since = self._now()
+            run.name.in_database += 1
+            run.name.uses_database = DATABASE_MEMORY
+
+    def on_database_left(self, run: object) -> None:
+        """Note that a task has returned its last connection. Any thread may call this."""
+        is_ours = threading.get_native_id() == self._thread
+        if isinstance(run, PacedRun):
+            name = run.name
+            name.in_database -= 1
+            name.active_at = self._now()
+            if is_ours:
+                name.database.add(run.database_since, name.active_at, busy_time)
+        if is_ours:
+            self._watch()
+
+    # --- starting -------------------------------------------------------------------------------------------------
+
+    def _add_name(self, key: str) -> TaskName:
+        def log(text: str) -> None:  # later, because a handler may yield
+            self._timer.call_later(0, partial(logger.info, "Concurrency of task %s %s", key, text))
+
+        floor = self._auto_floor
+        auto = None if floor is None else AutoLimit(floor, math.ceil(self._size * NAME_SHARE), log)
+        name = self._names[key] = TaskName(auto)
+        return name
+
+    def _watch(self) -> None:
+        """Have ``_on_idle`` and ``_check`` called, if tasks are waiting."""
+        if self._unstarted and not self._is_watching:
+            self._is_watching = True
+            self._runner.call_when_idle(self._on_idle)
+            if not self._is_checking:
+                self._is_checking = True
+                self._check_later()
+
+    def _on_idle(self) -> None:
+        self._is_watching, self._was_idle = False, True
+        if not self.pending_acks():
+            self._start_batch()
+
+    def _start_batch(self, count: int | None = None) -> None:
+        """Start the tasks that fit into one batch, or else up to ``count``."""
+        self._measure()
+        room = 0 if self._draining else self._size - self.busy
+        room, budget = (room, self._batch_time) if count is None else (min(room, count), math.inf)
+        connections, batch, expected = self.free_connections(), self._batch, 0.0
+        sources = [*(name.held for name in self._holding), self._incoming]
+        for queue in sources:
+            while queue and room > 0 and expected < budget:
+                run = queue[0]
+                name = run.name
+                if (name.held and queue is not name.held) or (
+                    (name.uses_database or name.auto is not None) and not self._may_start(name, connections)
+                ):
+                    if queue is name.held:
+                        break
+                    run.queue = name.held
+                    name.held.append(queue.popleft())
+                    self._holding[name] = None
+                    continue
+                if not name.starting:
+                    batch.append(name)
+                name.starting += 1
+                self._start(queue.popleft())
+                room, expected = room - 1, expected + name.cost
+                if name.uses_database:
+                    connections -= 1
+        if batch:
+            self._end_batch(expected, measure=count is None)
+
+    def _may_start(self, name: TaskName, connections: int) -> bool:
+        if name.is_at_limit:
+            return False
+        if name.uses_database and connections > 0 and name.in_database + name.starting >= name.database.limit:
+            name.database.was_reached = True
+            return False
+        return connections > 0 or not name.uses_database
+
+    def _start(self, run: PacedRun) -> None:
+        name = run.name
+        run.queue, run.epoch = None, 0 if name.auto is None else name.auto.epoch
+        name.running += 1
+        self._unstarted -= 1
+        self._hand_over(run)
+
+    def _end_batch(self, expected: float, *, measure: bool) -> None:
+        self._expected, self._batch_at = expected, self._now()
+        for name in self._batch:
+            name.starting, name.active_at = 0, self._batch_at
+            if name in self._holding:
+                del self._holding[name]
+                if name.held:
+                    self._holding[name] = None
+        if self._unstarted and measure:
+            self._batch_cpu = time.thread_time()
+        else:  # the next batch may be long after the loop was idle
+            self._batch = []
+        self._watch()
+
+    def _measure(self) -> None:
+        """Correct the costs of the last batch's names. They fall slowly, because too large a batch does harm."""
+        if self._batch:
+            factor = max(0.5, (time.thread_time() - self._batch_cpu) / self._expected)
+            for name in self._batch:
+                name.cost = min(max(MIN_COST, name.cost * factor), MAX_BATCH_TIME)
+            self._batch = []
+
+    # --- finishing ------------------------------------------------------------------------------------------------
+
+    def _finish(self, slot: SlotHandle, run: JobRun) -> bool:
+        if type(run) is PacedRun:
+            self._count(run)
+        stays = super()._finish(slot, run)
+        if self._unstarted:
+            if len(self._slots) == len(self._parked):
+                self._was_idle = True
+                self._start_batch()
+            elif not self._is_watching:
+                self._watch()
+        return stays
+
+    def _count(self, run: PacedRun) -> None:
+        request, name, run.request = run.request, run.name, None
+        if request is None:  # it was abandoned earlier
+            return
+        if request.started_at:  # otherwise middleware has deferred it
+            if name.auto is not None:
+                name.auto.on_finished(run.epoch, name.running, failed=run.failed)
+            if name.uses_database:
+                name.uses_database -= 1
+        name.running -= 1
+
+    def _cancel_queued(self) -> None:
+        for queue in (self._incoming, *(name.held for name in self._holding)):
+            for run in list(queue):
+                run.cancel()
+        super()._cancel_queued()
+
+    def _is_drained(self) -> bool:
+        return (self._draining or not self._unstarted) and super()._is_drained()
+
+    # --- when nothing else happens --------------------------------------------------------------------------------
+
+    def _check_later(self) -> None:
+        due = self._now() + CHECK_INTERVAL
+        self._timer.call_at(due, partial(self._check, due))
+
+    def _check(self, due: float) -> None:
+        """Raise limits, and start tasks that have waited too long for the loop or the database."""
+        now = self._now()
+        for name in list(self._holding):
+            if name.held:
+                self._check_name(name, now)
+            else:
+                del self._holding[name]
+        if self._was_idle or not self._is_watching:
+            self._busy_checks = 0
+        else:
+            # A task that yields but never waits keeps the loop busy. Others may start while it is responsive.
+            change = 1 if now - due < CHECK_INTERVAL else -3
+            self._busy_checks = min(max(0, self._busy_checks + change), BUSY_CHECKS + MAX_DOUBLINGS)
+            self._start_batch(2 ** max(0, self._busy_checks - BUSY_CHECKS))
+        self._was_idle, self._is_checking = False, bool(self._unstarted)
+        if self._is_checking:
+            self._check_later()
+            self._watch()
+
+    def _check_name(self, name: TaskName, now: float) -> None:
+        if name.auto is not None and name.is_at_limit:
+            if now - name.grown_at >= GROWTH_INTERVAL:
+                if now - name.grown_at < 2 * GROWTH_INTERVAL:  # or it has only just reached the limit
+                    name.auto.on_backlog(now)
+                name.grown_at = now
+        elif name.uses_database and self.busy < self._size and not self._draining:
+            shortest = MIN_STALL if self.free_connections() > 0 else POOL_STALL
+            if now - name.active_at >= min(max(shortest, 2 * name.database.seconds), MAX_STALL):
+                name.active_at = now
+                self._start(name.held.popleft())

@@ -1,0 +1,56 @@
+"""A Django project written for prefork drains a backlog on a worker without any flags."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.integration.test_web_projects import django_environ, server
+from tests.support.postgres import Postgres
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.worker import Worker
+
+__all__ = ["server"]
+
+
+@pytest.fixture(scope="module")
+def scene(open_module_scene: OpenScene) -> Scene:
+    return open_module_scene("redis", results="redis")
+
+
+@pytest.fixture(scope="module")
+def worker(scene: Scene, server: Postgres) -> Iterator[Worker]:
+    environ = {**django_environ(server, scene.url), "RESULT_URL": scene.results_url}
+    environ["PYTHONPATH"] += f":{scene.folder}"
+    ini = {"worker": {"include": "paced_tasks", "database_connections": 4}}
+    files = {"paced_tasks.py": load_program("pacing/tasks")}
+    with Worker(scene.folder, app="mysite", ini=ini, files=files, environ=environ) as started:
+        yield started
+
+
+def backlog(scene: Scene, task: str, count: int) -> list[Any]:
+    return [scene.outcome(each) for each in scene.send(task, count=count)]
+
+
+def test_a_partner_with_a_small_capacity_is_not_flooded(scene: Scene, worker: Worker) -> None:
+    """Started at once, all but a few would fail."""
+    assert backlog(scene, "call_partner", 300).count(None) > 250
+    worker.wait_for_line(r"Concurrency of task tests.call_partner lowered to \d+ at once: \d+ of \d+ runs failed")
+    assert "(concurrency = auto)" in worker.output
+
+
+def test_tasks_that_wait_for_each_other_all_start(scene: Scene, worker: Worker) -> None:
+    assert sorted(backlog(scene, "meet", 200)) == list(range(200))
+
+
+def test_tasks_wait_for_a_connection_before_they_start(scene: Scene, worker: Worker) -> None:
+    assert backlog(scene, "hold_connection", 60).count(True) < 15
+
+
+def test_few_tasks_are_in_the_database_together(scene: Scene, worker: Worker) -> None:
+    """Started at once, most would read the same number."""
+    assert len(Counter(backlog(scene, "take_number", 100))) > 15

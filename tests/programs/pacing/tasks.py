@@ -1,0 +1,47 @@
+"""Tasks for ``with_django`` that are right in prefork, and fail if a whole backlog starts at once."""
+
+import threading
+import time
+
+from celery import shared_task
+from django.db import connection
+from django.db.models import Max
+from shop.models import Order
+
+calls = []
+barrier = threading.Barrier(200)
+
+
+@shared_task(name="tests.call_partner")
+def call_partner():
+    """The partner takes ten calls at once."""
+    if len(calls) >= 10:
+        raise ConnectionRefusedError
+    calls.append(None)
+    time.sleep(0.05)
+    calls.pop()
+
+
+@shared_task(name="tests.meet")
+def meet():
+    return barrier.wait(60)
+
+
+@shared_task(name="tests.hold_connection")
+def hold_connection():
+    """Return whether it has had to wait for a connection."""
+    pool = connection.shared_pool
+    has_waited = pool.free_permits() <= 0
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_sleep(0.05)")
+    return has_waited
+
+
+@shared_task(name="tests.take_number")
+def take_number():
+    number = (Order.objects.aggregate(last=Max("number"))["last"] or 0) + 1
+    until = time.thread_time() + 0.002
+    while time.thread_time() < until:
+        pass
+    Order.objects.create(number=number)
+    return number

@@ -1,0 +1,136 @@
+"""The paced prefetch, in a simulated worker with a fake clock."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+from collections.abc import Callable
+
+import pytest
+
+from greenworker.consumer.pacing import INTERVAL, MIN_AHEAD, Load, Pacer
+
+ROUND_TRIP = 0.01  # seconds; one step of the simulation
+
+each_ack = pytest.mark.parametrize("late", [True, False], ids=["late", "early"])
+
+
+class Simulation:
+    """A worker and its queue. The pacer is updated only when the loop would be awake."""
+
+    def __init__(self, late: bool, seconds: Callable[[], float], slots: int = 1_000) -> None:
+        self.late, self.seconds, self.slots = late, seconds, slots
+        self.pacer = Pacer(slots)
+        self.queued = 10**9
+        self.starts_per_step = slots
+        self.name_limit = slots  # jobs beyond it are held
+        self.now = self.wake_at = self.due_at = 0.0
+        self.waiting = self.finished = self.changes = 0
+        self.ends: list[float] = []
+
+    @property
+    def running(self) -> int:
+        return len(self.ends)
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / ROUND_TRIP)):
+            self.step()
+
+    def step(self) -> None:
+        self.now += ROUND_TRIP
+        before = self.finished
+        while self.ends and self.ends[0] <= self.now:
+            heapq.heappop(self.ends)
+            self.finished += 1
+        taken = max(0, min(self.queued, self.pacer.count - self.waiting - self.late * self.running))
+        self.queued -= taken
+        self.waiting += taken
+        starts = min(self.waiting, self.name_limit - self.running, self.starts_per_step)
+        self.waiting -= starts
+        for _ in range(starts):
+            heapq.heappush(self.ends, self.now + self.seconds())
+        if taken or (self.finished > before if self.late else starts):
+            self.wake_at = self.due_at
+        if self.now >= self.wake_at:
+            held = self.waiting if self.name_limit < self.slots else 0
+            unacked = self.running if self.late else starts
+            load = Load(
+                self.slots, self.running, self.waiting, held, unacked, self.finished + self.running, self.finished
+            )
+            count = self.pacer.count
+            self.wake_at = self.now + self.pacer.update(self.now, load, 2 * self.slots)
+            self.due_at = self.now + INTERVAL
+            self.changes += count != self.pacer.count
+            assert 1 <= self.pacer.count <= 2 * self.slots
+
+
+@each_ack
+@pytest.mark.parametrize("slots", [200, 1_000, 10_000])
+def test_tasks_that_only_wait_fill_the_pool_at_once_and_few_more_are_taken(late: bool, slots: int) -> None:
+    worker = Simulation(late, lambda: math.inf, slots)
+    worker.run(0.25)
+    assert worker.running == slots
+    worker.run(20.0)
+    assert worker.waiting <= max(100, slots // 10)
+    assert worker.changes <= 5
+
+
+@each_ack
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("mean", [5.0, 60.0])
+def test_a_full_pool_holds_about_two_seconds_of_work(late: bool, seed: int, mean: float) -> None:
+    chance = random.Random(seed)
+    worker = Simulation(late, lambda: chance.expovariate(1 / mean))
+    worker.run(1.0)
+    for _ in range(60):
+        worker.run(1.0)
+        assert worker.running == worker.slots
+        assert worker.waiting <= max(100, 3.5 * worker.slots / mean)
+    assert worker.waiting >= 1.5 * worker.slots / mean
+    assert worker.changes <= 12
+
+
+@each_ack
+def test_a_burst_of_fast_tasks_soon_has_the_whole_prefetch(late: bool) -> None:
+    worker = Simulation(late, lambda: 0.0)
+    worker.run(0.2)
+    assert worker.pacer.count == 2_000
+
+
+@each_ack
+def test_the_count_follows_a_worker_that_slows_down_and_then_idles(late: bool) -> None:
+    worker = Simulation(late, lambda: 0.0)
+    worker.run(0.5)
+    worker.starts_per_step = 1  # its CPU allows 100 tasks a second
+    worker.run(30.0)
+    assert 200 <= worker.waiting <= 400
+    worker.queued = 0
+    worker.run(25.0)
+    assert worker.pacer.count < 2 * MIN_AHEAD
+
+
+def test_tasks_that_start_without_waking_the_loop_make_room_for_more() -> None:
+    worker = Simulation(True, lambda: math.inf)
+    worker.starts_per_step = 10
+    worker.run(1.1)
+    assert worker.running == worker.slots
+
+
+@each_ack
+def test_other_tasks_get_past_held_ones_but_a_short_hold_takes_few(late: bool) -> None:
+    worker = Simulation(late, lambda: math.inf)
+    worker.name_limit = 2
+    worker.run(0.4)
+    assert worker.waiting < 300
+    worker.run(7.0)
+    assert worker.pacer.count == 2_000
+
+
+def test_without_looking_ahead_there_is_one_message_more_than_is_running() -> None:
+    pacer = Pacer(4, looks_ahead=False)
+    for second in range(20):
+        pacer.update(second, Load(4, running=4, waiting=1, finished=1_000 * second), 4)
+        assert pacer.count == 1
+    pacer.update(20, Load(4, running=2, unacked=2), 4)
+    assert pacer.count == 4

@@ -1,0 +1,85 @@
+"""When a name is spread over child processes, and when it comes back. Time and CPUs are simulated."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from greenworker.base.resources import idle_seconds
+from greenworker.isolation.profiles import Profile
+from greenworker.isolation.spreading import ADVICE_DELAY, INTERVAL, JUDGE_INTERVAL, RETRY_DELAY, Spreader
+
+
+class Machine:
+    def __init__(self) -> None:
+        self.now = self.busy = self.idle = 0.0
+        self.report, self.other = Profile("report", "auto"), Profile("other", "auto")
+        self.spreader = Spreader({"report": self.report, "other": self.other}, 0.0, lambda: (self.busy, self.idle))
+
+    def green(self, seconds=INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0) -> bool:
+        """Run ``report`` in the loop, of whose time it has ``share``. Return whether it is spread then."""
+        for _ in range(int(seconds / INTERVAL)):
+            self.spreader.add_sample("report", INTERVAL * busy * share)
+            self.spreader.add_sample("other", INTERVAL * busy * (1 - share))
+            for _ in range(int(INTERVAL * busy * share / cpu)):
+                self.spreader.add_green_run("report", wall)
+            self._advance(INTERVAL, busy, idle, has_backlog=False)
+        return self.report.spread
+
+    def in_children(self, rate, *, cpu=0.01, wall=0.012, has_backlog=True) -> bool:
+        for _ in range(int(rate * JUDGE_INTERVAL)):
+            self.spreader.add_child_run("report", wall, cpu)
+        self._advance(JUDGE_INTERVAL, 0.1, 0.0, has_backlog)
+        return self.report.spread
+
+    def _advance(self, seconds, busy, idle, has_backlog) -> None:
+        self.now, self.busy, self.idle = self.now + seconds, self.busy + busy * seconds, self.idle + idle * seconds
+        self.spreader.review(self.now, has_backlog=has_backlog)
+
+
+def test_a_name_is_spread_for_the_length_of_each_backlog() -> None:
+    machine = Machine()
+    for _ in range(2):
+        assert machine.green()
+        assert all(machine.in_children(160) for _ in range(10))
+        assert not machine.in_children(20, has_backlog=False)
+
+
+@pytest.mark.parametrize(
+    "load",
+    [{"busy": 0.6}, {"idle": 0.1}, {"wall": 0.2}, {"cpu": 0.001, "wall": 0.002}, {"share": 0.1}],
+    ids=["the loop has time", "no core is idle", "it waits", "it is too short", "another name fills the loop"],
+)
+def test_a_name_stays_green(load: dict[str, float]) -> None:
+    assert not Machine().green(10, **load)
+
+
+@pytest.mark.parametrize(
+    "runs", [{"rate": 90}, {"rate": 0}, {"rate": 160, "cpu": 0.001}], ids=["slower", "they hang", "they begin to wait"]
+)
+def test_a_name_that_gains_nothing_comes_back_and_is_tried_again_later(runs: dict[str, float]) -> None:
+    machine = Machine()
+    assert machine.green()
+    assert not machine.in_children(**runs)
+    assert not machine.green(RETRY_DELAY - 1)
+    assert machine.green(1)
+
+
+def test_processes_are_advised_once_if_children_cannot_help(caplog: pytest.LogCaptureFixture) -> None:
+    machine = Machine()
+    caplog.set_level(logging.WARNING)
+    machine.green(ADVICE_DELAY - 1, wall=0.2)
+    machine.green(2 * ADVICE_DELAY, wall=0.2, idle=0.0)
+    machine.green(ADVICE_DELAY - 1, wall=0.2)
+    assert not caplog.messages
+    machine.green(3 * ADVICE_DELAY, wall=0.2)
+    assert ["--processes" in message for message in caplog.messages] == [True]
+
+
+def test_only_the_allowed_cpus_count_as_idle(tmp_path: Path) -> None:
+    stat = tmp_path / "stat"
+    assert idle_seconds({1}, stat) == 0
+    stat.write_text("cpu  9 9 9 900 900\ncpu0 1 1 1 700 0\ncpu1 1 1 1 200 50\nintr 5\n")
+    assert idle_seconds({1}, stat) == 2.5

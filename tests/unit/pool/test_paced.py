@@ -1,0 +1,15 @@
+"""The pool that starts a job only when it can make progress."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.greenproc import green_pools, run_patched
+from tests.support.programs import load_program
+
+
+@green_pools
+def test_pacing(pool: str) -> None:
+    """Each function of the program is a check."""
+    program = load_program("pacing/pool")
+    run_patched(pool, program, *re.findall(r"^def (\w+)", program, re.MULTILINE))
