@@ -96,6 +96,7 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
         findings += _patch_gevent() if pool == "gevent" else _patch_eventlet()
         findings += _capture_findings(before, unpatched)
         _keep_process_name()
+        _notify_without_yielding()
         from greenworker.green import leftovers  # these must not be imported before patching
         from greenworker.green.processes import patch_processes
 
@@ -160,6 +161,18 @@ def _keep_process_name() -> None:
 
     if hasattr(threading, "_set_name"):
         threading._set_name = None
+
+
+def _notify_without_yielding() -> None:
+    """Keep conditions, and so queues and semaphores, from switching greenlets while they hold their lock.
+
+    A condition checks that its lock is held by trying to acquire it, and a green lock yields whenever that fails.
+    """
+    import threading
+
+    condition: Any = threading.Condition
+    if (original := getattr(condition, "_is_owned", None)) is not None:
+        condition._is_owned = lambda self: self._lock.locked() if hasattr(self._lock, "locked") else original(self)
 
 
 def _patch_gevent() -> list[PatchFinding]:

@@ -91,3 +91,9 @@ def test_a_join_returns_when_its_time_is_over(pool: str) -> None:
     """Where eventlet has to do it otherwise, from Python 3.13 on, it raises a Timeout."""
     scene = load_program("green_patching/join_timeout")
     assert run_patched(pool, scene) == "passed\n"
+
+
+@green_pools
+def test_uncontended_queues_and_conditions_do_not_yield(pool: str) -> None:
+    out = run_patched(pool, load_program("green_patching/queue_switches"))
+    assert out.splitlines() == ["0 switches", "cannot notify on un-acquired lock"]
