@@ -21,7 +21,7 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.errors import AppError, AppImportError, GreenworkerError
 
-_NAME = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?")
+_NAME = re.compile(r"[\w-]+(\.[\w-]+)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?")
 PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 SHOWN_FRAMES = 3  # frames of an import traceback to show: the failing line and its callers
 
@@ -44,7 +44,7 @@ def load_app(name: str, adopt: Adopt | None = None) -> App:
     if not attribute:
         module_name, attribute = _split(module_name, name)
     module = _import(module_name, name)
-    found = _attribute(module, attribute, name) if attribute else _only_app(module, name)
+    found = _unwrap(_attribute(module, attribute, name)) if attribute else _only_app(module, name)
     if adopt is not None and (is_celery(found) or is_django_settings(found)):
         app = adopt(found, name)
     elif isinstance(found, App):
@@ -59,7 +59,8 @@ def load_app(name: str, adopt: Adopt | None = None) -> App:
 def _split(module_name: str, name: str) -> tuple[str, str]:
     """Split ``proj.celery.app`` into ``proj.celery`` and ``app`` if the latter is an attribute, not a module."""
     parent, _, last = module_name.rpartition(".")
-    is_module = not parent or hasattr(_import(parent, name), "__path__")
+    outer = _import(parent, name) if parent else None
+    is_module = outer is None or (hasattr(outer, "__path__") and not is_celery(_unwrap(getattr(outer, last, None))))
     return (module_name, "") if is_module else (parent, last)
 
 
@@ -141,16 +142,20 @@ def _only_app(module: ModuleType, name: str) -> Any:
     for usual in ("app", "celery"):
         if usual in apps:
             return apps[usual]
+        if is_celery(found := _unwrap(getattr(module, usual, None))):
+            return found
     if len({id(app) for app in apps.values()}) == 1:
         return next(iter(apps.values()))
-    if apps:
+    if not all(map(is_celery, apps.values())):
         choices = " or ".join(f"{name}:{attribute}" for attribute in apps)
         raise AppError(f"app {name!r}: {module.__name__} has several Apps; name one: {choices}")
-    if is_django_settings(module):
+    if not apps and is_django_settings(module):
         return module
     submodule = f"{module.__name__}.celery"
     if hasattr(module, "__path__") and importlib.util.find_spec(submodule) is not None:
         return _only_app(_import(submodule, name), name)
+    if (found := next(filter(is_celery, map(_unwrap, [*vars(module).values()])), None)) is not None:
+        return found  # the first one, as in Celery
     advice = _module_with_app(module) or "write app = App('shop') in it"
     raise AppError(f"app {name!r}: {_describe_module(module)} has no App; {advice}")
 
@@ -171,6 +176,14 @@ def _apps(module: ModuleType) -> dict[str, Any]:
     """Return the module's greenworker and Celery apps, by attribute name."""
     # Not isinstance, which evaluates lazy objects such as Django's settings or Flask's request, and so may raise.
     return {name: value for name, value in vars(module).items() if issubclass(type(value), App) or is_celery(value)}
+
+
+def _unwrap(value: Any) -> Any:
+    """Return the ``celery.Celery`` behind a proxy such as ``celery.current_app``, or else ``value``."""
+    with contextlib.suppress(Exception):  # a proxy for something else, such as Flask's request, may raise
+        if "celery" in sys.modules and isinstance(value, sys.modules["celery"].Celery):
+            return value.set_current.__self__
+    return value
 
 
 def is_celery(value: object) -> bool:

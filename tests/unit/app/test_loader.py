@@ -9,7 +9,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from celery import Celery
+from celery.app.utils import find_app
 
+from greenworker import App
 from greenworker.app.loader import load_app
 from greenworker.errors import AppError, NotRegistered
 
@@ -202,3 +205,35 @@ def test_current_folder_comes_first_and_once(write: Write, tmp_path: Path) -> No
     load_app(name)
     load_app(name)
     assert sys.path[0] == str(tmp_path) and sys.path.count(str(tmp_path)) == 1
+
+
+CELERY = "from celery import Celery\nreal = [Celery('shop', set_as_current=False)]\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "suffix"),
+    [
+        ("from celery import current_app as celery", ""),
+        ("from celery import current_app as celery", ":celery"),
+        ("from celery import current_app as celery", ".celery"),
+        ("from celery import current_app", ""),
+        (f"{CELERY}from werkzeug.local import LocalProxy\napp = LocalProxy(lambda: real[0])", ""),
+        (f"{CELERY}from django.utils.functional import SimpleLazyObject\nlazy = SimpleLazyObject(real.pop)", ":lazy"),
+        (f"{CELERY}def __getattr__(name):\n  if name == 'app': return real[0]\n  raise AttributeError(name)", ""),
+        (f"{CELERY}first, second = real[0], Celery('other', set_as_current=False)", ""),
+        (f"{CELERY}shop = real[0]", ".shop"),
+    ],
+)
+@pytest.mark.parametrize("package", ["project_plain", "project_with-dash"])
+def test_whatever_celery_accepts(write: Write, tmp_path: Path, package: str, source: str, suffix: str) -> None:
+    (tmp_path / package).mkdir()
+    (tmp_path / package / "__init__.py").write_text(source)
+    adopted: list[Celery] = []
+    load_app(package + suffix, lambda found, name: adopted.append(found) or App(name))
+    assert type(adopted[0]) is Celery
+    assert adopted[0].conf is find_app(package + suffix).conf
+
+
+def test_a_proxy_that_cannot_be_evaluated_is_passed_over(write: Write) -> None:
+    name = write("from flask import current_app as app\nfrom celery import current_app as tasks")
+    assert "found a celery.Celery" in message(name)
