@@ -63,6 +63,7 @@ from greenworker.protocol.message import TaskMessage, embed
 from greenworker.protocol.results import FAILURE, REVOKED
 from greenworker.results.record import Record
 from greenworker.results.store import BufferedResults
+from greenworker.service.logs import log_routine_line
 from greenworker.worker.engine import Engine
 
 logger = logging.getLogger(__name__)
@@ -311,13 +312,22 @@ class CeleryLinks(LinkBuilder):
 class CeleryTaskLog(TaskLog):
     """Omits what Celery's code has already logged, which is every outcome except requeued and revoked."""
 
+    received_logger = logging.getLogger("celery.worker.strategy")  # projects configure their logging by this name
+
     @property
     def observes_success(self) -> bool:
         return False
 
     def on_received(self, request: Request) -> None:
-        if not cast(CeleryRequest, request).announced:
-            super().on_received(request)
+        if cast(CeleryRequest, request).announced:
+            return
+        message, log = request.message, self.received_logger
+        name = message.shadow or message.task
+        fields = {"id": message.id, "name": name, "args": message.argsrepr, "kwargs": message.kwargsrepr}
+        fields["eta"] = cast(Any, message.eta)
+        if not log_routine_line(log, self._level, trace.LOG_RECEIVED % fields, message.task, message.id):
+            extra = {"data": fields, "task_id": message.id, "task_name": message.task}
+            log.log(self._level, trace.LOG_RECEIVED, fields, extra=extra)
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         if isinstance(outcome, Requeued | Revoked):

@@ -44,9 +44,11 @@ class TaskLog(Middleware):
     that tasks run faster when it is not.
     """
 
+    received_logger = logger
+
     def __init__(self, level: int) -> None:
         self._level = level
-        self.level_enabled = logger.isEnabledFor(level)
+        self.level_enabled = self.received_logger.isEnabledFor(level)
 
     @property
     def observes_success(self) -> bool:
