@@ -139,6 +139,14 @@ class Crontab:
         return simulation
 
 
+class PolledSchedule:
+    """A schedule that only knows whether it is due now. Beat calls ``poll`` in place of ``after``."""
+
+    def poll(self, last_run: datetime) -> tuple[bool, float]:
+        """Return whether the task is due, and the seconds until the next call. The project's errors propagate."""
+        raise NotImplementedError
+
+
 @dataclass(frozen=True, slots=True)
 class Unusable:
     """A placeholder for a schedule that beat cannot use. ``reason`` says why, and how to fix it."""

@@ -148,6 +148,9 @@ class App(Client):
         """Like ``use_settings``, for a process that is about to become this App's worker."""
         return self.use_settings(settings)
 
+    def begin_beat(self) -> None:
+        """Prepare this process for sending the App's periodic tasks."""
+
     def note_revoked(self, ids: Iterable[str]) -> None:
         """Record that these tasks were revoked, which releases the locks of unique ones.
 

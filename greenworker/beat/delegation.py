@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import logging
 import time
+from contextvars import copy_context
+from functools import partial
 
 from greenworker.app.periodic import ProjectScheduler
 from greenworker.base.threads import LoopThread
@@ -23,7 +25,7 @@ class SchedulerThread:
     def __init__(self, task: ProjectScheduler) -> None:
         self.task = task
         self._deadline = 0.0  # monotonic; written by ``run_until``
-        self._thread = LoopThread("project-scheduler", self._run)
+        self._thread = LoopThread("project-scheduler", partial(copy_context().run, self._run))
 
     def run_until(self, deadline: float) -> None:
         """Keep the scheduler running until ``deadline``, when the lease expires. Restart it if it has ended."""

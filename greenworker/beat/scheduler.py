@@ -6,8 +6,10 @@ import logging
 import math
 import time
 from collections.abc import Collection, Iterator, Sequence
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask, ProjectScheduler
@@ -75,7 +77,7 @@ class Scheduler:
         self._role = self._missing = ""  # as last logged
         self._errors: dict[str, str] = {}  # last error logged per periodic task; broker errors are under ""
         self._delegates = [SchedulerThread(task) for task in self.tasks if isinstance(task, ProjectScheduler)]
-        self._thread = LoopThread(THREAD_NAME, self._run)
+        self._thread = LoopThread(THREAD_NAME, partial(copy_context().run, self._run))  # such as Flask's, from imports
 
     def start(self) -> None:
         """Start the thread without waiting for the lease."""

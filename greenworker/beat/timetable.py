@@ -1,6 +1,6 @@
 """Collects an app's periodic tasks from INI files and code, and computes which are due.
 
-This is pure logic: it uses neither a clock nor a broker.
+It uses neither a clock nor a broker, except that a PolledSchedule may use anything.
 
 Invariants:
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import difflib
 import logging
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -22,12 +23,14 @@ from greenworker.app.periodic import PeriodicTask, ProjectScheduler
 from greenworker.app.signature import Signature
 from greenworker.base.records import record
 from greenworker.broker.beat import Progress
-from greenworker.schedules import Unusable, latest, time_zone
+from greenworker.schedules import PolledSchedule, Unusable, latest, time_zone
 
 logger = logging.getLogger(__name__)
 
 TYPO_SIMILARITY = 0.8  # difflib ratio above which a task name is a likely typo; otherwise another app may define it
 CLOCK_TOLERANCE = timedelta(minutes=1)  # allowed clock skew between nodes
+POLL_RETRY_DELAY = 5  # seconds until a PolledSchedule that raised is asked again
+MAX_POLL_INTERVAL = 10**9  # seconds; a schedule may answer with infinity
 
 
 def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[str]]:
@@ -52,7 +55,7 @@ def periodic_tasks(app: App, now: datetime) -> tuple[list[PeriodicTask], list[st
             continue
         if isinstance(task, ProjectScheduler):
             continue
-        if task.schedule.after(now, zone) is None:
+        if not isinstance(task.schedule, PolledSchedule) and task.schedule.after(now, zone) is None:
             problems.append(
                 f"Periodic task {task.name!r} ({task.location}) will never be due: no day matches {task.schedule}; fix "
                 "its schedule"
@@ -109,6 +112,8 @@ class Timetable:
         self._takeover = takeover
         self._next: dict[str, tuple[Progress, datetime | None]] = {}  # cache: progress and its next due time
         self._failed: set[str] = set()  # tasks whose schedule raised when asked for the next due time
+        self._poll_at: dict[str, datetime] = {}  # when each PolledSchedule wants to be asked again
+        self._unsent: dict[str, tuple[Progress, Due]] = {}  # its last due run, which is sent once the progress changes
 
     def begin(self, progress: Mapping[str, Progress], now: datetime) -> dict[str, Progress]:
         """Return ``progress`` for the current tasks. A task that is new or has a new schedule starts from now.
@@ -132,6 +137,7 @@ class Timetable:
             _from_timestamp(known.done).isoformat(),
             timedelta(seconds=int(ahead.total_seconds())),
         )
+        self._poll_at.pop(task.name, None)
         return fresh
 
     def due(self, progress: Mapping[str, Progress], now: datetime) -> Iterator[Due]:
@@ -139,19 +145,51 @@ class Timetable:
         for task in self.tasks:
             known = progress[task.name]
             first = self.next_time(task, known)
-            if first is not None and first <= now:
+            if first is None or first > now:
+                continue
+            if not isinstance(task.schedule, PolledSchedule):
                 yield self._due(task, known, first, now)
+            elif self._is_unsent(task, known) or self._poll(task, task.schedule, known, now):
+                yield self._unsent[task.name][1]
+
+    def _is_unsent(self, task: PeriodicTask, known: Progress) -> bool:
+        return task.name in self._unsent and self._unsent[task.name][0] == known
+
+    def _poll(self, task: PeriodicTask, schedule: PolledSchedule, known: Progress, now: datetime) -> bool:
+        """Ask whether the task is due. Calls fall on whole seconds, because the time of its last run is stored so."""
+        second = int(now.timestamp())
+        try:
+            due, wait = schedule.poll(_from_timestamp(known.done))
+            self._poll_at[task.name] = _from_timestamp(second + max(1, math.ceil(min(wait, MAX_POLL_INTERVAL))))
+        except Exception:  # for example, the project's database is down; the other tasks must continue
+            self._poll_at[task.name] = _from_timestamp(second + POLL_RETRY_DELAY)
+            self._log_failure(task)
+            return False
+        self._failed.discard(task.name)
+        if due:
+            at = second + (second == known.sent)  # after a takeover; two runs in one second would have the same id
+            self._unsent[task.name] = known, Due(task, [_from_timestamp(at)], replace(known, done=at, sent=at))
+        return due
+
+    def _log_failure(self, task: PeriodicTask) -> None:
+        if task.name not in self._failed:
+            logger.exception("Periodic task %s: cannot compute the next due time; will retry", task.name)
+        self._failed.add(task.name)
 
     def next_time(self, task: PeriodicTask, known: Progress) -> datetime | None:
-        """Return the task's next due time, or None if there is none or its schedule raised (retried on each call)."""
+        """Return the task's next due time, or None if there is none or its schedule raised (retried on each call).
+
+        For a PolledSchedule, this is when to ask it.
+        """
+        if isinstance(task.schedule, PolledSchedule):
+            at_once = _from_timestamp(0)
+            return at_once if self._is_unsent(task, known) else self._poll_at.get(task.name, at_once)
         cached = self._next.get(task.name)
         if cached is None or cached[0] != known:
             try:
                 cached = known, task.schedule.after(_from_timestamp(known.done), self._zone)
             except Exception:  # the schedule may be user code; the other tasks must continue
-                if task.name not in self._failed:
-                    logger.exception("Periodic task %s: cannot compute the next due time; will retry", task.name)
-                self._failed.add(task.name)
+                self._log_failure(task)
                 return None
             self._next[task.name] = cached
             self._failed.discard(task.name)

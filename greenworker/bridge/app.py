@@ -23,10 +23,11 @@ from greenworker.bridge.config.settings import apply_overrides, with_project
 from greenworker.bridge.execution import ENGINE
 from greenworker.bridge.results.backends import OUTAGE_TIMEOUT
 from greenworker.bridge.results.store import CeleryResults, check_own_backend, share_backend
+from greenworker.bridge.schedulers import send_beat_init
 from greenworker.bridge.schedules import as_section, periodic_tasks
 from greenworker.bridge.sending import install_producers
 from greenworker.bridge.shortcuts import install_shortcuts
-from greenworker.bridge.signals import WorkerSignals
+from greenworker.bridge.signals import WorkerSignals, set_up_project_logging
 from greenworker.bridge.tasks import wrap_task
 from greenworker.bridge.versions import reason_for_fallback
 from greenworker.service.agents import connect_new_relic
@@ -87,6 +88,13 @@ class CeleryApp(CeleryClient):
             install_shortcuts(self.celery)
         connect_new_relic()
         return settings
+
+    def begin_beat(self) -> None:
+        """See App.begin_beat."""
+        if not self.hostname:  # a worker has done this
+            set_up_project_logging(self.celery, self.settings, has_pool=False)
+        self.celery.set_default()  # the current app of beat's threads
+        send_beat_init(self)
 
     def _queues_in_code(self) -> Iterable[object]:
         return project_queues(self.celery)

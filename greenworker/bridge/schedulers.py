@@ -17,6 +17,7 @@ from greenworker.bridge.client import CeleryClient
 from greenworker.errors import SettingsError
 
 REPLACED_SCHEDULERS = frozenset({"celery.beat.PersistentScheduler", "celery.beat.Scheduler"})
+SAVING_MODULES = frozenset({"celery.beat", "django_celery_beat.schedulers", "redbeat.schedulers"})
 ALIASES = "celery.beat_schedulers"  # the entry point group with short names such as "django"
 
 
@@ -39,13 +40,25 @@ def own_scheduler(app: CeleryClient) -> CeleryScheduler:
 
 
 def send_beat_init(app: CeleryClient) -> None:
-    """Send beat_init for ``greenworker beat``, unless the project's own scheduler will do so."""
+    """Send beat_init, and beat_embedded_init in a worker, unless the project's own scheduler will do so."""
     if not has_own_scheduler(app):
-        signals.beat_init.send(sender=beat.Service(app.celery, scheduler_cls=beat.Scheduler))
+        _send_init(app, beat.Service(app.celery, scheduler_cls=beat.Scheduler))
+
+
+def _send_init(app: CeleryClient, service: Any) -> None:
+    signals.beat_init.send(sender=service)
+    if app.hostname:
+        signals.beat_embedded_init.send(sender=service)
 
 
 def _configured(app: CeleryClient) -> Any:
     return app.settings.beat.scheduler or app.celery.conf.beat_scheduler
+
+
+def _only_saves(scheduler_class: Any) -> bool:
+    """Return whether the class's ``sync`` is known to do nothing but save. A project's may reload its entries."""
+    owner = next(each for each in scheduler_class.__mro__ if "sync" in vars(each))
+    return owner.__module__ in SAVING_MODULES
 
 
 def _dotted(given: Any) -> str:
@@ -78,13 +91,12 @@ class CeleryScheduler(ProjectScheduler):
         scheduler = service.scheduler
         try:
             # By default it saves every 3 minutes, and a node that takes over after a crash would send that much again.
-            scheduler.sync_every_tasks = scheduler.sync_every_tasks or 1
-            signals.beat_init.send(sender=service)  # RedBeat waits for its lock here
-            if self.app.hostname:
-                signals.beat_embedded_init.send(sender=service)
+            if _only_saves(type(scheduler)):
+                scheduler.sync_every_tasks = scheduler.sync_every_tasks or 1
+            _send_init(self.app, service)  # RedBeat waits for its lock here
             delay = 0.0
             while wait(delay):
-                if scheduler.should_sync():
+                if delay > 0 and scheduler.should_sync():
                     getattr(scheduler, "_do_sync", scheduler.sync)()
                 delay = scheduler.tick() or 0.0
         finally:

@@ -3,7 +3,7 @@
 Celery's own classes parse the entries and build their messages.
 
 Numbers, timedeltas and crontabs become equivalent native schedules. As with all native schedules, "every hour" then
-means on the hour, regardless of when beat started. Any other schedule is polled: see ``PolledSchedule``.
+means on the hour, regardless of when beat started. Any other schedule is asked: see ``CelerySchedule``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import logging
 import re
 import sys
 import uuid
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, cast
@@ -33,7 +33,8 @@ from greenworker.base.records import record
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.schedulers import has_own_scheduler, own_scheduler
 from greenworker.broker.publisher import Outgoing
-from greenworker.schedules import Crontab, Schedule, Unusable, every, time_zone
+from greenworker.middleware.release import uses_django
+from greenworker.schedules import Crontab, PolledSchedule, Schedule, Unusable, every, time_zone
 from greenworker.settings.named import PeriodicSettings
 from greenworker.settings.table import PERIODIC
 
@@ -41,7 +42,6 @@ logger = logging.getLogger(__name__)
 
 SECOND = timedelta(seconds=1)
 MIN_INTERVAL = timedelta(milliseconds=1)
-MAX_POLLS = 10_000  # to find a polled schedule's next due time; a week at one poll per minute
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -80,7 +80,6 @@ def _periodic_task(app: CeleryClient, name: str, given: Any) -> PeriodicTask:
         if entry.task in {"celery.chain", "celery.group"}:
             _start_in_worker(app, entry)
         schedule = schedule_of(entry.schedule, _zone(app))
-        schedule.after(datetime.now(UTC), UTC)
         call = Signature(entry.task, entry.args, entry.kwargs, app=app)
     except Exception as exc:  # raised by the project's data or classes; the other entries must still work
         reason = f"{type(exc).__name__}: {exc}. Fix it, or override it with [beat {name}] in an INI file"
@@ -205,7 +204,11 @@ def schedule_of(schedule: Any, zone: tzinfo) -> Schedule:
         return _interval(schedule.run_every)
     if type(schedule) is celery_schedules.crontab and schedule.nowfun is None:
         return ZonedCrontab(_crontab(schedule), zone)
-    return PolledSchedule(schedule)
+    if getattr(type(schedule), "is_due", None) is celery_schedules.BaseSchedule.is_due or not hasattr(
+        schedule, "is_due"
+    ):
+        raise ValueError(f"expected a schedule that implements is_due; {type(schedule).__name__} does not")
+    return CelerySchedule(schedule)
 
 
 def _interval(run_every: timedelta) -> Schedule:
@@ -215,9 +218,10 @@ def _interval(run_every: timedelta) -> Schedule:
 
 
 def _crontab(schedule: celery_schedules.crontab) -> Crontab:
+    every_hour = len(schedule.hour) == 24
     fields = (
-        _field(schedule.minute, range(60)),
-        _field(schedule.hour, range(24)),
+        _field(schedule.minute, range(60), star=every_hour),
+        _field(schedule.hour, range(24), star=every_hour),
         _field(schedule.day_of_month, range(1, 32)),
         _field(schedule.month_of_year, range(1, 13)),
         _field(schedule.day_of_week, range(7)),
@@ -225,14 +229,15 @@ def _crontab(schedule: celery_schedules.crontab) -> Crontab:
     return Crontab(" ".join(fields), both_days=True)
 
 
-def _field(chosen: Collection[int], possible: range) -> str:
+def _field(chosen: Collection[int], possible: range, *, star: bool = True) -> str:
     r"""Return the cron field for the numbers that Celery has parsed: 1-5, \*/15, 3,4,8.
 
     Celery's original text cannot be reused, because it may contain ranges that cron does not support, such as fri-mon.
+    Without ``star``, avoid the asterisk, with which cron would not treat the times as fixed when the clocks change.
     """
     numbers = sorted(chosen)
     for step in range(1, len(possible) // 2 + 1):
-        if numbers == list(possible[::step]):
+        if star and numbers == list(possible[::step]):
             return "*" if step == 1 else f"*/{step}"
     if len(numbers) > 2 and numbers == list(range(numbers[0], numbers[-1] + 1)):
         return f"{numbers[0]}-{numbers[-1]}"
@@ -291,43 +296,38 @@ class FractionalInterval:
         return f"every {self.interval.total_seconds():g}s"
 
 
-@dataclass(frozen=True, slots=True)
-class PolledSchedule:
-    """A schedule computed by one of Celery's classes or a custom one.
+class CelerySchedule(PolledSchedule):
+    """Any other schedule object. The project's own may look at a database or a file, so only beat's leader asks it."""
 
-    Such classes only report whether they are due now, and otherwise when to check again. So this polls them as Celery's
-    beat does, but against a simulated clock. A custom class must read the time with ``self.now()``, as Celery's do.
-    """
+    def __init__(self, celery: Any) -> None:
+        self.celery = celery
+        # Beat compares this with the stored text, so it must be the same in every process and at all times.
+        self._text = re.sub(r" at 0x[0-9a-f]+", "", repr(celery))
 
-    celery: Any
+    def poll(self, last_run: datetime) -> tuple[bool, float]:
+        """See PolledSchedule.poll."""
+        try:
+            due, wait = self.celery.is_due(self._localize(last_run))
+        except Exception:
+            if uses_django():  # or a broken connection would fail every later call
+                sys.modules["django.db"].close_old_connections()
+            raise
+        return bool(due), wait if isinstance(wait, (int, float)) else DEFAULT_MAX_INTERVAL
 
     def after(self, moment: datetime, zone: tzinfo) -> datetime | None:
-        """See Schedule.after. Exceptions from the project's class propagate."""
-        localize = self._clock()
-        clone = object.__new__(type(self.celery))  # copy.copy would call __init__ with arguments that Celery guesses
-        vars(clone).update(vars(self.celery))
-        at = moment.replace(microsecond=0) + SECOND
-        for _ in range(MAX_POLLS):
-            now = localize(at)
-            clone.now = clone.nowfun = lambda now=now: now
-            try:
-                due, wait = clone.is_due(localize(moment))
-            except NotImplementedError:
-                name = type(self.celery).__name__
-                raise ValueError(f"expected a schedule that implements is_due; {name} does not") from None
-            if due:
-                return at
-            wait = wait if isinstance(wait, (int, float)) else DEFAULT_MAX_INTERVAL
-            at = _ceil_second(at + max(SECOND, timedelta(seconds=wait)))
-        return None
+        """See Schedule.after. Only Celery's own classes can tell in advance."""
+        if type(self.celery).__module__ != celery_schedules.__name__:
+            return None
+        remaining: timedelta = self.celery.remaining_estimate(self._localize(moment))
+        return (datetime.now(UTC) + remaining + SECOND / 2).replace(microsecond=0)
 
-    def _clock(self) -> Callable[[datetime], datetime]:
-        """Return a function that converts a time to the schedule's own clock, which may be in another zone or naive."""
+    def _localize(self, moment: datetime) -> datetime:
+        """Convert a time to the schedule's own clock, which may be in another zone or naive."""
         local_now = self.celery.now()
         if local_now.tzinfo is not None:
-            return lambda moment: moment.astimezone(local_now.tzinfo)
+            return moment.astimezone(local_now.tzinfo)
         minutes = round((local_now.replace(tzinfo=UTC) - datetime.now(UTC)) / timedelta(minutes=1))
-        return lambda moment: (moment.astimezone(UTC) + timedelta(minutes=minutes)).replace(tzinfo=None)
+        return (moment.astimezone(UTC) + timedelta(minutes=minutes)).replace(tzinfo=None)
 
     @property
     def words(self) -> str:
@@ -337,10 +337,4 @@ class PolledSchedule:
         return text if name in text else f"{name}: {text}"
 
     def __str__(self) -> str:
-        """Return a text that is the same in every process, because beat compares it with the stored one."""
-        return re.sub(r" at 0x[0-9a-f]+", "", repr(self.celery))
-
-
-def _ceil_second(moment: datetime) -> datetime:
-    """Round ``moment`` up to a whole second."""
-    return moment if not moment.microsecond else moment.replace(microsecond=0) + SECOND
+        return self._text

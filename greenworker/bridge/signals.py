@@ -25,7 +25,6 @@ from greenworker.bootsteps import ConsumerStep
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.extensions import project_steps, serve_commands, share_revokes
 from greenworker.bridge.requests import CeleryRequest
-from greenworker.bridge.schedulers import has_own_scheduler
 from greenworker.bridge.senders import HeartFacade, WorkerFacade
 from greenworker.bridge.shortcuts import bypass_django_fixup
 from greenworker.green.backends import get_backend
@@ -78,7 +77,6 @@ class WorkerSignals:
         self._app.steps["worker"].update(project_steps(celery.steps["worker"], lambda _: worker))
         self._register_tasks()
         serve_commands(self._app.node_commands, worker)
-        self._has_beat = settings.beat.enabled and not has_own_scheduler(self._app)  # which sends the signals itself
         self._heartbeat_interval = _heartbeat_interval(settings)
         signals.worker_init.connect(self._start, weak=False)
         signals.worker_process_init.connect(self._init_process, weak=False)
@@ -96,9 +94,6 @@ class WorkerSignals:
         self._handover = sender.handover
         consumer_steps = project_steps(self._celery.steps["consumer"], self._worker.consumer_for_steps)
         sender.consumer_steps += [signals_step(self), *consumer_steps]
-        if self._has_beat:
-            celery_signals.beat_init.send(sender=self._worker)
-            celery_signals.beat_embedded_init.send(sender=self._worker)
 
     def _init_process(self, **kwargs: Any) -> None:
         """Send worker_process_init before a process's first task. Projects use it to open per-process resources."""
@@ -221,7 +216,7 @@ def on_receiver_connected(signal: Any, call: Callable[[], Any]) -> None:
 # --- logging
 
 
-def set_up_project_logging(celery: Any, settings: Settings) -> None:
+def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = True) -> None:
     """Set up logging and send setup_logging, after_setup_logger and after_setup_task_logger.
 
     No log record is duplicated or lost, whatever the project does with the handlers. As in Celery, loggers from
@@ -252,9 +247,11 @@ def set_up_project_logging(celery: Any, settings: Settings) -> None:
             celery.log.redirect_stdouts(celery.conf.worker_redirect_stdouts_level)
     celery.log.already_setup = True  # otherwise a task that calls app.log.setup would add handlers
     logging.captureWarnings(True)
-    if not logging.getLogger("greenworker.task").isEnabledFor(logging.getLevelNamesMapping()[settings.log.tasks]):
-        logging.getLogger("celery.app.trace").setLevel(logging.WARNING)  # this logger reports task outcomes
-    use_native_handler_locks(get_backend(settings.worker.pool))
+    outcomes, tasks_level = logging.getLogger("celery.app.trace"), logging.getLevelNamesMapping()[settings.log.tasks]
+    if not outcomes.isEnabledFor(tasks_level) and outcomes.isEnabledFor(logging.INFO):
+        outcomes.setLevel(logging.WARNING)  # Celery logs them at INFO
+    if has_pool:
+        use_native_handler_locks(get_backend(settings.worker.pool))
 
 
 class UnhandledRecords(logging.Filter):

@@ -135,14 +135,6 @@ def project_steps(app: App) -> Mapping[str, Iterable[Any]]:
     return {name: extensions.project_steps(steps, lambda parent: parent) for name, steps in celery.steps.items()}
 
 
-def send_beat_init(app: App) -> None:
-    """Tell a Celery project that ``greenworker beat`` is starting. A native App has no such signal."""
-    if _celery(app) is not None:
-        from greenworker.bridge import schedulers  # imports Celery
-
-        schedulers.send_beat_init(cast(Any, app))
-
-
 def chord_progress(app: App, group: str) -> tuple[int, int] | None:
     """Return the missing and total parts of a Celery project's chord, if its backend tells."""
     if _celery(app) is None:

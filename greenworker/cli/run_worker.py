@@ -45,11 +45,11 @@ from greenworker.settings.command_line import ExtraArguments, settings_from, set
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
-from greenworker.worker.child import make_fork_server
+from greenworker.worker.child import make_fork_server, serve_child
 from greenworker.worker.controller import WorkController
 from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.node_name import NodeName
-from greenworker.worker.steps import STEPS, check_steps
+from greenworker.worker.steps import BEAT_INDEX, STEPS, check_steps
 
 logger = logging.getLogger(__name__)
 
@@ -123,7 +123,9 @@ def _run(
         spawn_preflight=invocation.spawn_preflight,
         family=family,
         handover=handover,
-        make_fork_server=partial(make_fork_server, close=[each for each in own_descriptors if each is not None]),
+        make_fork_server=partial(
+            make_fork_server, serve=_serve, close=[each for each in own_descriptors if each is not None]
+        ),
     )
     if uses_django():  # after the fork server has started: its children use plain connections
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
@@ -149,6 +151,16 @@ def _run(
     if controller.restart_wanted and not handover.replaced:
         invocation.reexec(node_name.exec_environ())
     return exit_code
+
+
+def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
+    """The main function of a child of the fork server."""
+    if index == BEAT_INDEX:
+        from greenworker.worker.beat_process import serve_beat  # lazy: few workers run beat
+
+        serve_beat(worker, *descriptors)
+    else:
+        serve_child(worker, index, *descriptors)
 
 
 def _start_reporting(

@@ -66,10 +66,10 @@ SHORT_RUN = 0.01  # seconds
 FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
 
 
-def make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServer:
+def make_fork_server(worker: WorkController, close: Iterable[int], serve: Callable[..., None]) -> ForkServer:
     """Create the server that forks the children of ``worker``, which close the descriptors ``close``."""
     worker.app.close()  # or the children would keep its connections open. They reopen on demand
-    return ForkServer(worker.backend, _before_fork, partial(serve_child, worker), close)
+    return ForkServer(worker.backend, _before_fork, partial(serve, worker), close)
 
 
 def _before_fork() -> None:

@@ -165,6 +165,7 @@ class WorkController:
         self.blocker = Blocker()
         self.on_block: Callable[[int, float, float], None] = lambda thread, now, due: None  # see BlockPolicy
         self.report_now: Callable[[], None] = lambda: None  # reports to the supervisor, if there is one
+        self.stop_beat: Callable[[], None] = lambda: None  # set by the beat step, if beat runs in a child
         http = settings.http
         self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
         worker_init.send(self)

@@ -38,9 +38,11 @@ from greenworker.worker.timer import TimerStep
 
 if TYPE_CHECKING:
     from greenworker.beat.scheduler import Scheduler
+    from greenworker.worker.beat_process import BeatProcess
 
 logger = logging.getLogger(__name__)
 
+BEAT_INDEX = 1 << 40  # in place of a child's index, for the fork server
 DEFAULT_HEARTBEAT = 30.0  # seconds; assumed when heartbeats are disabled
 
 
@@ -178,15 +180,19 @@ class Beat(StartStopStep[WorkController]):
     """Sends periodic tasks when ``-B`` or ``[beat] enabled`` is set."""
 
     name: ClassVar[str] = "beat"
-    service: Scheduler
+    service: Scheduler | BeatProcess
 
     def include_if(self, parent: WorkController) -> bool:
         return parent.settings.beat.enabled
 
-    def make(self, parent: WorkController) -> Scheduler:
-        from greenworker.beat.scheduler import Scheduler, beat_store  # lazy: few workers run beat
+    def make(self, parent: WorkController) -> Scheduler | BeatProcess:
+        from greenworker.worker.beat_process import BeatProcess, make_scheduler  # lazy: few workers run beat
 
-        return Scheduler(parent.app, beat_store(parent.app, create=True), parent.clock)
+        if parent.isolation.server is None:
+            return make_scheduler(parent)
+        process = BeatProcess(parent, parent.isolation.server, BEAT_INDEX)
+        parent.stop_beat = process.stop
+        return process
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {"sends": bool(self.service.leads), "tasks": len(self.service.tasks)}
@@ -227,6 +233,7 @@ class ConsumerBootStep(Step[WorkController]):
     def stop(self, parent: WorkController) -> None:
         parent.consumer.stop()
         parent.consumer.shared_revokes.finish()
+        parent.stop_beat()  # before its fork server
         self._execution.stop()
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from tests.support.beat import LEADS, BeatNode, take_ids
+from tests.support.celery_client import celery_client
 from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
 from tests.support.worker import Worker, run
 
 PROJECT = load_program("beat_celery/project")
+OWN_SCHEDULE = load_program("beat_celery/own_schedule")
 FILE = {"task": "project.note", "schedule": "every 1s", "args": '["file"]'}
 
 
@@ -47,3 +52,47 @@ def test_a_scheduler_that_cannot_be_imported_is_refused(tmp_path: Path) -> None:
     assert refused.returncode == 78
     assert "beat_scheduler of project: expected an installed scheduler class" in refused.stderr
     assert "No module named 'shop'" in refused.stderr
+
+
+@pytest.mark.parametrize("broker", [pytest.param("rabbitmq", marks=pytest.mark.full), "redis"])
+def test_a_blocked_worker_keeps_time(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    url = request.getfixturevalue(f"{broker}_url")
+    files = {"project.py": fill(OWN_SCHEDULE, url=url)}
+    with Worker(tmp_path, app="project", files=files, arguments=["-B"]) as worker, celery_client(url) as client:
+        worker.wait_for_line("^own: Beat: sent tick", 30)
+        client.send_task("block")
+        worker.wait_for_line("^blocking", 30)
+        worker.wait_for_line("^own: Beat: sent tick", 15, count=worker.output.count("own: Beat: sent tick") + 2)
+        (tmp_path / "released").touch()
+        worker.wait_for_line(r"^own: Task block\S+ succeeded")
+        worker.wait_for_line(r"^own: Task block\S+ received")
+        worker.wait_for_line("^asked project at import")
+        assert worker.stop() == 0
+    assert worker.output.count("beat_init") == 1
+    assert "Beat's process" not in worker.output
+
+
+@pytest.mark.full
+def test_beats_process_is_replaced_and_ends_with_the_worker(tmp_path: Path, redis_url: str) -> None:
+    files = {"project.py": fill(OWN_SCHEDULE, url=redis_url)}
+    ini = {"beat": {"lease_timeout": "2s"}}
+    with Worker(tmp_path, app="project", ini=ini, files=files, arguments=["-B"]) as worker:
+        worker.wait_for_line(LEADS, 30)
+        os.kill(int(worker.wait_for_line("^beat_init").split()[1]), signal.SIGKILL)
+        worker.wait_for_line("Beat's process .* ended with exit code -9")
+        worker.wait_for_line(f"^own: Beat: {LEADS}", 30, count=2)
+        pid = re.findall(r"^beat_init (\d+)", worker.output, re.MULTILINE)[1]
+        os.kill(worker.pid, signal.SIGKILL)
+        wait_until(lambda: not Path(f"/proc/{pid}").exists())
+
+
+def test_beat_asks_the_projects_schedule_in_real_time_and_uses_its_logging(tmp_path: Path, redis_url: str) -> None:
+    with BeatNode(tmp_path, app="project", files={"project.py": fill(OWN_SCHEDULE, url=redis_url)}) as beat:
+        beat.wait_for_line("^asked project at import", count=2)
+        assert not take_ids(redis_url, "cleanups")
+        (tmp_path / "dirty").touch()
+        wait_until(lambda: take_ids(redis_url, "cleanups"))
+        assert beat.stop() == 0
+    assert beat.output.count("asked") < 30
+    assert f"own: Beat: {LEADS}" in beat.output
+    assert "never be due" not in beat.output

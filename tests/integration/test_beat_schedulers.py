@@ -96,3 +96,9 @@ def test_sentry_gets_cron_check_ins(tmp_path: Path, redis_url: str) -> None:
 def test_sentry_can_be_set_up_in_beat_init(tmp_path: Path, redis_url: str) -> None:
     with BeatNode(tmp_path, arguments=["--pidfile="], **project(tmp_path, "sentry", redis_url)) as beat:
         beat.wait_for_line("^check-in report in_progress", TIMEOUT)
+
+
+def test_a_projects_own_sync_is_called_as_seldom_as_by_celery(tmp_path: Path, redis_url: str) -> None:
+    with BeatNode(tmp_path, **project(tmp_path, "reloading", redis_url)) as beat:
+        beat.wait_for_line("Sending due task often", TIMEOUT, count=5)
+        assert beat.output.count("synced") == 1

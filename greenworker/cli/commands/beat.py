@@ -19,10 +19,10 @@ from greenworker.broker.beat import Progress
 from greenworker.cli.celery_flags import add_celery_beat_flags, ignored_flags
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
-from greenworker.cli.project import app_name, load_project, send_beat_init, with_app_config_file
+from greenworker.cli.project import app_name, load_project, with_app_config_file
 from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
 from greenworker.green.backends import get_backend
-from greenworker.schedules import time_zone
+from greenworker.schedules import PolledSchedule, time_zone
 from greenworker.service.early_signals import DEFERRED_SIGNALS
 from greenworker.settings.command_line import (
     BROKER_SETTINGS,
@@ -30,6 +30,7 @@ from greenworker.settings.command_line import (
     refuse_extra_without_project,
     settings_from,
 )
+from greenworker.settings.model import Settings
 from greenworker.worker.process.restart import RESTART_REFUSED, Preflight
 from greenworker.worker.process.signals import HangupAction
 
@@ -84,17 +85,18 @@ def run(namespace: argparse.Namespace) -> int:
     for flag, reason in ignored_flags(namespace).items():
         warn(COMMAND, f"{flag} has no effect here: {reason}")
     prepare(namespace)
+    node = f"celerybeat@{socket.gethostname()}"  # for the placeholders in paths
+    serves = not (invocation.is_preflight or namespace.list)
+    if serves:  # before the import, as in a worker, so that the project's handlers stay
+        set_up_logging(_for_beat(settings).log, get_backend("threads"), node)  # nothing is patched here
     app = load_project(name, namespace.extra)
-    app.use_settings(with_app_config_file(settings, app, namespace))
+    final = _for_beat(with_app_config_file(settings, app, namespace))
+    app.use_settings(final)
     with app:
-        if invocation.is_preflight:
-            return EXIT_OK
-        if namespace.list:
-            return _list(app)
-        node = f"celerybeat@{socket.gethostname()}"  # for the placeholders in paths
-        is_flag = settings.origin("log", "file").kind == "override"  # otherwise it is the worker's log file
-        log = settings.log if is_flag else replace(settings.log, file=None)
-        set_up_logging(log, get_backend("threads"), node)  # nothing is patched here
+        if not serves:
+            return EXIT_OK if invocation.is_preflight else _list(app)
+        if final.log != _for_beat(settings).log:
+            set_up_logging(final.log, get_backend("threads"), node)
         with pid_file(namespace.pidfile and node_path(namespace.pidfile, node)):
             restart = _serve(app, Preflight(invocation.spawn_preflight))
     if restart:
@@ -102,13 +104,19 @@ def run(namespace: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _for_beat(settings: Settings) -> Settings:
+    """Return ``settings`` without the worker's log file. Only a flag names one for beat."""
+    is_flag = settings.origin("log", "file").kind == "override"
+    return settings if is_flag else replace(settings, log=replace(settings.log, file=None))
+
+
 def _serve(app: App, preflight: Preflight) -> bool:
     """Send tasks until a signal arrives. Return whether to restart."""
-    scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
     hangup = HangupAction.detect()
     handled = {*_EXIT_SIGNALS, *DEFERRED_SIGNALS} - ({signal.SIGHUP} if hangup is HangupAction.IGNORED else set())
     signal.pthread_sigmask(signal.SIG_BLOCK, handled)  # before starting threads, which inherit the mask
-    send_beat_init(app)
+    app.begin_beat()
+    scheduler = Scheduler(app, beat_store(app, create=True), SystemClock())
     scheduler.start()
     restart = False
     while not restart:
@@ -166,7 +174,9 @@ def _rows(
     for task in tasks:
         state = None if progress is None else progress.get(task.name)
         sent = datetime.fromtimestamp(state.sent, UTC) if state is not None and state.sent else None
-        times = "?" if progress is None else shown(sent), shown(_next(task, state, now, zone))
+        next_at = _next(task, state, now, zone)
+        is_unknown = next_at is None and isinstance(task.schedule, PolledSchedule)
+        times = "?" if progress is None else shown(sent), "?" if is_unknown else shown(next_at)
         known = ("?", "?") if isinstance(task, ProjectScheduler) else times
         rows.append((task.name, task.call.task, task.schedule.words, *known))
     return rows

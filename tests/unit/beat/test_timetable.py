@@ -12,7 +12,7 @@ from greenworker.app.periodic import PeriodicTask
 from greenworker.app.signature import Signature
 from greenworker.beat.timetable import Timetable
 from greenworker.broker.beat import Progress
-from greenworker.schedules import parse
+from greenworker.schedules import PolledSchedule, parse
 
 NOON = datetime(2026, 6, 1, 12, tzinfo=UTC)
 TAKEOVER = timedelta(seconds=30)
@@ -133,3 +133,31 @@ def test_a_schedule_that_fails_is_told_once_and_asked_again(caplog: pytest.LogCa
     schedule.fails = False
     assert node.sent(at(20)) == ["moody 10", "moody 20", "tick 20"]
     assert caplog.text.count("Periodic task moody: cannot compute the next due time") == 1
+
+
+class Answers(PolledSchedule):
+    """Gives the answers in order, and records the times of the last run that it is told."""
+
+    def __init__(self, *answers: tuple[bool, float] | Exception) -> None:
+        self.answers, self.last_runs = list(answers), []
+
+    def poll(self, last_run: datetime) -> tuple[bool, float]:
+        self.last_runs.append((last_run - NOON).total_seconds())
+        if isinstance(answer := self.answers.pop(0), Exception):
+            raise answer
+        return answer
+
+
+def test_a_polled_schedule_is_asked_when_it_says_and_survives_errors() -> None:
+    schedule = Answers((False, 9.5), (True, 60), OSError("no database"), (True, float("inf")))
+    node = Node(PeriodicTask("own", Signature("shop.tick"), schedule, "shop.py:1"))
+    assert [each for second in range(200) for each in node.sent(at(second + 0.01))] == ["own 10", "own 75"]
+    assert schedule.last_runs == [0, 0, 10, 10]
+
+
+def test_a_polled_run_stays_due_until_it_is_sent() -> None:
+    node = Node(PeriodicTask("own", Signature("shop.tick"), Answers((True, 3600)), "shop.py:1"))
+    node.progress = node.timetable.begin({}, at(0))
+    assert len(list(node.timetable.due(node.progress, at(1)))) == 1  # and the broker is down
+    assert node.sent(at(9)) == ["own 1"]
+    assert node.sent(at(10)) == []

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 
-from greenworker.bridge.schedules import FractionalInterval, PolledSchedule, ZonedCrontab, schedule_of
+from greenworker.bridge.schedules import CelerySchedule, FractionalInterval, ZonedCrontab, schedule_of
 from greenworker.schedules import Schedule, every
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -30,10 +32,23 @@ def due(schedule: Schedule, count: int = 3, moment: datetime = NOW) -> list[date
     """The next due times."""
     times: list[datetime] = []
     while len(times) < count:
-        found = schedule.after(times[-1] if times else moment, UTC)
+        last = times[-1] if times else moment
+        found = polled(schedule, last) if isinstance(schedule, CelerySchedule) else schedule.after(last, UTC)
         assert found is not None
         times.append(found)
     return times
+
+
+def polled(schedule: CelerySchedule, last_run: datetime) -> datetime:
+    """Return when ``schedule`` is due next, if it is asked when it says to. Its clock is set accordingly."""
+    now, real = last_run + timedelta(seconds=1), schedule.celery.now()
+    ahead = timedelta(minutes=round((real.replace(tzinfo=UTC) - datetime.now(UTC)) / timedelta(minutes=1)))
+    clock = lambda: now.astimezone(real.tzinfo) if real.tzinfo else (now + ahead).replace(tzinfo=None)  # noqa: E731
+    with patch.object(schedule.celery, "nowfun", clock), patch("greenworker.bridge.schedules.datetime") as system:
+        system.now = lambda zone: now
+        while not (state := schedule.poll(last_run))[0]:
+            now += timedelta(seconds=max(1, math.ceil(state[1])))
+    return now
 
 
 @pytest.mark.parametrize(
@@ -59,7 +74,16 @@ def test_a_crontab_is_due_as_in_celery(celery: Celery, fields: dict[str, Any]) -
     given = crontab(**fields, app=celery)
     ours = schedule_of(given, BERLIN)
     assert isinstance(ours, ZonedCrontab)
-    assert due(ours) == due(PolledSchedule(given))
+    assert due(ours) == due(CelerySchedule(given))
+
+
+@pytest.mark.parametrize("night", [datetime(2026, 3, 28, 22, tzinfo=UTC), datetime(2026, 10, 24, 22, tzinfo=UTC)])
+@pytest.mark.parametrize("fields", [("0,30", "2"), ("*/30", "1-3"), ("0", "*/2"), ("*/15", "2")], ids=str)
+def test_fixed_hours_are_due_as_in_celery_when_the_clocks_change(
+    celery: Celery, night: datetime, fields: tuple[str, str]
+) -> None:
+    given = crontab(*fields, app=celery)
+    assert due(schedule_of(given, BERLIN), 6, night) == due(CelerySchedule(given), 6, night)
 
 
 def test_intervals_are_those_of_greenworker(celery: Celery) -> None:
