@@ -78,6 +78,12 @@ def retry_message(message: TaskMessage, retry: Retry, now: datetime) -> tuple[Ta
     return next_attempt, max(0.0, (eta - now).total_seconds()) if eta is not None else 0.0
 
 
+def without_overridden(retry_kwargs: Mapping[str, Any], policy: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a task's ``retry_kwargs`` without those that would defeat the operator's ``policy``."""
+    option_of = {"max_retries": "max_retries", "countdown": "default_retry_delay"}
+    return {name: value for name, value in retry_kwargs.items() if option_of.get(name) not in policy}
+
+
 def should_autoretry(task: RetriedTask, exc: BaseException) -> bool:
     """Return True if ``autoretry_for`` covers ``exc``. It never covers Retry, Ignore or Reject."""
     if isinstance(exc, (Retry, Ignore, Reject, *task.dont_autoretry_for)):

@@ -35,7 +35,7 @@ from greenworker.app.options import (
     restore_descriptors,
 )
 from greenworker.app.result import AsyncResult, EagerResult
-from greenworker.app.retries import inherited_arguments, retry_message
+from greenworker.app.retries import inherited_arguments, retry_message, without_overridden
 from greenworker.app.send import outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
@@ -166,6 +166,17 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
         task = type(self).__new__(type(self))
         vars(task).update(vars(self), given=dict(self.given))
         return task
+
+    @property
+    def declared_function(self) -> Callable[..., Any]:
+        """A function with the parameters that callers pass, which limits per argument refer to."""
+        return self.run
+
+    def use_retry_policy(self, options: Mapping[str, Any]) -> None:
+        """Override retry options with those of ``[task PATTERN]``. Raise ValueError if the task cannot have them."""
+        for name, value in options.items():
+            setattr(self, name, value)
+        self.retry_kwargs = without_overridden(self.retry_kwargs, options)
 
     @property
     def request(self) -> TaskContext:

@@ -7,21 +7,24 @@ duplicating that logic. Only the ack stays with greenworker: Celery's Request as
 
 from __future__ import annotations
 
+import inspect
 import json
 import signal
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
+from celery.app.autoretry import add_autoretry_behaviour
 from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_revoked
 from celery.worker.strategy import hybrid_to_proto2
 
 from greenworker.app.context import CURRENT
+from greenworker.app.retries import without_overridden
 from greenworker.app.task import Task
 from greenworker.bridge.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
@@ -44,6 +47,28 @@ class CeleryTask(Task):
     app: CeleryClient
     celery: Any
     request_class: Any  # celery.worker.request.Request or the project's subclass
+
+    @property
+    def declared_function(self) -> Callable[..., Any]:
+        function: Callable[..., Any] = self.celery.run
+        return function
+
+    def use_retry_policy(self, options: Mapping[str, Any]) -> None:
+        """See Task. Celery reads the options once, when it wraps the body, so have it wrap the body anew."""
+        super().use_retry_policy(options)
+        task = self.celery
+        body = vars(task).get("_orig_run", task.run)
+        if options.get("autoretry_for") and inspect.iscoroutinefunction(body):
+            raise ValueError("Celery cannot retry an async def task automatically; give the task a section of its own")
+        if hasattr(task, "_orig_run"):
+            if getattr(task.run, "__wrapped__", None) != body:
+                raise ValueError("the project has wrapped its automatic retries; give the task a section of its own")
+            task.run = body
+            del task._orig_run
+        for name, value in options.items():
+            setattr(task, name, value)
+        task.retry_kwargs = without_overridden(getattr(task, "retry_kwargs", None) or {}, options)
+        add_autoretry_behaviour(task)
 
 
 @dataclass(slots=True, eq=False)

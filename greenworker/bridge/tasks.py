@@ -14,6 +14,8 @@ from celery.worker.request import Request as BaseRequest
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
+from greenworker.app.limits import own_options, read_limits
+from greenworker.app.services import limit_store, no_limit_store
 from greenworker.bridge.batches import StrategyPool, prepare_batches
 from greenworker.bridge.client import CeleryClient
 from greenworker.bridge.plain import HOOKS
@@ -61,6 +63,7 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
         else:  # it may be the project's own attribute
             logger.warning("Task %s: ignoring isolation = %r; expected %s", name, isolation, ", ".join(ISOLATIONS))
     task.rate_limit = celery.rate_limit
+    _copy_limits(task)
     task.priority = celery.priority
     task.send_events = bool(celery.send_events)
     task.throws = tuple(celery.throws or ())
@@ -69,6 +72,24 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
         task.Strategy = project_strategy
     task.__doc__ = celery.__doc__
     return task
+
+
+def _copy_limits(task: CeleryTask) -> None:
+    """Adopt the limits among the Celery task's attributes. One that cannot work may be the project's own attribute."""
+    for name in ("max_running", "running_scope", "rate_scope"):
+        value = getattr(task.celery, name, None)
+        if value is None:
+            continue
+        options = own_options(task) | {"rate_limit": None, name: value}
+        try:
+            read_limits(f"task {task.name}", options, task.declared_function)
+        except ValueError as exc:
+            logger.warning("Ignoring an option of %s", exc)
+            continue
+        if name == "max_running" and limit_store(task.app.settings) is None:
+            logger.warning("Ignoring max_running of task %s: %s", task.name, no_limit_store(task.app.settings))
+            continue
+        setattr(task, name, value)
 
 
 def _placeholder_body() -> None:

@@ -97,7 +97,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             raise api.exceptions.TaskResultDoesNotExist(f"{result_id}: {self.app.tasks.unknown(name)}")
         result = records.result_of(task.definition, str(result_id), record.result)
         if outcome is not None and is_final(outcome):
-            records.finish(result, outcome)
+            records.finish(result, outcome, record.result)
         return result
 
 

@@ -49,6 +49,8 @@ def record_of(result: Any) -> ResultMeta:
         "last_attempted_at": _text(result.last_attempted_at),
         "worker_ids": result.worker_ids,
         "errors": [(error.exception_class_path, error.traceback) for error in result.errors],
+        "ready": result.status == Status.READY,  # also while it waits for a retry
+        "failed": result.status == Status.FAILED,  # so the last of the errors is final
     }
     return ResultMeta(record_id(result.id), RECORD_STATE, record)
 
@@ -63,7 +65,7 @@ def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
     return api.base.TaskResult(
         task=task,
         id=task_id,
-        status=Status.RUNNING if record.get("worker_ids") else Status.READY,
+        status=Status.RUNNING if record.get("worker_ids") and not record.get("ready") else Status.READY,
         enqueued_at=_time(record.get("enqueued_at")),
         started_at=_time(record.get("started_at")),
         last_attempted_at=_time(record.get("last_attempted_at")),
@@ -78,14 +80,15 @@ def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
     )
 
 
-def finish(result: Any, outcome: ResultMeta) -> None:
-    """Complete a TaskResult with the task's final result."""
+def finish(result: Any, outcome: ResultMeta, record: Mapping[str, Any] | None = None) -> None:
+    """Complete a TaskResult with the task's final result. ``record`` is the one that it was read from."""
     update(result, finished_at=_for_django(outcome.date_done or timezone.now()))
     if outcome.status == SUCCESS:
         update(result, status=Status.SUCCESSFUL, _return_value=outcome.result)  # Django has no public way to set it
         return
     update(result, status=Status.FAILED)
-    if not result.errors:  # a recorded error is exact, while a stored exception may not be possible to rebuild
+    # A recorded error is exact, while a stored exception may not be possible to rebuild.
+    if record is None or not record.get("failed", bool(result.errors)):
         add_error(result, outcome.result, outcome.traceback)
 
 

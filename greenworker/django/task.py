@@ -23,6 +23,11 @@ class DjangoTask(Task):
 
     definition: Any
 
+    @property
+    def declared_function(self) -> Callable[..., Any]:
+        function: Callable[..., Any] = self.definition.func
+        return functools.partial(function, None) if self.definition.takes_context else function
+
     def task_result(self, context: TaskContext) -> Any:
         """Return the TaskResult of a run, which its hooks and its body share."""
         shared = context.delivery_info  # this run's own copy, so nothing is left behind however the run ends
@@ -38,10 +43,14 @@ class DjangoTask(Task):
         result.worker_ids.append(context.hostname)
         records.update(result, status=records.Status.RUNNING, started_at=now, last_attempted_at=now)
         if keeps_results(self.app.settings):
-            if context.delivery_info.get("redelivered") and (found := self.app.results.get(records.record_id(task_id))):
+            has_run = context.retries or context.delivery_info.get("redelivered")
+            if has_run and (found := self.app.results.get(records.record_id(task_id))):
                 earlier = records.result_of(self.definition, task_id, found.result)
                 result.worker_ids[:0] = earlier.worker_ids
+                result.errors[:0] = earlier.errors
                 records.update(result, started_at=earlier.started_at or now)
+        result.worker_ids[:0] = [""] * (context.retries + 1 - len(result.worker_ids))  # Django counts attempts by these
+        if keeps_results(self.app.settings):
             self.app.results.store(records.record_of(result))
         api.signals.task_started.send(type(result.task.get_backend()), task_result=result)
 
@@ -49,6 +58,20 @@ class DjangoTask(Task):
         result = self.task_result(self.request)
         records.finish(result, ResultMeta(task_id, SUCCESS, retval))
         api.signals.task_finished.send(type(result.task.get_backend()), task_result=result)
+
+    def on_retry(
+        self,
+        exc: BaseException | None,
+        task_id: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        einfo: ExceptionInfo,
+    ) -> None:
+        result = self.task_result(self.request)
+        records.add_error(result, exc or einfo.exception, einfo.traceback)
+        records.update(result, status=records.Status.READY)
+        if keeps_results(self.app.settings):
+            self.app.results.store(records.record_of(result))
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: ExceptionInfo

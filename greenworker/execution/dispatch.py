@@ -81,6 +81,7 @@ class Dispatcher:
         self._can_park = can_park
         self._queues = queues  # every queue that has ever been consumed
         self._cancel_reservation_of: dict[Request, Callable[[], None]] = {}  # cancels a deferred request's reservation
+        self._unmetered: set[Request] = set()  # held by middleware since before their task's rate limit changed
 
     # --- in the loop --------------------------------------------------------------------------------------------
 
@@ -291,6 +292,10 @@ class Dispatcher:
             self._requeue(request)  # another worker may have the message; a redelivery here is a new request
         elif delay is not None:
             self._park(request, delay)
+        elif request in self._unmetered and request.stopping is None:
+            self._unmetered.remove(request)
+            self._recall(request)
+            self._due(request, False)
         else:
             self._to_slot(request)
 
@@ -312,5 +317,24 @@ class Dispatcher:
         return self._running.terminate(ids, stamps, self._soft_limit_error if soft else None)
 
     def rate_changed(self, task_name: str) -> None:
-        """Apply a task's new rate limit to the requests that are waiting under the old one."""
-        self._call_soon(functools.partial(self._readmit, lambda request: request.name == task_name))
+        """Apply a task's new rate limit to its requests that have not started."""
+        self._call_soon(functools.partial(self._apply_rate, task_name))
+
+    def _apply_rate(self, task_name: str) -> None:
+        rate = self._rates.by_task.get(task_name)
+        self._unmetered = {request for request in self._unmetered if request.stage is WAITING}
+        for request in self._ledger.at(WAITING):
+            run = request.run
+            if run is None or rate is None or request.name != task_name or request.received_at >= rate.since:
+                continue
+            if request.stopping is None and run.cancel():
+                self._recall(request)
+            elif run.ended and request.stage is WAITING:  # middleware may have scheduled its ``resume`` already
+                self._unmetered.add(request)
+        self._readmit(lambda request: request.name == task_name)
+
+    def _recall(self, request: Request) -> None:
+        """Defer a request that was waiting for a slot or for middleware, and free what was reserved for it."""
+        self._notify_release(request)
+        request.run = request.timer = None
+        self._begin_deferral(request)

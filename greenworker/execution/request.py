@@ -64,6 +64,7 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
         Move.SETTLE: Stage.SETTLED,
     },
     Stage.WAITING: {
+        Move.DEFER: Stage.DEFERRED,  # its task has a new rate limit
         Move.START: Stage.RUNNING,  # even if expired or revoked: settling that outcome needs a slot too
         Move.SETTLE: Stage.SETTLED,  # requeued
     },

@@ -137,7 +137,7 @@ def check_scope(where: str, scope: str) -> None:
 
 
 def _key(where: str, kind: str, name: str, function: Callable[..., Any]) -> LimitKey:
-    signature = inspect.signature(function)
+    signature = inspect.signature(function) if kind in {"argument", "args"} else inspect.Signature()
     if kind == "argument" and name not in signature.parameters:
         near = difflib.get_close_matches(name, signature.parameters, n=1)
         hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(signature.parameters) or 'none'}"

@@ -84,6 +84,7 @@ class TokenBucket:
 
     def __init__(self, rate: float, clock: Clock, worker_count: Callable[[], int] = lambda: 1) -> None:
         self.rate = rate
+        self.since = clock.monotonic()  # requests received earlier have not passed this rate
         self._clock = clock
         self._worker_count = worker_count
         self._next = clock.monotonic()
@@ -139,6 +140,7 @@ class SharedRate:
         call_soon: Callable[[Callable[[], None]], None],
     ) -> None:
         self.rate = rate
+        self.since = clock.monotonic()  # as in TokenBucket
         self._name = name
         self._client = calls
         self._timer = timer
@@ -154,7 +156,7 @@ class SharedRate:
     def change(self, rate: float) -> None:
         """Change the rate, also for the requests that are already waiting."""
         if rate != self.rate:
-            self.rate = rate
+            self.rate, self.since = rate, self._clock.monotonic()
             self._seconds, self._starts = 1.0 / rate, 1.0
 
     @property

@@ -15,7 +15,18 @@ from greenworker import schedules
 from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.schedules import Schedule
-from greenworker.settings.kinds import Arguments, Boolean, Choice, Duration, Integer, Text, one_word, optional, setting
+from greenworker.settings.kinds import (
+    Arguments,
+    Boolean,
+    Choice,
+    Duration,
+    Integer,
+    Names,
+    Text,
+    one_word,
+    optional,
+    setting,
+)
 
 MAX_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
 ISOLATIONS = AUTO, GREEN, PROCESS = ("auto", "green", "process")
@@ -144,6 +155,11 @@ class RouteSettings:
     )
 
 
+_OWN = "the task's own"
+_TIME_LIMIT = Duration(minimum=units.MILLISECOND)
+_EXCEPTIONS = Names("CLASS,...", "exception classes such as OSError, requests.Timeout", r"\w+([.:]\w+)*")
+
+
 @dataclass(frozen=True, slots=True)
 class TaskPatternSettings:
     """Options for tasks whose names match PATTERN, where * matches any characters and ? matches one.
@@ -157,6 +173,19 @@ class TaskPatternSettings:
         "Where these tasks run: see [task] isolation.",
         default_note="the task's own, else [task] isolation",
     )
+    time_limit: float | None = optional(_TIME_LIMIT, "Hard time limit. Also overrides a call's.", default_note=_OWN)
+    soft_time_limit: float | None = optional(_TIME_LIMIT, "Soft time limit, likewise.", default_note=_OWN)
+    autoretry_for: tuple[str, ...] | None = optional(_EXCEPTIONS, "Exceptions that cause a retry.", default_note=_OWN)
+    dont_autoretry_for: tuple[str, ...] | None = optional(_EXCEPTIONS, "Exceptions that do not.", default_note=_OWN)
+    max_retries: int | None = optional(
+        Integer(0, 1_000_000), "Maximum number of retries, unless retry() is given one.", default_note=_OWN
+    )
+    default_retry_delay: float | None = optional(Duration(), "Delay before a retry without backoff.", default_note=_OWN)
+    retry_backoff: float | None = optional(
+        Duration(), "Delay before the first automatic retry, doubling with each. 0 turns it off.", default_note=_OWN
+    )
+    retry_backoff_max: float | None = optional(Duration(minimum=units.SECOND), "Its upper bound.", default_note=_OWN)
+    retry_jitter: bool | None = optional(Boolean(), "Wait a random part of that delay.", default_note=_OWN)
 
 
 _SCOPE = Choice(("worker", "cluster"))

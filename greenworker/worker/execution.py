@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from greenworker.app.context import CURRENT
 from greenworker.app.limits import limits_of
-from greenworker.app.services import limit_store, no_limit_store, open_broadcasts, start_log
+from greenworker.app.services import limit_store, open_broadcasts, start_log
+from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, Settlement
 from greenworker.broker.events import EventBuffer, EventDispatcher
@@ -52,6 +53,7 @@ from greenworker.middleware.release import uses_django, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
 from greenworker.middleware.signals import Signals
 from greenworker.middleware.start_context import StartContext
+from greenworker.middleware.time_limits import FixedTimeLimits
 from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import Run
 from greenworker.pool.paced import PacedPool
@@ -72,9 +74,10 @@ class Execution:
     """Owns the services. ``tasks`` holds those for incoming messages; consumer steps use the other public ones."""
 
     def __init__(self, worker: WorkController) -> None:
-        """Raise AppError if tasks have limits but no store for them, or SettingsError if ``release`` is invalid."""
+        """Raise the errors of ``prepare_tasks``, or SettingsError if ``release`` is invalid."""
         self._worker = worker
         self._app = app = worker.app
+        prepare_tasks(app)
         self.start_context = StartContext()
         self._releases = worker_releases(worker.settings, worker.timer, limits=worker.capabilities.limits)
         self._coroutines = CoroutineRunner(
@@ -210,6 +213,7 @@ class Execution:
         """
         worker, app, limits = self._worker, self._app, self._worker.capabilities.limits
         yield self.start_context  # all other middleware may call the project's code
+        yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
         yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
         if self._limiter is not None:
@@ -378,17 +382,14 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDis
 def _limit_calls(worker: WorkController) -> LimitClient | None:
     """Return the client of the shared limit store, or None if no task needs one or there is no store.
 
-    Without a store, rate limits of scope cluster are divided among the live workers; other limits raise AppError.
+    Without a store, rate limits of scope cluster are divided among the live workers.
     """
     settings = worker.settings
     limits = [limits_of(task) for task in worker.app.tasks.values()]
-    needed = any(each.max_running or each.unique for each in limits)
-    if not needed and not any(each.shared_rate for each in limits):
+    if not any(each.needing_store or each.shared_rate for each in limits):
         return None
     store = limit_store(settings, create=True)
     if store is None:
-        if needed:
-            raise no_limit_store(settings)
         logger.warning(
             "[results] url is not a Redis server, so rate limits of scope cluster are divided among the live workers "
             "instead of being measured"

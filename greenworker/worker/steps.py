@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.app.app import App
+from greenworker.app.task_sections import prepare_tasks
 from greenworker.base.resources import cpu_count
 from greenworker.bootsteps import StartStopStep, Step
 from greenworker.bootsteps.order import load_user_steps, order_steps
@@ -274,7 +275,9 @@ def _worker_parts(worker: WorkController, execution: Execution) -> WorkerParts:
 
 
 def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, Iterable[Any]] | None = None) -> None:
-    """Validate the user-defined steps without instantiating them. Raise SettingsError listing every problem.
+    """Validate the user-defined steps without instantiating them, and the tasks' sections, which built-in steps read.
+
+    Raise SettingsError listing every problem, or the AppError of ``prepare_tasks``.
 
     ``more`` maps a blueprint's section name to the steps that ``app`` has in addition to its ``steps``.
     """
@@ -288,6 +291,11 @@ def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, I
             )
         except SettingsError as exc:
             problems += exc.problems
+    try:
+        if app is not None:
+            prepare_tasks(app)
+    except SettingsError as exc:
+        problems += exc.problems
     if problems:
         raise SettingsError(problems)
 

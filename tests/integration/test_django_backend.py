@@ -96,6 +96,15 @@ def test_priorities(site: Site, broker: str, request: pytest.FixtureRequest) -> 
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_retries_come_from_the_ini_file(site: Site, isolation: str) -> None:
+    policy = {"autoretry_for": "OSError", "max_retries": 2, "default_retry_delay": "0s", "time_limit": "2s"}
+    limit = {"max_running": "1 per argument failures"}
+    with site.worker("--isolation", isolation, **{"task shop.*": policy, "limit shop.tasks.flaky": limit}):
+        site.expect("Retries")
+
+
+@pytest.mark.full
 def test_a_time_limit_fails_the_task(site: Site) -> None:
     with site.worker("--time-limit", "0.2"):
         site.expect("TimeLimit")

@@ -201,6 +201,7 @@ class DispatcherBench:
     # Actions for tests
     def receive(self, **fields: Any) -> Request:
         request = make_request(app=self.app, source=self.source, **fields)
+        request.received_at = self.clock.monotonic()
         self.ledger.add(request)
         self.dispatcher.admit(request)
         return request

@@ -55,14 +55,20 @@ def configured_route(sections: Mapping[str, RouteSettings], name: str) -> dict[s
 
 
 def find_section(sections: Mapping[str, Section], name: str) -> Section | None:
-    """Return the section named exactly ``name``, or else the matching pattern with the most literal characters.
+    """Return the section that ``find_pattern`` chooses."""
+    pattern = find_pattern(sections, name)
+    return None if pattern is None else sections[pattern]
+
+
+def find_pattern(sections: Mapping[str, object], name: str) -> str | None:
+    """Return ``name`` if a section has that name, or else the matching pattern with the most literal characters.
 
     Ties go to the first pattern, so the order of sections in the settings files rarely matters.
     """
     if name in sections:
-        return sections[name]
+        return name
     matching = [pattern for pattern in sections if fnmatch.fnmatchcase(name, pattern)]
-    return sections[max(matching, key=_literal_length)] if matching else None
+    return max(matching, key=_literal_length, default=None)
 
 
 def merge_options(lower: Mapping[str, Any], upper: Mapping[str, Any]) -> dict[str, Any]:

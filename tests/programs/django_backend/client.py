@@ -121,6 +121,19 @@ class TimeLimit(unittest.TestCase):
         assert ["task_finished", "Backend", "FAILED", "TimeLimitExceeded"] in signals_of(result)
 
 
+class Retries(unittest.TestCase):
+    def test_one_result_has_all_attempts(self):
+        good, bad, slow = shop.flaky.enqueue(2), shop.flaky.enqueue(3), shop.flaky.enqueue(1, then_hangs=True)
+        assert reaches(good).return_value == good.attempts == 3
+        assert [error.exception_class for error in good.errors] == [ConnectionError] * 2
+        assert good.started_at < good.last_attempted_at
+        assert [name for name, *_ in signals_of(good)] == ["task_enqueued", "task_finished", *["task_started"] * 3]
+        assert reaches(bad, "FAILED").attempts == len(bad.errors) == 3
+        assert "attempt 3" in bad.errors[-1].traceback
+        errors = reaches(slow, "FAILED").errors
+        assert [error.exception_class.__name__ for error in errors] == ["ConnectionError", "TimeLimitExceeded"]
+
+
 class Crash(unittest.TestCase):
     def test_the_task_runs_again(self):
         result = reaches(shop.die_once.enqueue(), "RUNNING")

@@ -72,3 +72,11 @@ def note(signal, sender, task_result, **kwargs):
 
 for each in (signals.task_enqueued, signals.task_started, signals.task_finished):
     each.connect(note)
+
+
+@tasks.task(takes_context=True)
+def flaky(context, failures, then_hangs=False):
+    if context.attempt <= failures:
+        raise ConnectionError(f"attempt {context.attempt}")
+    time.sleep(60 * then_hangs)
+    return context.attempt

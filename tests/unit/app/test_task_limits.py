@@ -132,7 +132,7 @@ def test_a_section_that_does_not_fit_the_task_is_told(tmp_path: Path) -> None:
     file = tmp_path / "shop.ini"
     file.write_text("[limit shop.*]\nmax_running = 2 per argument tenant\n")
     task = App("shop", config=file, set_as_current=False).task(name="shop.ship")(ship)
-    with pytest.raises(SettingsError, match=r"\[limit\] of task shop\.ship, max_running: the function has no argument"):
+    with pytest.raises(SettingsError, match=r"shop\.ini:2: \[limit shop\.\*\] of task shop\.ship, max_running: the f"):
         limits_of(task)
 
 

@@ -218,3 +218,20 @@ def test_expired_on_receipt_is_settled_in_a_slot_and_never_run(bench: Dispatcher
     assert bench.settled == [], "storing its result may block, which the loop must not"
     bench.pool.run_one()
     assert bench.settled == [Revoked("expired")]
+
+
+def test_a_new_rate_limit_holds_for_those_that_wait_for_a_slot_or_for_middleware() -> None:
+    bench = DispatcherBench(deferred_limit=10)
+    held, *queued = [bench.receive() for _ in range(4)]
+    bench.limits.may_start = lambda request: False  # type: ignore[method-assign]
+    bench.middleware.refresh()
+    bench.pool.run_one()
+    bench.advance(1)
+    bench.rates.limit("tests.add", "1/s")
+    bench.dispatcher.rate_changed("tests.add")
+    bench.dispatcher.resume(held)
+    bench.advance(0)
+    assert [each.stage for each in (*queued, held)] == [Stage.WAITING, *[Stage.DEFERRED] * 3]
+    bench.advance(3)
+    assert {each.stage for each in (*queued, held)} == {Stage.WAITING}
+    assert bench.dispatcher.deferred == 0

@@ -1,0 +1,98 @@
+"""Applies ``[task PATTERN]`` to an App's tasks, and checks that their limits can work.
+
+Rule: a starting worker, the check before a reload and ``check-config --import`` all call ``prepare_tasks``, so that
+they accept the same files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.app.limits import BUILTIN_PREFIX, exception_classes_named, limit_section, limits_of, setting_name
+from greenworker.app.send.routes import find_pattern
+from greenworker.app.services import limit_store, no_limit_store
+from greenworker.app.task import Task
+from greenworker.base.units import format_duration
+from greenworker.errors import SettingsError
+from greenworker.settings.named import TaskPatternSettings
+
+TIME_LIMITS = ("time_limit", "soft_time_limit")
+EXCEPTION_LISTS = ("autoretry_for", "dont_autoretry_for")
+RETRY_POLICY = (
+    *(*EXCEPTION_LISTS, "max_retries", "default_retry_delay"),
+    *("retry_backoff", "retry_backoff_max", "retry_jitter"),
+)
+MAX_PROBLEMS = 20  # one wrong line may match thousands of tasks
+
+
+def prepare_tasks(app: App) -> None:
+    """Apply and check the sections that match each task. Idempotent.
+
+    Raise SettingsError for sections that do not fit, and AppError for a limit in the code that needs a missing store.
+    """
+    problems: list[str] = []
+    for task in app.tasks.values():
+        for step in (_apply_section, _check_limits):
+            try:
+                step(app, task)
+            except SettingsError as exc:
+                problems += exc.problems
+    if problems:
+        raise SettingsError(problems[:MAX_PROBLEMS])
+
+
+def fixed_time_limits(app: App) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield each task whose section sets time limits, with the names of those."""
+    for task in app.tasks.values():
+        if given := _given(_task_section(app, task)[1], TIME_LIMITS):
+            yield task.name, tuple(given)
+
+
+def _task_section(app: App, task: Task) -> tuple[str, TaskPatternSettings | None]:
+    """Return the task's section and its name. Celery's own tasks keep their policy: chords depend on it."""
+    pattern = find_pattern(app.settings.tasks, task.name)
+    if pattern is None or (task.name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
+        return "", None
+    return f"task {pattern}", app.settings.tasks[pattern]
+
+
+def _given(section: TaskPatternSettings | None, names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: value for name in names if (value := getattr(section, name, None)) is not None}
+
+
+def _apply_section(app: App, task: Task) -> None:
+    name, section = _task_section(app, task)
+    limits, policy = _given(section, TIME_LIMITS), _given(section, RETRY_POLICY)
+    hard, soft = (limits.get(key, getattr(task, key)) for key in TIME_LIMITS)
+    if limits and hard and soft and soft > hard:
+        where = setting_name(app.settings, name, next(iter(limits)), task.name)
+        problem = f"its soft limit of {format_duration(soft)} would exceed its hard limit of {format_duration(hard)}"
+        raise SettingsError([f"{where}: {problem}; set both limits in this section"])
+    for key, value in limits.items():
+        setattr(task, key, value)
+    for key in EXCEPTION_LISTS:
+        if key in policy:
+            policy[key] = exception_classes_named(setting_name(app.settings, name, key, task.name), policy[key])
+    if policy:
+        try:
+            task.use_retry_policy(policy)
+        except ValueError as exc:
+            where = setting_name(app.settings, name, next(iter(policy)), task.name)
+            raise SettingsError([f"{where}: {exc}"]) from None
+
+
+def _check_limits(app: App, task: Task) -> None:
+    needing = limits_of(task).needing_store
+    if not needing:
+        return
+    store = limit_store(app.settings)
+    if store is not None:
+        store.close()
+        return
+    error, (name, section) = no_limit_store(app.settings), limit_section(task)
+    for key in needing:
+        if getattr(section, key, None) is not None:
+            raise SettingsError([f"{setting_name(app.settings, name, key, task.name)}: {error}"])
+    raise type(error)(f"task {task.name}, {needing[0]}: {error}")

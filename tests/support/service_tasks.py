@@ -1,0 +1,74 @@
+"""Tasks that call a service, for greenworker's App (``app``) and a Celery project (``celery``).
+
+They know nothing of limits, which come from the tests' INI files. ``account`` is the key of those.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from tests.support.journal import VARIABLE, note
+
+
+def down_file(journal: Path, account: str) -> Path:
+    """Return the file that makes calls for ``account`` fail while it exists."""
+    return journal.with_name(f"down-{account}")
+
+
+def call(account: str, seconds: float = 0.0, url: str = "", library: str = "") -> str:
+    """Call the service. With ``url``, that is a real request with ``library``."""
+    note(account=account, begins=True)
+    try:
+        time.sleep(seconds)
+        if url:
+            _request(url, library)
+        if down_file(Path(os.environ[VARIABLE]), account).exists():
+            raise ConnectionRefusedError(f"{account} is down")
+    except BaseException as exc:
+        note(account=account, begins=False, error=type(exc).__name__)
+        raise
+    note(account=account, begins=False, error=None)
+    return account
+
+
+def _request(url: str, library: str) -> None:
+    if library == "urllib":
+        import urllib.request
+
+        urllib.request.urlopen(url, timeout=20).close()
+    else:
+        __import__(library).get(url, timeout=20).raise_for_status()
+
+
+def _bound(self: Any, account: str, seconds: float = 0.0, url: str = "", library: str = "") -> str:
+    return call(account, seconds, url, library)
+
+
+def define(app: Any) -> Any:
+    """Register two tasks for each kind of section, and three with options of their own."""
+    for kind in ("retry", "time", "running", "shared", "rate", "burst", "pause", "all", "free"):
+        app.task(name=f"tests.{kind}.plain")(call)
+        app.task(name=f"tests.{kind}.other", bind=True)(_bound)
+    retries = {"autoretry_for": (KeyError,), "retry_kwargs": {"max_retries": 0, "countdown": 600}}
+    app.task(name="tests.retry.coded", **retries)(call)
+    app.task(name="tests.time.coded", time_limit=600)(call)
+    app.task(name="tests.free.limited", max_running="2")(call)
+    return app
+
+
+def __getattr__(name: str) -> Any:
+    """Build only the app that a worker asks for, since greenworker's own does not import Celery."""
+    if name == "app":
+        from greenworker import App
+
+        globals()[name] = define(App("tests"))
+    elif name == "celery":
+        from celery import Celery
+
+        globals()[name] = define(Celery("tests"))
+    else:
+        raise AttributeError(name)
+    return globals()[name]
