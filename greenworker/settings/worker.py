@@ -192,6 +192,12 @@ class WorkerSettings:
         "code relies on threading.local, or a task will see the previous task's values. The gevent pool is safe: it "
         "discards any greenlet that has leftover local state.",
     )
+    lazy_ca_certificates: bool = setting(
+        True,
+        Boolean(),
+        "Have TLS contexts read only the CA certificates that they need, from a private directory in TMPDIR, instead "
+        "of parsing the whole bundle. Applies to the gevent and eventlet pools, and their child processes.",
+    )
     strict: bool = setting(
         False,
         Boolean(),

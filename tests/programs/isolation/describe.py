@@ -14,6 +14,12 @@ EXPECTED = (
     "threading.Thread.start",
     "socket.socketpair",
 )
+# Children keep the patch that loads CA certificates on demand.
+LAZY_ROOTS = (
+    *("load_verify_locations", "set_default_verify_paths", "get_ca_certs", "cert_store_stats"),
+    *("_wrap_socket", "_wrap_bio"),
+)
+EXPECTED += tuple(f"ssl.SSLContext.{name}" for name in LAZY_ROOTS)
 
 
 def describe(prefix, owner):
