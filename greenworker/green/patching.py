@@ -190,6 +190,7 @@ def _patch_gevent() -> list[PatchFinding]:
     from greenworker.green.tls import patch_tls  # must not be imported before patching
 
     patch_tls()
+    patch_when_imported("gevent.resolver.thread", _patch_resolver)
     # The methods of gevent's C class cannot be patched. See GeventBackend.share_with_threads, and ``leftovers``.
     members = {"__module__": "threading", "__repr__": object.__repr__}  # the standard one needs the standard fields
     vars(threading)["Event"] = type("Event", (threading.Event, native_event), members)
@@ -278,6 +279,12 @@ def _patch_libraries(pool: str) -> None:
 
     for theirs, ours in PATCHED_LIBRARIES.items():
         patch_when_imported(theirs, functools.partial(install, theirs, ours))
+
+
+def _patch_resolver() -> None:
+    from greenworker.green.resolver import patch_resolver
+
+    patch_resolver()
 
 
 def _patch_asyncio(pool: str) -> None:
