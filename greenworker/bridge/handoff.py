@@ -95,6 +95,7 @@ class CeleryHandoff(Handoff):
 
     app: CeleryClient
     start_advice = " (raise worker_proc_alive_timeout)"
+    closes_connections = True  # Celery's Django fixup does, which keeps them for CELERY_DB_REUSE_MAX tasks
 
     def start_timeout(self) -> float:
         """See Handoff. Celery's default of 4 s does not apply: here children start while others use the CPUs."""

@@ -79,9 +79,10 @@ class DjangoRelease(AsyncRelease):
     worker, closing a connection returns it to the pool (``django_connections``).
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, keep_connections: bool = False) -> None:
+        """With ``keep_connections``, it closes only those that the next task could not use."""
         tuple(importlib.import_module("django.db").connections)  # fail at startup if Django's settings are missing
-        super().__init__(self._in_own_thread, self._close)
+        super().__init__(self._in_own_thread, close_broken_connections if keep_connections else self._close)
         self.use = DjangoUse()
         self.use.note()  # this thread has imported the project, and may run its tasks
         importlib.import_module("django.db.backends.signals").connection_created.connect(self.use.note, weak=False)
@@ -106,13 +107,29 @@ def close_django_connections() -> None:
     """Close the current thread's connections to databases and caches."""
     db = sys.modules["django.db"]
     for connection in db.connections.all(initialized_only=True):
-        try:
-            connection.close()
-        except db.Error as exc:  # some drivers raise if it was already lost
-            logger.debug("Cannot close the connection to database %r: %r", connection.alias, exc)
-        if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
-            del db.connections[connection.alias]
+        _close_connection(db, connection)
     importlib.import_module("django.core.cache").close_caches()
+
+
+def close_broken_connections() -> None:
+    """Close the current thread's database connections that are lost, or that were left in a transaction."""
+    db = sys.modules["django.db"]
+    for connection in db.connections.all(initialized_only=True):
+        if connection.in_atomic_block:
+            _close_connection(db, connection)
+        elif connection.errors_occurred and connection.connection is not None:
+            if not connection.is_usable():
+                _close_connection(db, connection)
+            connection.errors_occurred = False
+
+
+def _close_connection(db: Any, connection: Any) -> None:
+    try:
+        connection.close()
+    except db.Error as exc:  # some drivers raise if it was already lost
+        logger.debug("Cannot close the connection to database %r: %r", connection.alias, exc)
+    if connection.in_atomic_block:  # the task left a transaction open, so the next one could not connect
+        del db.connections[connection.alias]
 
 
 class Releases(Middleware):
@@ -172,12 +189,13 @@ class Releases(Middleware):
                 logger.exception("Task %s: [worker] release %s failed", request, name)
 
 
-def worker_releases(settings: Settings, timer: Timer, *, limits: bool) -> Releases:
-    """Return the middleware for ``[worker] release``, and for Django if the project uses it."""
-    names = settings.worker.release
-    if DJANGO not in names and uses_django():
-        names = (*names, DJANGO)  # last, since the others may use its connections
-    return Releases(find_releases(names), timer, limits=limits)
+def worker_releases(settings: Settings, timer: Timer, *, limits: bool, keep_connections: bool = False) -> Releases:
+    """Return the middleware for ``[worker] release``, and for Django if the project uses it: see DjangoRelease."""
+    named = find_releases(settings.worker.release)
+    if DJANGO not in settings.worker.release and uses_django():
+        # Last, since the others may use its connections
+        named.append((DJANGO, DjangoRelease(keep_connections=keep_connections)))
+    return Releases(named, timer, limits=limits)
 
 
 def uses_django() -> bool:

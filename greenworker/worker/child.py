@@ -128,13 +128,13 @@ class ChildWorker:
         if backend.green and not is_patched():  # as in the worker
             native.inherit_context()
         self._timer = timer = HeapTimer(clock)
-        releases = worker_releases(settings, timer, limits=True)
+        self._handoff = engine.handoff(app)
+        releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
         if uses_django():
             for connection in sys.modules["django.db"].connections.all(initialized_only=True):
                 connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
-        self._handoff = engine.handoff(app)
         self._handoff.start_child(index)
         worker_process_init.send(hostname)
 

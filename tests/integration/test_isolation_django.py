@@ -63,6 +63,18 @@ def test_children_use_the_orm(scene: Scene, server: Postgres, pool: str, databas
     assert "Traceback" not in worker.output
 
 
+def test_a_child_keeps_a_working_connection_with_db_reuse_max(scene: Scene, server: Postgres) -> None:
+    with django_worker(scene, server, "gevent", {}, DB_REUSE_MAX="100"):
+        first = scene.run("tests.session")
+        assert scene.run("tests.session") == first
+        scene.run("shop.tasks.forget_transaction", -1)
+        second = scene.run("tests.session")
+        assert second != first
+        server.execute(f"SELECT pg_terminate_backend({second}, 10000)")
+        assert "terminat" in str(scene.outcome(*scene.send("tests.session")))  # as in prefork
+        assert scene.run("tests.session") != second
+
+
 def hold(scene: Scene, task: str, count: int, expected: int) -> list[str]:
     """Send tasks that stay in a transaction until the gate opens, and wait until ``expected`` of them are in it."""
     ids = scene.send(task, str(scene.folder / "gate"), count=count)

@@ -6,7 +6,7 @@ import urllib.request
 from pathlib import Path
 
 from celery import shared_task
-from django.db import transaction
+from django.db import connection, transaction
 from shop.models import Order
 
 from tests.support.journal import note
@@ -48,6 +48,13 @@ def hold_in_child(gate):
 @shared_task(name="tests.hold_in_worker", isolation="green")
 def hold_in_worker(gate):
     hold(gate)
+
+
+@shared_task(name="tests.session")
+def session():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return cursor.fetchone()[0]
 
 
 @shared_task(name="tests.fail")

@@ -23,3 +23,4 @@ DATABASES = {"default": {**DATABASE, "NAME": "shop"}, "archive": {**DATABASE, "N
 
 CELERY_BROKER_URL = os.environ["BROKER_URL"]
 CELERY_RESULT_BACKEND = os.environ["RESULT_URL"]
+CELERY_DB_REUSE_MAX = int(os.environ.get("DB_REUSE_MAX", "0"))
