@@ -23,9 +23,9 @@ from greenworker.isolation.profiles import Profile
 logger = logging.getLogger(__name__)
 
 # All in seconds
-INTERVAL = 0.5  # between looks at the loop
+INTERVAL = 0.25  # between looks at the loop
 MIN_CPU = 0.003  # of a run; below that, handing it to a child saves the loop too little
-JUDGE_INTERVAL = 2.0  # between looks at a spread name; its children have to start first
+JUDGE_INTERVAL = 2.0  # between looks at a spread name
 RETRY_DELAY = 30.0  # after children did no better with a backlog
 ADVICE_DELAY = 30.0
 
@@ -53,6 +53,7 @@ class SpreadName:
     period: float
     since: float
     runs: RunTotals
+    was_busy: bool = False  # the children had work for all of the period. In the first, they have to start
 
 
 def measure() -> tuple[float, float]:
@@ -91,6 +92,9 @@ class Spreader:
 
     def review(self, now: float, *, has_backlog: bool) -> None:
         """Spread names and bring them back, if that is due. ``has_backlog``: spread tasks wait for a child."""
+        if not has_backlog:
+            for spread in self._spread.values():
+                spread.was_busy = False
         elapsed = now - self._since
         if elapsed < INTERVAL:
             return
@@ -120,8 +124,9 @@ class Spreader:
     def _judge(self, name: str, spread: SpreadName, now: float, has_backlog: bool) -> None:
         runs, profile = spread.runs, self._profiles[name]
         is_faster = runs.count > spread.green_rate * (now - spread.since)
-        spread.since, spread.runs = now, RunTotals()
-        if is_faster and runs.cpu >= MIN_CPU_SHARE * runs.seconds and not profile.moved:
+        is_undecided = has_backlog and not spread.was_busy
+        spread.since, spread.runs, spread.was_busy = now, RunTotals(), has_backlog
+        if (is_faster or is_undecided) and runs.cpu >= MIN_CPU_SHARE * runs.seconds and not profile.moved:
             return
         del self._spread[name]
         profile.spread = False

@@ -62,9 +62,20 @@ def test_a_name_stays_green(load: dict[str, float]) -> None:
 def test_a_name_that_gains_nothing_comes_back_and_is_tried_again_later(runs: dict[str, float]) -> None:
     machine = Machine()
     assert machine.green()
+    assert machine.in_children(160)
     assert not machine.in_children(**runs)
     assert not machine.green(RETRY_DELAY - 1)
     assert machine.green(1)
+
+
+def test_children_are_not_judged_while_they_start_or_lack_work() -> None:
+    machine = Machine()
+    assert machine.green()
+    assert machine.in_children(50)
+    machine.spreader.review(machine.now, has_backlog=False)
+    machine.now += 600
+    assert machine.in_children(1)
+    assert not machine.in_children(50)
 
 
 def test_processes_are_advised_once_if_children_cannot_help(caplog: pytest.LogCaptureFixture) -> None:
