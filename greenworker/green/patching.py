@@ -166,7 +166,7 @@ def _keep_process_name() -> None:
 def _notify_without_yielding() -> None:
     """Keep conditions, and so queues and semaphores, from switching greenlets while they hold their lock.
 
-    A condition checks that its lock is held by trying to acquire it, and a green lock yields whenever that fails.
+    A condition checks that its lock is held by trying to acquire it, and gevent's lock yields whenever that fails.
     """
     import threading
 

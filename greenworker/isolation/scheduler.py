@@ -83,8 +83,12 @@ class ChildScheduler(Middleware):
         backend: Backend,
         timer: Timer,
         restart: Callable[[], None],
+        on_cpu_sample: Callable[[object, float], None],
     ) -> None:
-        """``restart`` restarts the worker, which is the only way to get a new fork server."""
+        """``restart`` restarts the worker, which is the only way to get a new fork server.
+
+        ``on_cpu_sample`` is the pool's method.
+        """
         self._pool = pool
         self._limits = limits
         self._profiles = profiles
@@ -95,7 +99,8 @@ class ChildScheduler(Middleware):
         self._spreader: Spreader | None = None
         if limits.may_spread and backend.green:
             self._spreader = Spreader(profiles, time.monotonic())
-            self._block_timer.on_sample = self._on_sample
+        self._on_cpu_sample = on_cpu_sample
+        self._block_timer.on_sample = self._on_sample
         self._lock = threading.Lock()  # guards everything below
         self._waiting = WaitingRequests(order)
         self._spread_waiting: set[Request] = set()  # those of them whose names are only spread
@@ -228,9 +233,10 @@ class ChildScheduler(Middleware):
 
     def _on_sample(self, request: object, seconds: float) -> None:
         """Called in the middle of a greenlet switch, too."""
-        if isinstance(request, Request) and request.child is None and request.name in self._profiles:
-            assert self._spreader is not None
-            self._spreader.add_sample(request.name, seconds)
+        if isinstance(request, Request) and request.child is None:
+            self._on_cpu_sample(request.run, seconds)
+            if self._spreader is not None and request.name in self._profiles:
+                self._spreader.add_sample(request.name, seconds)
 
     def _report_run(self, spreader: Spreader, request: Request) -> None:
         child, now = request.child, time.monotonic()
@@ -297,7 +303,9 @@ class ChildScheduler(Middleware):
         if len(self._loads) >= self._limits.children() // divisor or time.monotonic() < self._retry_at:
             return False
         cpus = self._limits.cpus
-        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + 0.5
+        # The runs of a spread name are so short that a CPU would be idle for a tenth of the time, between two of them.
+        spare = 1.0 if profile.spread and not profile.moved else 0.5
+        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + spare
 
     def _take_child(self, request: Request, profile: Profile) -> bool:
         try:

@@ -191,8 +191,11 @@ class DatabaseLimit:
         self._period: tuple[float, float] | None = None  # when it began, and the event loop's busy time then
         self._count, self._total = 0, 0.0
 
-    def add(self, began: float, now: float, busy_time: Callable[[], float]) -> None:
-        """Count one use of the database: a query, a transaction, or the rest of a task that has run raw SQL."""
+    def add(self, began: float, now: float, busy_time: Callable[[], float], slack: float = 0.0) -> None:
+        """Count one use of the database: a query, a transaction, or the rest of a task that has run raw SQL.
+
+        ``slack`` is a time there that is too short to matter to these tasks.
+        """
         if self._period is None:
             self._period = began, busy_time()
         since, busy = self._period
@@ -203,12 +206,13 @@ class DatabaseLimit:
         if self._count < max(MIN_SAMPLES, self.limit) or now - since < MIN_PERIOD:
             return
         mean, before, self._before = self._total / self._count, self._before, None
-        if before is not None and mean > SLOWER * self.seconds:
+        if before is not None and mean > max(SLOWER * self.seconds, slack):
             self.limit, self._retry_at = before, now + min(MAX_RETRY_DELAY, RETRY_PERIODS * (now - since))
-        elif mean > MUCH_SLOWER * self.seconds and self.limit > MIN_IN_DATABASE:
+        elif mean > max(MUCH_SLOWER * self.seconds, 2 * slack) and self.limit > MIN_IN_DATABASE:
             self.limit = MIN_IN_DATABASE
         else:
             self.seconds = mean if before is None else min(mean, self.seconds)
-            if self.was_reached and now >= self._retry_at and busy_time() - busy < SATURATED * (now - since):
+            could_help = 2 * mean < slack or busy_time() - busy < SATURATED * (now - since)
+            if self.was_reached and now >= self._retry_at and could_help:
                 self._before, self.limit = self.limit, 2 * self.limit
         self._period, self._count, self._total, self.was_reached = (now, busy_time()), 0, 0.0, False

@@ -115,6 +115,9 @@ class Pool(Protocol):
     def limits(self) -> dict[str, dict[str, Any]]:
         """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
 
+    def on_cpu_sample(self, run: object, seconds: float) -> None:
+        """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait."""
+
     def start(self) -> None: ...
 
     def submit(self, job: Job, subject: Any = None) -> Run:

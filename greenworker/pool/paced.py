@@ -3,9 +3,11 @@
 Rules:
 
 * Tasks start when the event loop has nothing else to run, and no started task still waits for its early ack. They start
-  in batches that are expected to keep the loop busy for BATCH_TIME, so that fast tasks share a round trip for the acks.
+  in batches that are expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks
+  and results. Tasks that mostly wait get longer batches, which hardly add to their run time (``TaskName.slack``).
 * A task is *held* while its name is at one of its limits (``pool/adaptive``), or uses the database and no connection is
   free. Tasks of other names pass it. Within a name, the order stays.
+* While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy.
 * No start is put off for long, because running tasks may be waiting for those that have not started: see ``_check``.
 """
 
@@ -30,12 +32,16 @@ from greenworker.pool.slots import WAITING, JobRun, SlotPool
 logger = logging.getLogger(__name__)
 
 # All in seconds
-BATCH_TIME, MAX_BATCH_TIME = 0.01, 0.25  # of CPU time; more than the first only if the broker is slow to confirm acks
+BATCH_TIME, MAX_BATCH_TIME = 0.02, 0.25  # of CPU time; more than the first if the broker is slow to confirm acks
 MIN_COST = 1e-5
 CHECK_INTERVAL = 0.05  # between checks while tasks wait, and so the longest wait for an idle loop
 GROWTH_INTERVAL = 0.2  # between doublings of the limit of a name whose tasks merely wait
 MIN_STALL, POOL_STALL, MAX_STALL = 0.25, 1.0, 5.0  # without a task entering or leaving the database, until one starts
 
+SLACK_SHARE, MAX_SLACK = 0.25, 0.05  # of a run's time outside the database; the second in seconds
+RUN_WEIGHT = 0.1  # of one run, in a name's averages
+LOAD_PERIOD, COMPUTING_SHARE = 0.5, 0.05  # seconds over which CPU time is averaged, and the share of one computing task
+MIN_RUNNING = 2  # of a computing name, while the loop is never idle
 ACK_FACTOR = 4  # a batch is worth this many waits for its acks
 BUSY_CHECKS, MAX_DOUBLINGS = 10, 10  # checks without an idle loop after which each starts twice as many tasks
 DATABASE_MEMORY = 20  # runs without the database after which a name no longer counts as using it
@@ -51,8 +57,8 @@ class TaskName:
     """The state of one task name. All of it belongs to the hub's thread, except ``in_database`` and ``database``."""
 
     __slots__ = (
-        *("active_at", "auto", "cost", "database", "grown_at", "held"),
-        *("in_database", "running", "starting", "uses_database"),
+        *("active_at", "auto", "cost", "database", "database_uses", "grown_at", "held", "in_database"),
+        *("load", "load_at", "outside", "running", "started_at", "starting", "uses_database"),
     )
 
     def __init__(self, auto: AutoLimit | None) -> None:
@@ -63,17 +69,45 @@ class TaskName:
         self.starting = 0  # in the batch that is being put together
         self.uses_database = 0  # a countdown of runs
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
-        self.active_at = self.grown_at = 0.0  # monotonic: its last start or exit from the database, and last growth
+        self.outside, self.database_uses = 0.0, 1.0  # averages of a run: seconds outside the database, and visits to it
+        self.load = self.load_at = 0.0  # its share of the loop's thread, as of that monotonic time
+        self.started_at = self.grown_at = 0.0  # monotonic: its last start, and the last growth of its limit
+        self.active_at = 0.0  # its last start or exit from the database
 
     @property
     def is_at_limit(self) -> bool:
         return self.auto is not None and self.running >= self.auto.limit
 
+    @property
+    def slack(self) -> float:
+        """The seconds of delay that hardly lengthen its runs."""
+        return min(SLACK_SHARE * self.outside, MAX_SLACK)
+
+    @property
+    def database_slack(self) -> float:
+        """The same for each use of the database. Short tasks need room there for a whole batch."""
+        return max(SLACK_SHARE * min(self.outside, MAX_BATCH_TIME), BATCH_TIME - 2 * self.cost) / self.database_uses
+
+    def recent_load(self, now: float) -> float:
+        return self.load * math.exp((self.load_at - now) / LOAD_PERIOD)
+
+    def fills_loop(self, now: float) -> bool:
+        """Return whether its own tasks keep the loop busy, so that one more would only slow them down.
+
+        That ends after a second for each of them without a start, in case they are polling for a task that waits.
+        """
+        running = self.running
+        return (
+            running >= MIN_RUNNING
+            and self.recent_load(now) >= COMPUTING_SHARE * running
+            and (now - self.started_at < running)
+        )
+
 
 class PacedRun(JobRun):
     """The run of a request. ``queue`` is where it waits, until it is handed to a slot."""
 
-    __slots__ = ("database_since", "epoch", "failed", "name", "queue", "request")
+    __slots__ = ("database_since", "database_time", "database_uses", "epoch", "failed", "name", "queue", "request")
 
     name: TaskName
     request: Any  # the subject, until the run has been counted
@@ -81,6 +115,8 @@ class PacedRun(JobRun):
     epoch: int
     failed: bool
     database_since: float
+    database_time: float
+    database_uses: int
 
 
 class PacedPool(SlotPool):
@@ -143,7 +179,7 @@ class PacedPool(SlotPool):
             raise PoolClosedError("the pool accepts no jobs: it was not started, or was closed")
         run = PacedRun(self, job, subject)
         run.name = name = self._names.get(subject.message.task) or self._add_name(subject.message.task)
-        run.request, run.failed = subject, False
+        run.request, run.failed, run.database_time, run.database_uses = subject, False, 0.0, 0
         if subject.run is None:
             run.queue = self._incoming
         else:  # middleware has deferred it, and may have reserved a permit or a child process for it since
@@ -186,10 +222,16 @@ class PacedPool(SlotPool):
             self._batch_time = min(max(BATCH_TIME, ACK_FACTOR * waited), MAX_BATCH_TIME)
         self._watch()
 
+    def on_cpu_sample(self, run: object, seconds: float) -> None:
+        if isinstance(run, PacedRun):
+            name, now = run.name, self._now()
+            name.load, name.load_at = name.recent_load(now) + seconds / LOAD_PERIOD, now
+
     def on_database_entered(self, run: object) -> None:
         """Note that a task holds a connection or waits for one. Any thread may call this."""
         if isinstance(run, PacedRun):
             run.database_since = self._now()
+            run.database_uses += 1
             run.name.in_database += 1
             run.name.uses_database = DATABASE_MEMORY
 
@@ -200,8 +242,9 @@ class PacedPool(SlotPool):
             name = run.name
             name.in_database -= 1
             name.active_at = self._now()
+            run.database_time += name.active_at - run.database_since
             if is_ours:
-                name.database.add(run.database_since, name.active_at, busy_time)
+                name.database.add(run.database_since, name.active_at, busy_time, name.database_slack)
         if is_ours:
             self._watch()
 
@@ -238,11 +281,15 @@ class PacedPool(SlotPool):
         connections, batch, expected = self.free_connections(), self._batch, 0.0
         sources = [*(name.held for name in self._holding), self._incoming]
         for queue in sources:
-            while queue and room > 0 and expected < budget:
+            while queue and room > 0:
                 run = queue[0]
                 name = run.name
-                if (name.held and queue is not name.held) or (
-                    (name.uses_database or name.auto is not None) and not self._may_start(name, connections)
+                if expected and expected + name.cost > budget and expected + name.cost > name.slack:
+                    break
+                if (
+                    (name.held and queue is not name.held)
+                    or (count is not None and name.fills_loop(self._now()))
+                    or ((name.uses_database or name.auto is not None) and not self._may_start(name, connections))
                 ):
                     if queue is name.held:
                         break
@@ -278,7 +325,8 @@ class PacedPool(SlotPool):
     def _end_batch(self, expected: float, *, measure: bool) -> None:
         self._expected, self._batch_at = expected, self._now()
         for name in self._batch:
-            name.starting, name.active_at = 0, self._batch_at
+            name.starting = 0
+            name.started_at = name.active_at = self._batch_at
             if name in self._holding:
                 del self._holding[name]
                 if name.held:
@@ -320,6 +368,8 @@ class PacedPool(SlotPool):
                 name.auto.on_finished(run.epoch, name.running, failed=run.failed)
             if name.uses_database:
                 name.uses_database -= 1
+                name.database_uses += RUN_WEIGHT * (max(1, run.database_uses) - name.database_uses)
+            name.outside += RUN_WEIGHT * (self._now() - request.started_at - run.database_time - name.outside)
         name.running -= 1
 
     def _cancel_queued(self) -> None:

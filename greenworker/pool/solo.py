@@ -66,6 +66,9 @@ class SoloPool:
     def limits(self) -> dict[str, dict[str, Any]]:
         return {}
 
+    def on_cpu_sample(self, run: object, seconds: float) -> None:
+        """See Pool. This one has no use for it."""
+
     def start(self) -> None:
         self._open = True
         if self._heartbeat_thread is None:

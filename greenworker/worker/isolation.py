@@ -76,6 +76,7 @@ class Isolation:
             backend=get_backend(self.settings.worker.pool),
             timer=timer,
             restart=restart,
+            on_cpu_sample=pool.on_cpu_sample,
         )
         return self._scheduler
 

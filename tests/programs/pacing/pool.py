@@ -28,8 +28,9 @@ class Bench:
             self.started.append(run.subject.label)
             (body or self.gate)(run)
 
+        now = self.clock.monotonic()
         subjects = [
-            SimpleNamespace(message=SimpleNamespace(task=name), run=None, started_at=1.0, label=f"{name}{number}")
+            SimpleNamespace(message=SimpleNamespace(task=name), run=None, started_at=now, label=f"{name}{number}")
             for number in range(count)
         ]
         return [self.pool.submit(job, subject) for subject in subjects]
@@ -113,6 +114,24 @@ def a_loop_that_is_never_idle_starves_nobody():
     assert bench.settle() == 1
     bench.advance(1.5)
     wait_until(lambda: len(bench.started) == 201)
+    done.append(True)
+    bench.finish()
+
+
+def a_name_that_keeps_the_loop_busy_gets_few_more_starts():
+    bench, done = Bench(), []
+
+    def compute(run):
+        while not done:
+            time.sleep(0)
+
+    first = bench.submit("long", 50, compute)[0]
+    bench.submit("a", 200)
+    for _ in range(50):
+        bench.pool.on_cpu_sample(first, paced.CHECK_INTERVAL)
+        bench.advance(paced.CHECK_INTERVAL)
+    wait_until(lambda: bench.gate.inside == 200)
+    assert len(bench.started) == 200 + paced.MIN_RUNNING + 1  # the last after two seconds
     done.append(True)
     bench.finish()
 

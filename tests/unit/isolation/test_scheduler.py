@@ -43,6 +43,7 @@ class Worker:
             backend=get_backend("threads"),
             timer=self._timer,
             restart=pytest.fail,
+            on_cpu_sample=pytest.fail,
         )
         self.scheduler.dispatcher = self
 

@@ -120,7 +120,9 @@ def test_a_lowered_limit_rises_if_all_tasks_hang() -> None:
     assert backlog.run(3 * FIRST_PROBE_DELAY).auto.limit > 2 * lowered
 
 
-def database_limits(seconds: Callable[[int], float], busy_share: float = 0.1, seed: int = 0) -> list[int]:
+def database_limits(
+    seconds: Callable[[int], float], busy_share: float = 0.1, seed: int = 0, slack: float = 0.0
+) -> list[int]:
     """Return the limit at each use of a database that takes ``seconds(tasks in it)``, and has 20 connections."""
     dice, database, now, inside, limits = random.Random(seed), DatabaseLimit(), 0.0, [], []
     while len(limits) < 2_000:
@@ -128,7 +130,7 @@ def database_limits(seconds: Callable[[int], float], busy_share: float = 0.1, se
             heapq.heappush(inside, (now + seconds(tasks) * dice.uniform(0.9, 1.1), now))
         database.was_reached |= database.limit <= 20
         now, began = heapq.heappop(inside)
-        database.add(began, now, lambda now=now: busy_share * now)
+        database.add(began, now, lambda now=now: busy_share * now, slack)
         limits.append(database.limit)
     return limits
 
@@ -148,3 +150,7 @@ def test_tasks_that_wait_for_one_lock_stay_few(seed: int) -> None:
 
 def test_a_saturated_event_loop_gets_no_more_tasks() -> None:
     assert set(database_limits(lambda tasks: 0.005, busy_share=0.95)) == {MIN_IN_DATABASE}
+
+
+def test_tasks_may_wait_for_each_other_within_their_slack() -> None:
+    assert max(database_limits(lambda tasks: 0.002 * tasks, busy_share=0.95, slack=0.025)) == 8
