@@ -197,7 +197,13 @@ class ChildScheduler(Middleware):
             return
         child, spreader = request.child, self._spreader
         if spreader is not None and (profile.spread or profile.name in spreader.sampled):
-            self._report_run(spreader, request)
+            now = time.monotonic()
+            if child is None:
+                spreader.add_green_run(profile.name, now - request.started_at)
+            elif isinstance(child, ChildProcess) and child.usage is not None:
+                spreader.add_child_run(profile.name, child.usage.total, child.usage.cpu)
+            if profile.spread or now >= spreader.review_at:
+                spreader.review(now, has_backlog=bool(self._spread_waiting))
         if profile.known and not profile.moved and (child is not None or not profile.blocked):
             return
         if not isinstance(child, ChildProcess):
@@ -211,7 +217,7 @@ class ChildScheduler(Middleware):
         self._review(profile)
 
     def on_release(self, request: Request) -> None:
-        if request not in self._loads and request not in self._waiting:
+        if request not in self._loads and not (self._checking and request in self._waiting):
             return
         child, request.child = request.child, None
         if isinstance(child, ChildProcess):
@@ -237,14 +243,6 @@ class ChildScheduler(Middleware):
             self._on_cpu_sample(request.run, seconds)
             if self._spreader is not None and request.name in self._profiles:
                 self._spreader.add_sample(request.name, seconds)
-
-    def _report_run(self, spreader: Spreader, request: Request) -> None:
-        child, now = request.child, time.monotonic()
-        if not isinstance(child, ChildProcess):
-            spreader.add_green_run(request.name, now - request.started_at)
-        elif child.usage is not None:
-            spreader.add_child_run(request.name, child.usage.total, child.usage.cpu)
-        spreader.review(now, has_backlog=bool(self._spread_waiting))
 
     def _on_fork(self, cause: str) -> None:
         """Called in the middle of a fork, so it must not log, lock or wait either."""

@@ -70,7 +70,7 @@ class Spreader:
         self.sampled: dict[str, RunTotals] = {}  # the names that the loop was seen running in this interval
         self._profiles = profiles
         self._measure = measure
-        self._since, self._measured = now, measure()
+        self.review_at, self._measured = now + INTERVAL, measure()
         self._spread: dict[str, SpreadName] = {}
         self._retry_at: dict[str, float] = {}
         self._advise_at: float | None = now + ADVICE_DELAY  # None once it is done
@@ -95,11 +95,10 @@ class Spreader:
         if not has_backlog:
             for spread in self._spread.values():
                 spread.was_busy = False
-        elapsed = now - self._since
-        if elapsed < INTERVAL:
+        if now < self.review_at:
             return
-        before, sampled = self._measured, self.sampled
-        self._since, self._measured, self.sampled = now, self._measure(), {}
+        elapsed, before, sampled = now - self.review_at + INTERVAL, self._measured, self.sampled
+        self.review_at, self._measured, self.sampled = now + INTERVAL, self._measure(), {}
         busy, idle = ((new - old) / elapsed for old, new in zip(before, self._measured, strict=True))
         could_use_cores = busy >= SATURATED and idle >= IDLE_CORES
         for name, spread in list(self._spread.items()):

@@ -99,17 +99,17 @@ def a_job_that_waits_for_its_ack_counts():
     bench.finish()
 
 
+def _spin_until(done):
+    while not done:
+        until = time.thread_time() + 0.001
+        while time.thread_time() < until:
+            pass
+        time.sleep(0)
+
+
 def a_loop_that_is_never_idle_starves_nobody():
     bench, done = Bench(), []
-
-    def spin(run):
-        while not done:
-            until = time.thread_time() + 0.001
-            while time.thread_time() < until:
-                pass
-            time.sleep(0)
-
-    bench.submit("spin", 1, spin)
+    bench.submit("spin", 1, lambda run: _spin_until(done))
     bench.submit("a", 200)
     assert bench.settle() == 1
     bench.advance(1.5)
@@ -120,12 +120,7 @@ def a_loop_that_is_never_idle_starves_nobody():
 
 def a_name_that_keeps_the_loop_busy_gets_few_more_starts():
     bench, done = Bench(), []
-
-    def compute(run):
-        while not done:
-            time.sleep(0)
-
-    first = bench.submit("long", 50, compute)[0]
+    first = bench.submit("long", 50, lambda run: _spin_until(done))[0]
     bench.submit("a", 200)
     for _ in range(50):
         bench.pool.on_cpu_sample(first, paced.CHECK_INTERVAL)

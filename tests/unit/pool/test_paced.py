@@ -10,6 +10,6 @@ from tests.support.programs import load_program
 
 @green_pools
 def test_pacing(pool: str) -> None:
-    """Each function of the program is a check."""
+    """Each public function of the program is a check."""
     program = load_program("pacing/pool")
-    run_patched(pool, program, *re.findall(r"^def (\w+)", program, re.MULTILINE))
+    run_patched(pool, program, *re.findall(r"^def ([a-z]\w+)", program, re.MULTILINE))
