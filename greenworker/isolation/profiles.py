@@ -24,6 +24,7 @@ WINDOW = 50  # runs that the mean blocking time covers, roughly
 HEAVY, LIGHT = 0.01, 0.003
 MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
 MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
+UNPIN_RUNS = 4 * WINDOW  # runs in the worker without a wait inside C, which show that the earlier waits were accidents
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
 WAIT = "wait"
 # Causes that keep a name in child processes for good, because a child cannot see them end
@@ -70,6 +71,7 @@ class Profile:
     announced: tuple[bool, str] = False, ""  # ``moved`` and ``pinned``, as last logged
     blocked_waiting: float = 0.0  # the part of ``blocked`` that was spent waiting inside C
     first_wait: int = 0  # the number of the first run that did so
+    runs_since_wait: int = 0  # in the worker
     pinned: str = ""  # a key of PINS
     uses: str = ""  # see ``process_use``; not saved, so that it follows the code
 
@@ -102,11 +104,18 @@ class Profile:
         self.blocked += min(seconds, MAX_BLOCK)
         if waits:
             self.blocked_waiting += min(seconds, MAX_BLOCK)
-            self.first_wait = self.first_wait or started
+            self.first_wait, self.runs_since_wait = self.first_wait or started, 0
         self.moved = self.moved or self.blocked >= HEAVY * max(self.runs + 1, MIN_RUNS)
         is_accident = started > MIN_RUNS and started == self.first_wait  # a stalled disk, or a suspended process
         if self.moved and self.blocked_waiting > self.blocked / 2 and not is_accident:
             self.pin(WAIT)
+
+    def add_green_run(self, seconds: float, waited: float) -> None:
+        """Record a run in the worker. A moved name has those if it blocks too little to wait for a child."""
+        self.runs_since_wait += 1
+        if self.pinned == WAIT and self.runs_since_wait >= UNPIN_RUNS:
+            self.pinned, self.blocked, self.blocked_waiting = "", 0.0, 0.0
+        self.add_run(seconds, waited)
 
     def add_child_run(self, seconds: float, cpu: float, blocked: float) -> None:
         """Record a run in a child. There, waits inside C look like any other, so they keep their earlier share."""

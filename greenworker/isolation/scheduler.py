@@ -208,7 +208,7 @@ class ChildScheduler(Middleware):
             return
         if not isinstance(child, ChildProcess):
             seconds = time.monotonic() - request.started_at
-            profile.add_run(seconds, seconds - self._block_timer.blocked_since(request.started_at))
+            profile.add_green_run(seconds, seconds - self._block_timer.blocked_since(request.started_at))
         elif (usage := child.usage) is not None:
             profile.load = (profile.load + min(1.0, usage.cpu / usage.total)) / 2
             if request.name in child.names or not profile.seconds:  # a child's first run also imports and connects

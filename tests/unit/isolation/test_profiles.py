@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from greenworker import App
-from greenworker.isolation.profiles import Profile, ProfileFile, isolation_modes
+from greenworker.isolation.profiles import UNPIN_RUNS, Profile, ProfileFile, isolation_modes
 from greenworker.settings import load_settings
 
 
@@ -119,3 +119,14 @@ def test_workers_that_share_the_file_keep_each_others_names_and_settings_win(tmp
 def test_a_damaged_file_is_learned_again(tmp_path: Path, text: str) -> None:
     (tmp_path / "isolation.json").write_bytes(text.encode("latin-1"))
     assert not ProfileFile(tmp_path / "isolation.json").load({"a": "auto"})["a"].known
+
+
+def test_a_name_that_was_pinned_by_accidents_returns_after_many_runs_without_a_wait() -> None:
+    profile = Profile("a", "auto")
+    for _ in range(3):
+        profile.add_block(0.4, 1, waits=True)
+        for _ in range(UNPIN_RUNS - 1):
+            profile.add_green_run(0.2, 0.2)
+        assert profile.moved
+    profile.add_green_run(0.2, 0.2)
+    assert (profile.moved, profile.pinned) == (False, "")
