@@ -14,6 +14,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextvars import Context
 from dataclasses import dataclass
 
 from greenworker.base.resources import idle_seconds
@@ -59,6 +60,11 @@ class SpreadName:
 def measure() -> tuple[float, float]:
     """Return the seconds that the calling thread has wanted a CPU, and that the CPUs it may use have been idle."""
     return time.thread_time() + cpu_wait(), idle_seconds(os.sched_getaffinity(0))
+
+
+def _log(text: str, *args: object) -> None:
+    """Log without the name and id of the task that has just ended, which may be any."""
+    Context().run(logger.info, text, *args)
 
 
 class Spreader:
@@ -118,7 +124,7 @@ class Spreader:
             period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
             self._spread[profile.name] = SpreadName(runs.count / elapsed, period, now, RunTotals())
             profile.spread, profile.load = True, 1.0
-            logger.info("Task %s moves to child processes: %s", profile.name, profile.reason())
+            _log("Task %s moves to child processes: %s", profile.name, profile.reason())
 
     def _judge(self, name: str, spread: SpreadName, now: float, has_backlog: bool) -> None:
         runs, profile = spread.runs, self._profiles[name]
@@ -133,7 +139,7 @@ class Spreader:
             self._retry_at[name] = now + RETRY_DELAY
         if not profile.moved:
             reason = "it is no faster there" if has_backlog else "its backlog has ended"
-            logger.info("Task %s moves back from child processes: %s", name, reason)
+            _log("Task %s moves back from child processes: %s", name, reason)
 
     def _advise(self, now: float, applies: bool) -> None:
         if self._advise_at is None:

@@ -51,13 +51,13 @@ class AutoLimit:
 
     It grows while they succeed or wait. More failures than usual halve it, on trial: if they do not become rarer, load
     was not the cause, and the name gets its limit back. ``epoch`` changes with each such step, so that runs that
-    started under another limit do not count.
+    started under another limit do not count. ``reason`` explains the limit, and ``cause`` does so in a word.
     """
 
     def __init__(self, floor: int, maximum: int, log: Callable[[str], object]) -> None:
         """``log`` is called with the new state whenever the limit changes direction."""
         self.limit = self._floor = min(floor, maximum)
-        self.reason = "it starts at one per core, and grows with the backlog"
+        self.cause, self.reason = "backlog", "it starts at one per core, and grows with the backlog"
         self.epoch = 0
         self._last_limit = self.limit  # at the last call of ``on_backlog``
         self._ceiling = self._maximum = maximum
@@ -109,10 +109,10 @@ class AutoLimit:
             self._ceiling = max(self._ceiling, self.limit)
             self._probe_at, self._finished, self._is_probing = now + PROBE_INTERVAL, 0, True
             self._progress = 0, now - FIRST_PROBE_DELAY + PROBE_INTERVAL if is_stuck else now
-            self._report("trying whether more at once work now", falling=False)
+            self._report("probe", "trying whether more at once work now")
         self._last_limit = self.limit
         if self.limit == self._maximum:
-            self.reason = "the most for one name, which leaves slots for the others"
+            self.cause, self.reason = "maximum", "the most for one name, which leaves slots for the others"
 
     def _end_window(self) -> None:
         usual = self._usual + WINDOW_WEIGHT * (self._failures / self._runs - self._usual)
@@ -123,7 +123,7 @@ class AutoLimit:
     def _lift(self, limit: int) -> None:
         self.limit, self._ceiling, self._doubt_above = limit, self._maximum, math.inf
         self._probe_delay = FIRST_PROBE_DELAY
-        self._report("its tasks fail as often with fewer at once, so load is not the cause", falling=False)
+        self._report("unrelated_failures", "its tasks fail as often with fewer at once, so load is not the cause")
 
     def _tolerated(self) -> float:
         expected = self._usual * self._runs
@@ -137,7 +137,7 @@ class AutoLimit:
             self._probe_delay, self._is_probing = min(2 * self._probe_delay, MAX_PROBE_DELAY), False
         self._probe_at, self._finished, self._last_limit = None, 0, self.limit
         self._next_epoch()
-        self._report(reason, falling=True)
+        self._report("failures", reason)
 
     def _judge(self, trial: Trial) -> None:
         """End the trial once it has had enough failures, or enough runs without them. Or else cut further."""
@@ -168,8 +168,8 @@ class AutoLimit:
         self.epoch += 1
         self._runs = self._failures = 0
 
-    def _report(self, reason: str, *, falling: bool) -> None:
-        self.reason = reason
+    def _report(self, cause: str, reason: str) -> None:
+        self.cause, self.reason, falling = cause, reason, cause == "failures"
         if falling != self._is_falling:
             self._is_falling = falling
             self._log(f"{'lowered' if falling else 'raised'} to {self.limit} at once: {reason}")

@@ -167,7 +167,13 @@ class PacedPool(SlotPool):
 
     def limits(self) -> dict[str, dict[str, Any]]:
         return {
-            key: {"limit": auto.limit, "running": name.running, "waiting": len(name.held), "reason": auto.reason}
+            key: {
+                "limit": auto.limit,
+                "running": name.running,
+                "waiting": len(name.held),
+                "cause": auto.cause,
+                "reason": auto.reason,
+            }
             for key, name in self._names.items()
             if (auto := name.auto) is not None
         }

@@ -169,6 +169,13 @@ METRICS = (
         _concurrency("limit"),
     ),
     MetricRow(
+        "greenworker_task_concurrency_info",
+        "gauge",
+        "Always 1. What has set that limit: backlog, maximum, failures, probe or unrelated_failures.",
+        ("task", "cause"),
+        lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
+    ),
+    MetricRow(
         "greenworker_tasks_held",
         "gauge",
         "Prefetched tasks that wait for their name's concurrency limit or for the database, with concurrency = auto.",

@@ -278,7 +278,7 @@ class Overview:
             {
                 "name": name,
                 **{key: sum(each[key] for each in limits) for key in ("limit", "running", "waiting")},
-                "reason": min(limits, key=lambda each: each["limit"])["reason"],
+                **{key: min(limits, key=lambda each: each["limit"])[key] for key in ("cause", "reason")},
             }
             for name, limits in list(by_name.items())[:MAX_SERIES]
         ]

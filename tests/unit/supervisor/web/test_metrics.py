@@ -71,12 +71,13 @@ def samples(totals: Totals) -> dict[tuple[str, ...], float]:
 
 
 def test_concurrency_limits_are_summed_and_the_lowest_gives_the_reason(totals: Totals) -> None:
+    cut = {"cause": "failures", "reason": "runs failed"}
     workers = [
-        SimpleNamespace(metrics={"concurrency": {"a": {"limit": limit, "running": 2, "waiting": 5, "reason": reason}}})
-        for limit, reason in ((900, "it grows"), (15, "runs failed"))
+        SimpleNamespace(metrics={"concurrency": {"a": {"limit": limit, "running": 2, "waiting": 5, **why}}})
+        for limit, why in ((900, {"cause": "backlog", "reason": "it grows"}), (15, cut))
     ]
     found = overview(totals, *workers, SimpleNamespace(metrics={})).concurrency()
-    assert found == [{"name": "a", "limit": 915, "running": 4, "waiting": 10, "reason": "runs failed"}]
+    assert found == [{"name": "a", "limit": 915, "running": 4, "waiting": 10, **cut}]
 
 
 def test_sums_go_on_when_workers_are_replaced(totals: Totals) -> None:
