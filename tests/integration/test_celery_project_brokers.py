@@ -6,6 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.drivers import make_driver
+from greenworker.broker.source import SourceOptions
+from greenworker.green.backends import get_backend
+from tests.support.celery_client import celery_client
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.worker import Worker, environment
@@ -38,3 +45,33 @@ def test_tasks_run_and_what_cannot_work_there_is_said(tmp_path: Path) -> None:
         wait_until(lambda: result.exists() and result.read_text(), what="the result of shop.add")
         assert '"result": 3' in result.read_text()
         assert worker.stop() == 0
+
+
+def test_tasks_start_before_a_backlog_is_fetched(tmp_path: Path) -> None:
+    """Reading files never yields to other green threads."""
+    folder = tmp_path / "queue"
+    folder.mkdir()
+    options = {
+        "data_folder_in": str(folder),
+        "data_folder_out": str(folder),
+        "control_folder": str(tmp_path / "control"),
+    }
+    source = f"{PROJECT}\napp.conf.update(broker_url='filesystem://', broker_transport_options={options})"
+    (tmp_path / "results").mkdir()
+    with celery_client("filesystem://", broker_transport_options=options) as client:
+        for number in range(200):
+            client.send_task("shop.add", (number, 1))
+    arguments = ["-c", "100", "--prefetch-multiplier", "4"]
+    with Worker(
+        tmp_path, app="shop", files={"shop.py": source}, environ={"FOLDER": str(tmp_path)}, arguments=arguments
+    ) as worker:
+        worker.wait_for_line("succeeded", 30)
+    assert worker.output.partition("succeeded")[0].count("] received") < 50
+
+
+def test_a_visibility_timeout_that_is_not_extended_is_named(redis_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    for url in ("memory://", f"kombu+{redis_url}", f"kombu+{redis_url}"):
+        driver = make_driver([url], ConnectionOptions())
+        driver.source(print, get_backend("threads").make_waiter(), SourceOptions()).close()
+    assert caplog.text.count("is not extended") == caplog.text.count("redis transport") == 1
+    assert "timeout of 3600 s" in caplog.text

@@ -6,6 +6,7 @@ for a specific transport can subclass KombuDriver and override ``open``.
 
 from __future__ import annotations
 
+import functools
 import logging
 import threading
 import time
@@ -50,13 +51,26 @@ class KombuDriver(Driver):
             from greenworker.broker.kombu.sqs import SqsSource  # needs boto3
 
             return SqsSource(connection, on_delivery, waiter)
-        return KombuSource(connection, on_delivery, waiter)
+        source = KombuSource(connection, on_delivery, waiter)
+        if (timeout := source.visibility_timeout()) is not None:
+            _warn_of_redelivery(transport.driver_name, timeout)
+        return source
 
     def publisher(self, options: PublisherOptions) -> Publisher:
         return KombuPublisher(self.connect, options)
 
 
 DRIVER = KombuDriver
+
+
+@functools.cache  # once, not after each reconnect
+def _warn_of_redelivery(transport: str, timeout: float) -> None:
+    logger.warning(
+        "On kombu's %s transport, a message's visibility timeout of %s s is not extended. A task runs twice if it "
+        "waits in the worker for longer, as for an ETA, or is acked late and finishes later. Set visibility_timeout "
+        "(for Azure, use_lock_renewal) in the transport options to cover your longest task",
+        *(transport, timeout),
+    )
 
 
 class KombuPublisher:

@@ -78,6 +78,12 @@ class KombuSource:
     def unsettled(self) -> int:
         return len(self._unsettled)
 
+    def visibility_timeout(self) -> float | None:
+        """Return the seconds after which the broker redelivers a message that is still held, or None if it does not."""
+        if getattr(self._channel, "use_lock_renewal", False):  # Azure Service Bus
+            return None
+        return getattr(self._channel, "visibility_timeout", getattr(self._channel, "peek_lock_seconds", None))
+
     def settle(self, delivery: Delivery, settlement: Settlement) -> None:
         if not self.closed:
             self._outbox.append((delivery.tag, settlement))
@@ -143,14 +149,17 @@ class KombuSource:
         with self._detect_loss():
             self._write()
             self._apply_prefetch()
+            received = False
             if self._interval is None:
-                self._receive(min(timeout, MIN_WAIT if self._unsettled else MAX_WAIT))
+                received = self._receive(min(timeout, MIN_WAIT if self._unsettled else MAX_WAIT))
             elif (pause := self._poll_at - time.monotonic()) > 0:
                 self._waiter.wait(self._dummy_fd, min(timeout, pause))
             else:
                 received = self._receive(0.0)
                 self._pause = MIN_PAUSE if received else min(self._pause * 2, self._interval)
                 self._poll_at = 0.0 if received else time.monotonic() + self._pause
+            if received:  # a transport that reads files, or has a backlog, may never wait
+                self._waiter.yield_now()
             self._write()
 
     def _receive(self, timeout: float) -> bool:
