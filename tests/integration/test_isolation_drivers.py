@@ -39,7 +39,8 @@ def test_grpcio_works_in_the_threads_of_a_child(open_scene: OpenScene) -> None:
     (scene.folder / "calls.py").write_text(load_program("isolation/with_grpcio"))
     environ = {"PYTHONPATH": f"{install('grpcio', ['grpcio'])}:{scene.folder}:{REPOSITORY}"}
     with scene.worker(app="calls:app", environ=environ):
-        assert [scene.run("call", 5, how) for how in ("threads", "futures")] == [5, 5]
+        assert [scene.run("call", 5, how) for how in ("threads", "futures", "aio")] == [5, 5, 5]
+        assert "isolation = process" in scene.run("green_aio")
 
 
 @pytest.mark.full
