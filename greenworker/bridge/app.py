@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 import sys
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -37,6 +38,8 @@ from greenworker.settings.named import PeriodicSettings
 logger = logging.getLogger(__name__)
 
 STORE_REVOKED_TIMEOUT = 5.0  # seconds to store a REVOKED state; it is stored again when the message arrives
+# Seconds for the worker that holds a revoked message to store it first. Only that one knows its name and arguments.
+HOLDER_DELAY = 2.0
 UNSTARTED = frozenset({states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED})
 
 
@@ -105,10 +108,12 @@ class CeleryApp(CeleryClient):
         This happens in a background thread, because remote control must not block on the result backend.
         """
         if self.celery.backend.persistent:  # otherwise it is rpc://, which has no reply address for the task
-            self._revoke_writer.submit(copy_context().run, self._store_revoked, tuple(ids))
+            self._revoke_writer.submit(copy_context().run, self._store_revoked, tuple(ids), time.monotonic())
 
-    def _store_revoked(self, ids: Sequence[str]) -> None:
+    def _store_revoked(self, ids: Sequence[str], since: float) -> None:
         OUTAGE_TIMEOUT.set(STORE_REVOKED_TIMEOUT)
+        if self.celery.conf.result_extended:
+            time.sleep(max(0.0, since + HOLDER_DELAY - time.monotonic()))
         for task_id in ids:
             try:
                 if self.celery.backend.get_state(task_id) in UNSTARTED:

@@ -142,7 +142,7 @@ class PlainTracer:
                 final_state = SUCCESS
                 if (context := request.linked_context) is not None:
                     _send_links(request, context, value)
-                stores = self._stores and not request.ignore_result
+                stores = self._stores and not request.ignore_result and not request.body_ignores_result
                 if context is not None and context.chord is not message.chord:
                     task.backend.mark_as_done(request.id, value, context, stores)
                 elif stores or message.chord:

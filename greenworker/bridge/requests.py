@@ -185,6 +185,11 @@ class CeleryRequest(Request):
         return self._celery_context is not None and bool(self._celery_context.children)
 
     @property
+    def body_ignores_result(self) -> bool:
+        """Whether a plain task has set ``self.request.ignore_result``."""
+        return self._celery_context is not None and bool(self._celery_context.ignore_result)
+
+    @property
     def linked_context(self) -> Any:
         """A plain task's ``self.request`` if it has callbacks or a chain, or the task has changed its chord."""
         context, message = self._celery_context, self.message

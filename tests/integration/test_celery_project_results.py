@@ -96,12 +96,14 @@ def test_django_celery_results_stores_a_chord_larger_than_the_connection_limit(
             return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=55.0)
 
         run("migrate")
-        with Worker(tmp_path, app="shop", environ=environ):
+        with Worker(tmp_path, app="shop", environ=environ) as shop:
             assert run("call").splitlines() == [str(2 * sum(range(200))), "KeyError('no such order')"]
-        stored = "SELECT task_name, status, count(*) FROM django_celery_results_taskresult GROUP BY 1, 2 ORDER BY 1"
-        assert server.execute(stored) == [
+            assert shop.stop() == 0
+        stored = "SELECT task_name, status, count(task_args) FROM django_celery_results_taskresult"
+        assert server.execute(f"{stored} GROUP BY 1, 2 ORDER BY 1, 2") == [
             ("shop.double", "SUCCESS", 200),
             ("shop.fail", "FAILURE", 1),
-            ("shop.total", "SUCCESS", 1),
+            ("shop.total", "REVOKED", 10),
+            ("shop.total", "SUCCESS", 2),
         ]
         assert "too many" not in server.log

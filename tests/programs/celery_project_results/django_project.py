@@ -48,3 +48,9 @@ if __name__ == "__main__":
     else:
         print(chord(double.s(number) for number in range(200))(total.s()).get(timeout=40))
         print(repr(fail.delay().get(timeout=10, propagate=False)))
+        waiting = [total.apply_async(([number],), countdown=8) for number in range(10)]
+        total.delay([]).get(timeout=10)  # the worker has received them
+        for result in waiting:
+            result.revoke()
+        for result in waiting:
+            result.get(timeout=20, propagate=False)

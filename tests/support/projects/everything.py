@@ -319,6 +319,10 @@ def fails(self, how, *_):  # noqa: PLR0912
         case "ignored":
             note(self.request.id, "ends")
             raise Ignore("never mind")
+        case "ignores its result":
+            self.request.ignore_result = True
+            note(self.request.id, "ends")
+            return "unwanted"
         case "rejected":
             raise Reject("no", requeue=False)
         case "requeued":

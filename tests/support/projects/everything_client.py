@@ -272,6 +272,7 @@ CHECKS = {
         )
     },
     "fails: ignored": lambda: Noted(fails.delay("ignored")),
+    "ignores its result": lambda: Noted(fails.delay("ignores its result")),
     "fails: requeued": lambda: Noted(fails.delay("requeued")),  # it is lost, because it was acked when it started
     **{f"fails late: {how}": project.fails_late.s(how) for how in ("expected", "exits", "rejected", "requeued")},
     "fails, comes again": lambda: succeeded(project.comes_again.delay("exits")),
