@@ -50,14 +50,14 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         Raises the same errors as ``Task.apply_async``, and ResultsError if the result store is unavailable.
         """
         self.validate_task(task)
-        result = records.result_of(task, str(uuid.uuid4()), {"args": args, "kwargs": kwargs})
+        result = records.result_of(task, str(uuid.uuid4()), records.escape({"args": args, "kwargs": kwargs}))
         records.update(result, backend=self.alias, enqueued_at=timezone.now())
         if self.supports_get_result:
             self._store(result)
         self.app.send_task(
             task.module_path,
-            result.args,
-            result.kwargs,
+            records.escape(result.args),
+            records.escape(result.kwargs),
             task_id=result.id,
             queue=task.queue_name,
             priority=self.app.priority_of(task),

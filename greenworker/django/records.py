@@ -6,7 +6,7 @@ revoke, or as a poison message. A record beside it holds the call and its attemp
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -43,8 +43,8 @@ def record_of(result: Any) -> ResultMeta:
     record = {
         **call_of(result),
         "task": result.task.module_path,
-        "args": result.args,
-        "kwargs": result.kwargs,
+        "args": escape(result.args),
+        "kwargs": escape(result.kwargs),
         "started_at": _text(result.started_at),
         "last_attempted_at": _text(result.last_attempted_at),
         "worker_ids": result.worker_ids,
@@ -52,7 +52,9 @@ def record_of(result: Any) -> ResultMeta:
         "ready": result.status == Status.READY,  # also while it waits for a retry
         "failed": result.status == Status.FAILED,  # so the last of the errors is final
     }
-    return ResultMeta(record_id(result.id), RECORD_STATE, record)
+    run_after = result.task.run_after
+    wait = 0.0 if run_after is None else max(0.0, run_after.timestamp() - datetime.now(UTC).timestamp())
+    return ResultMeta(record_id(result.id), RECORD_STATE, record, extra_ttl=wait)
 
 
 def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
@@ -70,8 +72,8 @@ def result_of(task: Any, task_id: str, record: Mapping[str, Any]) -> Any:
         started_at=_time(record.get("started_at")),
         last_attempted_at=_time(record.get("last_attempted_at")),
         finished_at=None,
-        args=record["args"],
-        kwargs=record["kwargs"],
+        args=unescape(record["args"]),
+        kwargs=unescape(record["kwargs"]),
         backend=task.backend,
         errors=[
             api.base.TaskError(exception_class_path=path, traceback=text) for path, text in record.get("errors", ())
@@ -84,7 +86,7 @@ def finish(result: Any, outcome: ResultMeta, record: Mapping[str, Any] | None = 
     """Complete a TaskResult with the task's final result. ``record`` is the one that it was read from."""
     update(result, finished_at=_for_django(outcome.date_done or timezone.now()))
     if outcome.status == SUCCESS:
-        update(result, status=Status.SUCCESSFUL, _return_value=outcome.result)  # Django has no public way to set it
+        update(result, status=Status.SUCCESSFUL, _return_value=unescape(outcome.result))  # it has no public setter
         return
     update(result, status=Status.FAILED)
     # A recorded error is exact, while a stored exception may not be possible to rebuild.
@@ -102,6 +104,28 @@ def update(result: Any, **fields: Any) -> None:
     """Set fields of a TaskResult, which is frozen for everyone but its backend."""
     for name, value in fields.items():
         object.__setattr__(result, name, value)
+
+
+def escape(value: Any) -> Any:
+    """Keep kombu from decoding ``{"__type__": ..., "__value__": ...}``, by putting a ~ before the first key."""
+    return _rename_markers(value, lambda key: f"~{key}")
+
+
+def unescape(value: Any) -> Any:
+    """Undo ``escape``."""
+    return _rename_markers(value, lambda key: key.removeprefix("~"))
+
+
+def _rename_markers(value: Any, rename: Callable[[str], str]) -> Any:
+    if isinstance(value, list | tuple):
+        return [_rename_markers(each, rename) for each in value]
+    if not isinstance(value, dict):
+        return value
+    is_markup = len(value) == 2 and "__value__" in value
+    return {
+        rename(key) if is_markup and str(key).lstrip("~") == "__type__" else key: _rename_markers(each, rename)
+        for key, each in value.items()
+    }
 
 
 def _text(time: datetime | None) -> str | None:

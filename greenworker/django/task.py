@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -16,6 +17,9 @@ from greenworker.django import api, records
 from greenworker.protocol.results import FAILURE, SUCCESS, ResultMeta
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import is_rpc
+
+# How a task waits until its RUNNING state is stored. A single wait would run out while another task blocks the loop.
+RUNNING_WAITS = (0.1,) * 10  # seconds
 
 
 class DjangoTask(Task):
@@ -51,7 +55,10 @@ class DjangoTask(Task):
                 records.update(result, started_at=earlier.started_at or now)
         result.worker_ids[:0] = [""] * (context.retries + 1 - len(result.worker_ids))  # Django counts attempts by these
         if keeps_results(self.app.settings):
-            self.app.results.store(records.record_of(result))
+            stored = threading.Event()
+            self.app.results.store(records.record_of(result), stored.set)
+            if not self.app.results.fault:  # a body that never yields would keep the writer from running
+                any(map(stored.wait, RUNNING_WAITS))
         api.signals.task_started.send(type(result.task.get_backend()), task_result=result)
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -98,12 +105,12 @@ def body_of(definition: Any) -> Callable[..., Any]:
     def call(task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         result = task.task_result(task.request)
         context = [api.base.TaskContext(task_result=result)] if definition.takes_context else []
-        return definition.func(*context, *args, **kwargs)
+        return definition.func(*context, *records.unescape(args), **records.unescape(kwargs))
 
     def run(task: DjangoTask, /, *args: Any, **kwargs: Any) -> Any:
-        return api.normalize_json(call(task, args, kwargs))
+        return records.escape(api.normalize_json(call(task, args, kwargs)))
 
     async def run_async(task: DjangoTask, /, *args: Any, **kwargs: Any) -> Any:
-        return api.normalize_json(await call(task, args, kwargs))
+        return records.escape(api.normalize_json(await call(task, args, kwargs)))
 
     return functools.wraps(definition.func)(run_async if inspect.iscoroutinefunction(definition.func) else run)

@@ -58,6 +58,7 @@ class ResultMeta:
     """A task's stored result. ``result`` is the return value, or the exception if the state is in EXCEPTION_STATES.
 
     ``reply_to`` and ``correlation_id`` are not part of the document. They tell the rpc store where to send it.
+    Nor is ``extra_ttl``, the seconds for which it is kept in addition to ``[results] expires``.
     """
 
     task_id: str
@@ -70,6 +71,7 @@ class ResultMeta:
     group_id: str | None = None
     reply_to: str | None = field(default=None, compare=False)
     correlation_id: str | None = field(default=None, compare=False)
+    extra_ttl: float = field(default=0.0, compare=False)
 
     @classmethod
     def of(cls, message: TaskMessage, status: str, result: Any, **more: Any) -> ResultMeta:

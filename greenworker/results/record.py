@@ -71,6 +71,7 @@ def make_record(meta: ResultMeta, serializer: str, stored: Callable[[], None] | 
         group_id=meta.group_id,
         reply_to=meta.reply_to,
         correlation_id=meta.correlation_id,
+        extra_ttl=meta.extra_ttl,
     )
     return Record(summary, document, len(document), content_type, content_encoding, stored)
 

@@ -107,6 +107,20 @@ def test_a_failed_part_calls_the_errback(shared: Chords, name: str) -> None:
     shared.assert_fails(shared.send(shared("echo", 0), *header(shared)), reason)
 
 
+def test_slow_errbacks_delay_no_other_task(shared: Chords) -> None:
+    scene = shared.scene
+    errback = shared("slow_errback", kwargs={"path": str(scene.folder / "errback ends")})
+    ids = [
+        shared("fails").on_error(errback).delay().id,
+        chord([shared("fails")], shared("echo").on_error(errback), app=shared.celery).delay().id,
+    ]
+    try:
+        wait_until(lambda: all(any(note["event"] == "errback" for note in scene.notes(each)) for each in ids))
+        assert scene.outcome(shared.send(shared("echo", 1), shared("echo", 2))) == [1, 2]
+    finally:
+        (scene.folder / "errback ends").touch()
+
+
 def test_every_part_counts_wherever_it_runs(shared: Chords) -> None:
     """Under ``auto``, the first part blocks the worker, so later ones move to children."""
     results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(30))))

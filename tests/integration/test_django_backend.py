@@ -105,6 +105,25 @@ def test_retries_come_from_the_ini_file(site: Site, isolation: str) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("broker", ["sqlite", "redis"])
+def test_run_after_outlasts_the_result_expiry(site: Site, broker: str, request: pytest.FixtureRequest) -> None:
+    site.use(broker, request)
+    site.environ["GREENWORKER_RESULTS_EXPIRES"] = "1s"
+    with site.worker():
+        site.expect("Expiry")
+
+
+@pytest.mark.full
+def test_doctor_counts_the_pooled_connections(site: Site, request: pytest.FixtureRequest) -> None:
+    site.use("redis", request)
+    with (site.folder / "mysite/settings.py").open("a") as file:
+        file.write("DATABASES['default'] = {'ENGINE': 'django.db.backends.postgresql', 'NAME': 'unused'}\n")
+    with site.worker():
+        report = run(site.folder, "doctor", "-b", json.loads(site.environ["OPTIONS"])["broker"], timeout=60).stdout
+    assert "No task has run out of connections" in report
+
+
+@pytest.mark.full
 def test_a_time_limit_fails_the_task(site: Site) -> None:
     with site.worker("--time-limit", "0.2"):
         site.expect("TimeLimit")

@@ -66,6 +66,14 @@ def errback(request, exc, traceback, tag=None):
     note(event="errback", id=request.id, error=type(exc).__name__, tag=tag)
 
 
+@app.task(name="slow_errback")
+def slow_errback(request, exc, traceback, path):
+    note(event="errback", id=request.id)
+    deadline = time.monotonic() + 60
+    while not os.path.exists(path) and time.monotonic() < deadline:  # noqa: PTH110
+        time.sleep(0.01)
+
+
 @app.task(name="moves")
 def moves(value):
     return [value, os.getpid()]

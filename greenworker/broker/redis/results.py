@@ -112,8 +112,8 @@ class RedisWriter(BufferedResults):
         """Store the records, and return STORE's reply for each."""
         if not self._has_scripts:
             return self._store_without_scripts(batch)
-        prefix, expires = self._key_prefix, self._expires
-        calls = [ScriptCall(STORE, (b"1", prefix + record.task_id, record.body, expires)) for record in batch]
+        prefix = self._key_prefix
+        calls = [ScriptCall(STORE, (b"1", prefix + record.task_id, record.body, self._ttl(record))) for record in batch]
         replies = self._pool.call(calls, CALL_TIMEOUT)
         if not all(map(may_refuse_scripts, replies)):
             return replies
@@ -122,6 +122,10 @@ class RedisWriter(BufferedResults):
             self._has_scripts = False
             logger.info("Storing results without a script, because %s refuses it: %s", self.location, refusal)
         return replies
+
+    def _ttl(self, record: Record) -> bytes:
+        extra = record.meta.extra_ttl
+        return b"%d" % (int(self._expires) + math.ceil(extra)) if extra and self.options.expires else self._expires
 
     def _store_without_scripts(self, batch: Sequence[Record]) -> list[Any]:
         """Like ``_store``, but not atomically: a SUCCESS that arrives between the two steps is overwritten."""
@@ -140,7 +144,7 @@ class RedisWriter(BufferedResults):
                 final.add(key)
             written.append(index)
             commands.append(
-                ("SET", key, record.body) if self._expires == b"0" else ("SETEX", key, self._expires, record.body)
+                ("SET", key, record.body) if self._expires == b"0" else ("SETEX", key, self._ttl(record), record.body)
             )
             commands.append(("PUBLISH", key, record.body))
         done = self._pool.call(commands, CALL_TIMEOUT)

@@ -113,7 +113,6 @@ class SqliteResults(BufferedResults):
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
         now, expires = time.time(), self.options.expires
-        expires_at = None if expires is None else now + expires
         rows = [
             (
                 record.task_id,
@@ -121,7 +120,7 @@ class SqliteResults(BufferedResults):
                 record.content_type,
                 record.content_encoding,
                 record.body,
-                expires_at,
+                None if expires is None else now + expires + record.meta.extra_ttl,
                 now,
             )
             for record in batch

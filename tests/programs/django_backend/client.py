@@ -64,6 +64,25 @@ class Contract(unittest.TestCase):
         Path("go").touch()
         reaches(result)
 
+    def test_running_without_yielding(self):
+        """The second one's state is queued behind the first one's result."""
+        sent = {file: shop.compute_until.enqueue(file) for file in ("first", "second", "third")}
+        try:
+            for file, result in sent.items():
+                reaches(result, "RUNNING")
+                Path(file).touch()
+        finally:
+            for file in sent:
+                Path(file).touch()
+
+    def test_json_is_not_kombus_markup(self):
+        values = [{key: "decimal", "__value__": "1.10"} for key in ("__type__", "~__type__")]
+        args, kwargs = [*values, [{"__type__": "unknown", "__value__": values}]], values[0]
+        sent = shop.echo.enqueue(*args, **kwargs)
+        assert [sent.args, sent.kwargs] == [args, kwargs]
+        result = reaches(shop.echo.get_result(sent.id))
+        assert result.return_value == [result.args, result.kwargs] == [args, kwargs]
+
     def test_context_queues_and_aliases(self):
         result = reaches(shop.describe.enqueue())
         assert result.return_value == [result.id, "RUNNING", 1, "mail", 7, "default"]
@@ -112,6 +131,19 @@ class OneAtATime(unittest.TestCase):
         Path("open").touch()
         in_order = sorted(map(reaches, results), key=lambda result: result.started_at)
         assert [result.task.priority for result in in_order] == [100, 1, 0, -100]
+
+
+class Expiry(unittest.TestCase):
+    """For results that expire after a second."""
+
+    def test_a_deferred_task_keeps_its_record(self):
+        deferred = shop.echo.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+        later = shop.echo.enqueue()
+        with pytest.raises(shop.exceptions.TaskResultDoesNotExist):
+            for _ in range(400):
+                time.sleep(0.1)
+                later.refresh()
+        assert shop.echo.get_result(deferred.id).status == "READY"
 
 
 class TimeLimit(unittest.TestCase):

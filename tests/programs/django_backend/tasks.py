@@ -42,6 +42,12 @@ def wait_for(file):
         time.sleep(0.01)
 
 
+@tasks.task
+def compute_until(file):
+    while not Path(file).exists():
+        pass
+
+
 @tasks.task(takes_context=True, queue_name="mail", priority=7)
 def describe(context):
     result = context.task_result
