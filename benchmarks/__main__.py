@@ -48,7 +48,7 @@ def main() -> int:
 
 def read_arguments() -> argparse.Namespace:
     """Read the command line; where something is wrong with it, end the program and say what."""
-    cells = "\n".join(f"  {name:<18}{cell.title}" for name, cell in CELLS.items())
+    cells = "\n".join(f"  {name:<20}{cell.title}" for name, cell in CELLS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
         description=__doc__,

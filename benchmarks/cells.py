@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from benchmarks import django_tasks, fleet, memory, mixed, overload, rates, scraping, waiting
 from benchmarks.contenders import CONTENDERS
@@ -23,6 +24,7 @@ CHILDREN_4, PREFORK_4 = "greenworker (4 children)", "celery (prefork, 4)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
 DJANGO = "greenworker (Django)"
 DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
+WIDE_POOLS = DJANGO_POOLS[1:]  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 TRACED = "greenworker (traced)"
@@ -61,6 +63,8 @@ class Cell:
 
     ``once``: one round is enough, for it takes long, and what it measures hardly varies.
     ``events``: workers run with the flags that turn task events on.
+    ``tls``: its figures depend on the version of OpenSSL.
+    ``conda``: workers run on conda-forge's Python, which has a current OpenSSL.
     ``shown``: the figures that docs/performance.md has a row for, where one is not enough.
     ``note``: what a reader has to know to judge its figures.
     """
@@ -71,6 +75,8 @@ class Cell:
     goals: Sequence[Goal] = ()
     once: bool = False
     events: bool = False
+    tls: bool = False
+    conda: bool = False
     shown: Sequence[str] = ()
     note: str = ""
 
@@ -140,21 +146,16 @@ def over_best_celery(medians: Medians) -> float:
     return medians[DJANGO][TASKS] / max(medians[name][TASKS] for name in measured)
 
 
-def django_cell(title: str, task: str, share: float, least: float, *goals: Goal, pools: Sequence[str] = ()) -> Cell:
+def django_cell(
+    title: str, task: str, counts: tuple[int, int], least: float, pools: Sequence[str] = DJANGO_POOLS, **options: Any
+) -> Cell:
+    """``options`` are those of ``django_tasks.backlog``."""
     return Cell(
         title,
-        partial(django_tasks.backlog, task=task, share=share),
-        (DJANGO, *(pools or DJANGO_POOLS)),
-        (Goal("times the tasks/s of Celery's best pool", over_best_celery, least=least), *goals),
-    )
-
-
-def django_workflow_cell(title: str, send: django_tasks.Send, least: float) -> Cell:
-    return Cell(
-        title,
-        partial(django_tasks.backlog, task="empty", share=0.75, send=send),
-        (DJANGO, DJANGO_POOLS[0]),
-        (Goal("times the tasks/s of prefork", over_best_celery, least=least),),
+        partial(django_tasks.backlog, task=task, counts=counts, **options),
+        (DJANGO, *pools),
+        (Goal("times the tasks/s of Celery's best pool", over_best_celery, least=least),),
+        tls=options.get("tls", False),
     )
 
 
@@ -183,31 +184,33 @@ def overload_cell(title: str, goals: Sequence[Goal], task: str, count: int, dela
 
 
 CELLS = {
-    "django-webhook": django_cell(
-        "Read a row, POST to a 200 ms server, write the row",
-        "deliver",
-        0.25,
-        2,
-        Goal("times less memory than prefork", ratio(DJANGO_POOLS[1], DJANGO, mixed.PSS), least=10),
-        pools=DJANGO_POOLS[1:],  # two children would do ten tasks a second
+    "django-https": django_cell(
+        "Webhook: read a row, `requests.post` over HTTPS, write the row", "deliver", (800, 200), 3, WIDE_POOLS, tls=True
     ),
-    "django-orm": django_cell("One ORM update", "update", 0.35, 3.5),
-    "django-raw": Cell(
-        "One update in raw SQL",
-        partial(django_tasks.backlog, task="update_raw", share=0.2),
-        (DJANGO, DJANGO_POOLS[0]),
-        (Goal("times the tasks/s of prefork", over_best_celery, least=1),),
+    "django-httpx": django_cell(
+        "The same with `httpx.post`", "deliver_with_httpx", (800, 200), 3, WIDE_POOLS, tls=True
     ),
+    "django-https-conda": replace(
+        django_cell("`requests.post` with a current OpenSSL", "deliver", (800, 400), 1.5, WIDE_POOLS, tls=True),
+        conda=True,
+    ),
+    "django-webhook": django_cell("`requests.post` over plain HTTP", "deliver", (1_500, 750), 1.2, WIDE_POOLS),
+    "django-orm": django_cell("One ORM update", "update", (4_000, 1_200), 2.5),
+    "django-raw": django_cell("One update in raw SQL", "update_raw", (1_000, 1_200), 1, DJANGO_POOLS[:1]),
     "django-receiver": django_cell(
-        "The webhook, with a connection_created receiver that runs SQL",
+        "Plain HTTP, with a `connection_created` receiver that runs SQL",
         "deliver_with_receiver",
-        0.15,
+        (500, 600),
         0.5,  # 20 connections against prefork's 32
-        pools=DJANGO_POOLS[1:2],
+        DJANGO_POOLS[1:2],
     ),
-    "django-empty": django_cell("An empty task", "empty", 1, 6),
-    "django-chain": django_workflow_cell("Chains of three empty tasks", django_tasks.chain_of_three, 3),
-    "django-chord": django_workflow_cell("Chords of 50 empty tasks", django_tasks.chord_of_fifty, 4),
+    "django-empty": django_cell("An empty task", "empty", (15_000, 1_500), 6),
+    "django-chain": django_cell(
+        "Chains of three empty tasks", "empty", (4_500, 1_500), 3, DJANGO_POOLS[:1], send=django_tasks.chain_of_three
+    ),
+    "django-chord": django_cell(
+        "Chords of 50 empty tasks", "empty", (7_650, 1_530), 4, DJANGO_POOLS[:1], send=django_tasks.chord_of_fifty
+    ),
     "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
     "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),
     "report": overload_cell("8 ms of CPU time between four queries", AS_GOOD_AS_PREFORK, "report", 1_500),

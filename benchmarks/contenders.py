@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from benchmarks.environments import OWN
+from benchmarks.environments import CONDA, OWN
 
 GREEN = "python -m gevent.monkey --module"
 GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} -l WARNING"
 CELERY = "celery -A benchmarks.apps.celery worker -P gevent -c {slots} -l WARNING"
 MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
 SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
+POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 OFFICE = "-A benchmarks.apps.office.celery worker"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
@@ -47,6 +48,10 @@ class Contender:
         """The same with task events, if it has flags for them."""
         return replace(self, command=f"{self.command} {self.events}".rstrip())
 
+    def on_conda(self) -> Contender:
+        """The same on conda-forge's Python."""
+        return replace(self, environment=f"{self.environment}{CONDA}", package=self.package or self.environment)
+
 
 _GREENWORKER = Contender(
     environment="greenworker",
@@ -66,10 +71,13 @@ _CELERY = Contender(
 )
 SHOP_POOLS = {"prefork": (2, 32), "threads": (64,), "gevent": (90,)}  # PostgreSQL would refuse a hundred connections
 CONTENDERS = {
-    "greenworker (Django)": Contender("greenworker", f"greenworker {SHOP}", tasks=20_000, all_processors=True),
+    "greenworker (Django)": Contender("greenworker", f"greenworker {SHOP}", all_processors=True),
     **{
         f"celery (Django, {pool}, {size})": Contender(
-            "celery-django", f"celery {SHOP} -P {pool} -c {size} {ALONE}", tasks=3_000, package="celery", processes=size
+            "celery-django",
+            f"celery {POOLED_SHOP if pool == 'gevent' else SHOP} -P {pool} -c {size} {ALONE}",
+            package="celery",
+            processes=size,
         )
         for pool, sizes in SHOP_POOLS.items()
         for size in sizes

@@ -7,10 +7,13 @@ from contextlib import closing
 
 from celery import Celery, chain, chord
 
+from benchmarks.environments import OWN
+from benchmarks.filling import open_feed
 from benchmarks.memory import MEGABYTE
 from benchmarks.mixed import PSS
 from benchmarks.rates import Sample
-from benchmarks.servers import slow_server
+from benchmarks.servers import private_authority, slow_server
+from benchmarks.stand import Stand
 from benchmarks.trial import Figures, Trial
 
 ROWS = 1_000
@@ -18,13 +21,8 @@ MEASURED_SHARE = 0.97  # of the backlog; Celery's gevent pool leaves its last fe
 TIMEOUT = 120.0
 
 
-def single(client: Celery, task: str, pk: int) -> int:
-    """Send one call of ``task``. Like the next two, return the number of tasks that will run."""
-    client.send_task(task, (pk,))
-    return 1
-
-
 def chain_of_three(client: Celery, task: str, pk: int) -> int:
+    """Like the next, return the number of tasks that will run."""
     chain(client.signature(task, (pk,)), client.signature(task), client.signature(task)).delay()
     return 3
 
@@ -37,30 +35,44 @@ def chord_of_fifty(client: Celery, task: str, pk: int) -> int:
 Send = Callable[[Celery, str, int], int]
 
 
-def backlog(trial: Trial, *, task: str, share: float = 1.0, send: Send = single) -> Figures:
-    """Drain a backlog of ``task``. ``share`` scales the contender's number of tasks, for slow ones."""
-    count, database = int(trial.contender.tasks * share), trial.brokers.postgres
-    with (
-        trial.stand("redis", results=True) as stand,
-        closing(
-            Celery(broker=stand.broker, backend=None if send is single else stand.environ["BENCH_RESULTS"])
-        ) as client,
-        slow_server() as url,
-    ):
-        database.execute(
-            "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
-            "CREATE TABLE shop_webhook (id bigserial PRIMARY KEY, url varchar(200), status integer);"
-            f"INSERT INTO shop_webhook (url) SELECT '{url}' FROM generate_series(1, {ROWS}); ANALYZE shop_webhook"
-        )
-        if send is not single:
-            client.backend.result_consumer.consume_from = lambda task_id: None  # nothing here waits for a result
+def backlog(
+    trial: Trial, *, task: str, counts: tuple[int, int], send: Send | None = None, tls: bool = False
+) -> Figures:
+    """Drain a backlog of ``task``. ``counts`` are its sizes for greenworker and Celery: five to ten seconds of work.
+
+    Webhooks are timed from the start of the first. By its end, a pool may have done most of the work of many others.
+    """
+    count, database = counts[0 if trial.contender.environment.startswith(OWN) else 1], trial.brokers.postgres
+    with trial.stand("redis", results=True) as stand:
+        stand.environ["BENCH_DATABASE_PORT"] = str(database.port)
+        context = None
+        if tls:
+            context, bundle = private_authority(stand.folder)
+            stand.environ.update(SSL_CERT_FILE=str(bundle), REQUESTS_CA_BUNDLE=str(bundle))
+        _send_copies(stand, task, count) if send is None else _send_workflows(stand, task, count, send)
+        with slow_server(tls=context) as url:
+            database.execute(
+                "DROP TABLE IF EXISTS shop_webhook; SET ROLE shop;"
+                "CREATE TABLE shop_webhook (id bigserial PRIMARY KEY, url varchar(200), status integer);"
+                f"INSERT INTO shop_webhook (url) SELECT '{url}' FROM generate_series(1, {ROWS}); ANALYZE shop_webhook"
+            )
+            tally = stand.tally
+            with stand.worker() as worker:
+                worker.expect("a task to run", lambda: tally.begun + tally.ended > 0)
+                before = Sample.take(worker, tally)
+                worker.expect("the backlog to end", lambda: tally.ended >= count * MEASURED_SHARE, TIMEOUT)
+                return {**before.until(Sample.take(worker, tally)), PSS: worker.pss_bytes() / MEGABYTE}
+
+
+def _send_copies(stand: Stand, task: str, count: int) -> None:
+    with open_feed(stand.broker) as feed:
+        templates = [feed.template(task, (1 + number,)) for number in range(min(count, ROWS))]
+        feed.send([templates[number % ROWS].copies([number])[0] for number in range(count)])
+
+
+def _send_workflows(stand: Stand, task: str, count: int, send: Send) -> None:
+    with closing(Celery(broker=stand.broker, backend=stand.environ["BENCH_RESULTS"])) as client:
+        client.backend.result_consumer.consume_from = lambda task_id: None  # nothing here waits for a result
         sent = 0
         while sent < count:
             sent += send(client, task, 1 + sent % ROWS)
-        stand.environ["BENCH_DATABASE_PORT"] = str(database.port)
-        tally = stand.tally
-        with stand.worker() as worker:
-            worker.expect("a task to end", lambda: tally.ended > 0)
-            before = Sample.take(worker, tally)
-            worker.expect("the backlog to end", lambda: tally.ended >= count * MEASURED_SHARE, TIMEOUT)
-            return {**before.until(Sample.take(worker, tally)), PSS: worker.pss_bytes() / MEGABYTE}

@@ -4,12 +4,13 @@ Remove .bench to have newer ones. greenworker, and what stands for a floor, run 
 greenworker has its extra "fast". So others have what makes them faster, too, where they use it by themselves.
 
 ``greenworker@COMMIT`` is greenworker as it was at that commit, with the packages of .venv in the same versions, so that
-only its code makes a difference.
+only its code makes a difference. ``NAME+conda`` has conda-forge's Python and OpenSSL, and needs micromamba.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import venv
@@ -21,13 +22,14 @@ from pathlib import Path
 from tests.support.worker import REPOSITORY
 
 OWN = "greenworker"
+CONDA = "+conda"
 FOLDER = REPOSITORY / ".bench"
-DJANGO = ("django", "psycopg[binary]", "requests")
+DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
 FOR_COMMITS = ("packaging", "redis", *DJANGO)  # not the extra "redis", which may refuse the version in .venv
 REQUIREMENTS = {
     "arq": ("arq",),
     "celery": ("celery[redis]", "gevent"),
-    "celery-django": ("celery[redis]", "gevent", *DJANGO),
+    "celery-django": ("celery[redis]", "gevent", "psycopg-pool", *DJANGO),
     "dramatiq": ("dramatiq[gevent,rabbitmq,redis]",),
     "huey": ("huey", "gevent", "redis"),
     "rq": ("rq",),
@@ -44,10 +46,11 @@ def programs(name: str) -> Path:
     if name == OWN:
         return Path(sys.executable).parent
     folder, source = FOLDER / name, _source(name)
-    requirements = REQUIREMENTS[name] if source is None else ("--editable", f"{source}[celery,fast]", *FOR_COMMITS)
+    ours = ("--editable", f"{workplace(name)}[celery,fast]", *FOR_COMMITS)
+    requirements = ours if name.startswith(OWN) else REQUIREMENTS[name.removesuffix(CONDA)]
     made, wanted = folder / "made", " ".join(requirements)  # the file says what was installed
     if not made.exists() or made.read_text() != wanted:
-        venv.create(folder, clear=True, with_pip=True)
+        _make_with_conda(folder) if name.endswith(CONDA) else venv.create(folder, clear=True, with_pip=True)
         if source is not None:
             requirements = (*requirements, "--constraint", str(_take_out(name, source)))
         _run([folder / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check", *requirements])
@@ -68,10 +71,24 @@ def version(name: str, package: str) -> str:
     return _run([programs(name) / "python", "-c", _VERSION, package]).strip()
 
 
+@cache
+def openssl(name: str) -> str:
+    """The version of the OpenSSL that Python uses in the environment of that name."""
+    return _run([programs(name) / "python", "-c", "import ssl; print(ssl.OPENSSL_VERSION)"]).split()[1]
+
+
 def find_commit(name: str) -> str:
     """The short hash of the commit that git knows by this name; empty if there is none."""
     command = ["git", "-C", REPOSITORY, "rev-parse", "--quiet", "--short=10", "--verify", f"{name}^{{commit}}"]
     return subprocess.run(command, capture_output=True, text=True, timeout=10.0, check=False).stdout.strip()
+
+
+def _make_with_conda(folder: Path) -> None:
+    if not shutil.which("micromamba"):
+        raise RuntimeError("expected micromamba on PATH, to install conda-forge's Python: https://mamba.readthedocs.io")
+    shutil.rmtree(folder, ignore_errors=True)
+    python = f"python={sys.version_info.major}.{sys.version_info.minor}"
+    _run(["micromamba", "create", "--yes", "--prefix", folder, "--channel", "conda-forge", python, "pip"])
 
 
 def _source(name: str) -> Path | None:
@@ -86,7 +103,7 @@ def _take_out(name: str, source: Path) -> Path:
     """
     source.mkdir()
     archive = source.with_suffix(".tar")
-    _run(["git", "-C", REPOSITORY, "archive", "--output", archive, name.partition("@")[2]])
+    _run(["git", "-C", REPOSITORY, "archive", "--output", archive, name.removesuffix(CONDA).partition("@")[2]])
     _run(["tar", "--extract", "--file", archive, "--directory", source])
     versions = source.with_suffix(".versions")
     versions.write_text(

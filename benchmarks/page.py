@@ -19,6 +19,7 @@ PAGE = "docs/performance.md"
 PLOT = "docs/performance.svg"
 DRAWN = "amqp-noop"
 PEERS = ("celery", "dramatiq")
+MIN_ROUNDS, ROUGH = 3, "†"  # and the mark of a row with fewer
 
 WIDTH, MARGIN, LABELS, BAR = 760, 20, 210, 14
 HEADINGS = {TASKS: "tasks a second (more is better)", CPU: "CPU time of a task in µs (less is better)"}
@@ -39,13 +40,16 @@ TEXT = """\
 ## A Django project
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
-greenworker uses its defaults; the other columns are Celery's pools. Tasks per second, and the memory of all processes:
+It sets `CONN_MAX_AGE` and `CELERY_DB_REUSE_MAX`, so that Celery reuses its database connections. Celery's gevent pool
+runs out of connections that way, and uses Django's `pool` option instead. greenworker uses its defaults; the other
+columns are Celery's pools. Tasks per second, and the memory of all processes (PSS):
 
 {django}
 
-PostgreSQL, Redis and the web server share the cores with the worker. Celery opens a database connection per task, which
-is its default, so its concurrency stays below PostgreSQL's limit of 100. In the first row, greenworker is CPU-bound on
-one core, mostly in requests and the ORM.
+The web server takes 200 ms, and shares the cores with the worker, PostgreSQL and Redis. Celery's concurrency stays
+below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certifi's plus the server's own CA. Celery
+parses it for each call, and greenworker [does not](connections.md#http-clients); a project that shares one client
+avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at it.
 {overload}
 ## Overhead, latency and memory
 
@@ -65,8 +69,8 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread. `scripts/bench --report` regenerates this page.
 
-- The Django figures are {django_rounds}. The others are {rounds}.
-  Ratios carry over to other machines better than values.
+- Figures are medians of at least {least} alternating rounds. Rows marked {mark} have fewer, and are only rough.
+- Ratios carry over to other machines better than values.
 - Outside the Django project, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
 - CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed` and the
@@ -79,7 +83,7 @@ OVERLOAD = """
 ## Tasks written for prefork
 
 Another Django project drains a backlog of tasks that may fail or slow down when too many run at once. Both workers run
-without flags, so with early acks, and Celery with one child per core. The figures are {rounds}, and
+without flags, so with early acks, and Celery with one child per core. The figures
 include the time that greenworker needs to adapt.
 
 {table}
@@ -109,23 +113,20 @@ def _page(cells: Mapping[str, Measured]) -> str:
     others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
     return TEXT.format(
         django="\n".join(_django_rows(django)),
-        overload=OVERLOAD.format(rounds=_rounds(overload), table="\n".join(_overload_rows(overload)))
-        if overload
-        else "",
+        overload=OVERLOAD.format(table="\n".join(_overload_rows(overload))) if overload else "",
         drawn=CELLS[DRAWN].title,
         table="\n".join(_rows(others)),
-        django_rounds=_rounds(django),
-        rounds=_rounds(others),
+        least=MIN_ROUNDS,
+        mark=ROUGH,
         places=_places(measured),
     )
 
 
-def _rounds(measured: Mapping[str, Measured]) -> str:
-    counts = {len(each.figures) for cell in measured.values() for each in cell.contenders.values()} - {0}
-    most = max(counts, default=1)
-    if most == 1:
-        return "single measurements, and so less precise"
-    return f"medians of {'up to ' if len(counts) > 1 else ''}{most} alternating rounds"
+def _title(name: str, cell: Measured) -> str:
+    """A row's title, with the version of OpenSSL where that matters, and marked if it has too few rounds."""
+    ran = [each for each in cell.contenders.values() if each.figures]
+    versions = f" (OpenSSL {', '.join(sorted({each.openssl for each in ran}))})" if CELLS[name].tls else ""
+    return CELLS[name].title + versions + (f" {ROUGH}" if any(len(each.figures) < MIN_ROUNDS for each in ran) else "")
 
 
 def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
@@ -138,11 +139,10 @@ def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
     for name, cell in measured.items():
         medians = cell.medians()
         if DJANGO in medians and len(medians) > 1:
-            figures = [
-                f"{number(medians[who][TASKS])} ({number(medians[who][PSS])} MB)" if who in medians else ""
-                for who in (DJANGO, *DJANGO_POOLS)
-            ]
-            yield f"| {CELLS[name].title} | {' | '.join(figures)} | {over_best_celery(medians):.1f} | `{name}` |"
+            failed = dict.fromkeys(cell.contenders, "failed")
+            ran = {who: f"{number(each[TASKS])} ({number(each[PSS])} MB)" for who, each in medians.items()}
+            figures = [(failed | ran).get(who, "") for who in (DJANGO, *DJANGO_POOLS)]
+            yield f"| {_title(name, cell)} | {' | '.join(figures)} | {over_best_celery(medians):.1f} | `{name}` |"
 
 
 def _overload_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
@@ -151,7 +151,7 @@ def _overload_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
     yield f"| Task | Worker | {' | '.join(units)} | `scripts/bench` |"
     yield f"|---|---|{'---:|' * len(units)}---|"
     for name, cell in measured.items():
-        title = CELLS[name].title
+        title = _title(name, cell)
         for who, medians in cell.medians().items():
             figures = " | ".join(number(medians[unit]) for unit in units)
             yield f"| {title} | {who.removesuffix(' (no flags)')} | {figures} | `{name}` |"
@@ -173,7 +173,7 @@ def _rows(measured: Mapping[str, Measured]) -> Iterator[str]:
         units = list(medians[ours])
         by_size = units[0][0].isdigit()
         usual = CPU if CPU in units else units[-1 if by_size else 0]  # of several sizes, the largest
-        title = CELLS[name].title
+        title = _title(name, cell)
         for unit in CELLS[name].shown or [usual]:
             of_peers = [[medians[other][unit] for other in others if other.startswith(peer)] for peer in PEERS]
             figures = [number(medians[ours][unit]), *(number(min(each)) if each else "" for each in of_peers)]

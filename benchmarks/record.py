@@ -26,6 +26,7 @@ class Rounds:
     command: str
     figures: list[Figures] = field(default_factory=list)
     failed: str = ""
+    openssl: str = ""
 
     def medians(self) -> Figures:
         """Empty where nothing was measured."""

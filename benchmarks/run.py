@@ -29,12 +29,15 @@ def measure(name: str, contenders: Sequence[str], rounds: int, brokers: Brokers,
 
 def _measure_once(name: str, who: str, measured: Measured, brokers: Brokers) -> None:
     contender = find(who).with_events() if CELLS[name].events else find(who)
+    if CELLS[name].conda:
+        contender = contender.on_conda()
     rounds = measured.contenders.setdefault(who, Rounds("", shown(contender)))
     if rounds.failed:
         return
     try:
         package = contender.package or contender.environment
         rounds.version = f"{package} {environments.version(contender.environment, package)}"
+        rounds.openssl = environments.openssl(contender.environment)
         rounds.figures.append(CELLS[name].measure(Trial(contender, brokers)))
     except Exception as exc:  # whatever it is, it is told, and the others are measured all the same
         rounds.failed = f"{type(exc).__name__}: {exc}"

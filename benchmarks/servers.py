@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+import ssl
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+import certifi
+
+from tests.support.amqp_certificates import make_certificates
 
 HOST = "127.0.0.1"
 BACKLOG = 4_096
@@ -18,15 +24,25 @@ BUSY = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
 
 
 @contextmanager
-def slow_server(capacity: float = math.inf) -> Iterator[str]:
+def slow_server(capacity: float = math.inf, tls: ssl.SSLContext | None = None) -> Iterator[str]:
     """Yield the URL of a server that answers after RESPONSE_SECONDS, and with 503 beyond ``capacity`` calls at once."""
     serving: set[SlowResponder] = set()
 
     def listen(loop: asyncio.AbstractEventLoop) -> Awaitable[asyncio.Server]:
-        return loop.create_server(lambda: SlowResponder(serving, capacity), HOST, 0, backlog=BACKLOG)
+        return loop.create_server(lambda: SlowResponder(serving, capacity), HOST, 0, backlog=BACKLOG, ssl=tls)
 
     with _in_thread(listen) as port:
-        yield f"http://{HOST}:{port}/"
+        yield f"https://localhost:{port}/" if tls else f"http://{HOST}:{port}/"
+
+
+def private_authority(folder: Path) -> tuple[ssl.SSLContext, Path]:
+    """Return a server's context, and a CA bundle for its clients: all of certifi's roots, and the server's own."""
+    files = make_certificates(folder)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.certificate, files.key)
+    bundle = folder / "bundle.pem"
+    bundle.write_bytes(Path(certifi.where()).read_bytes() + files.ca.read_bytes())
+    return context, bundle
 
 
 class SlowResponder(asyncio.Protocol):

@@ -39,7 +39,7 @@ class Stand:
         self.broker = broker
         self.settle = settle
         self.tally = Tally.create(folder / "tally")
-        self._folder = folder
+        self.folder = folder
         self._programs = environments.programs(contender.environment)
         self._workplace = environments.workplace(contender.environment)
         self._command = shlex.split(contender.command.format(slots=slots, broker=broker))
@@ -83,4 +83,4 @@ class Stand:
         """Start a program of the contender's environment, in the same way."""
         command = [str(self._programs / program), *arguments]
         processors = ON_ALL if self.contender.processes or self.contender.all_processors else AS_CONTENDER
-        return Session(command, self.environ, self._folder / "output", self._workplace, processors)
+        return Session(command, self.environ, self.folder / "output", self._workplace, processors)

@@ -15,6 +15,7 @@ DATABASES = {
         "USER": "shop",
         "HOST": "127.0.0.1",
         "PORT": os.environ["BENCH_DATABASE_PORT"],
+        "CONN_MAX_AGE": 600,
     }
 }
 
@@ -22,3 +23,4 @@ CELERY_BROKER_URL = BROKER
 CELERY_RESULT_BACKEND = RESULTS
 CELERY_RESULT_BACKEND_THREAD_SAFE = True  # or each task in Celery's gevent pool would connect to Redis anew
 CELERY_TASK_ACKS_LATE = True
+CELERY_DB_REUSE_MAX = 1_000_000  # or Celery would close the connection after each task, despite CONN_MAX_AGE

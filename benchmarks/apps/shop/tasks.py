@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import httpcore  # noqa: F401 - or httpx would import it in each child, within the measured time
+import httpx
 import requests
 from celery import shared_task
 from django.db import connection
@@ -13,8 +15,18 @@ from benchmarks.work import tally
 
 @shared_task(name="deliver", autoretry_for=(requests.RequestException,), retry_backoff=True)
 def deliver(pk: int) -> int:
+    return post_with(requests, pk)
+
+
+@shared_task(name="deliver_with_httpx", autoretry_for=(httpx.HTTPError,), retry_backoff=True)
+def deliver_with_httpx(pk: int) -> int:
+    return post_with(httpx, pk)
+
+
+def post_with(library: Any, pk: int) -> int:
+    tally.begin()
     webhook = Webhook.objects.get(pk=pk)
-    webhook.status = requests.post(webhook.url, json={"id": pk}, timeout=30).status_code
+    webhook.status = library.post(webhook.url, json={"id": pk}, timeout=30).status_code
     webhook.save(update_fields=["status"])
     tally.end()
     return webhook.status

@@ -99,6 +99,27 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
     assert {OURS, "11,000"} <= {text.text for text in drawn}
 
 
+@pytest.mark.parametrize(("rounds", "mark"), [(2, " †"), (3, "")])
+def test_a_row_names_openssl_and_the_memory_of_each_pool_and_is_marked_below_three_rounds(
+    rounds: int, mark: str
+) -> None:
+    ours, prefork, threads, gevent = CELLS["django-https"].contenders
+    contenders = {
+        who: Rounds("1.0", who, [{TASKS: rate, mixed.PSS: megabytes}] * count, openssl="3.0.19")
+        for who, rate, megabytes, count in [
+            (ours, 90, 150, 3),
+            (prefork, 20, 900, 3),
+            (threads, 30, 80, rounds),
+            (gevent, 0, 0, 0),
+        ]
+    }
+    cell = Measured("2026-01-01", "a machine", "", contenders)
+    text = page.files({**record.read(), "django-https": cell})[page.PAGE]()
+    assert (
+        f" (OpenSSL 3.0.19){mark} | 90 (150 MB) |  | 20 (900 MB) | 30 (80 MB) | failed | 3.0 | `django-https` |" in text
+    )
+
+
 def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     ours, celery = overload.summarize([0.1, 0.2, 0.6, -9.0], seconds=2), overload.summarize([0.1], seconds=1)
     cell = curve({NO_FLAGS: ours, CELERY_NO_FLAGS: celery})
@@ -147,7 +168,7 @@ def test_an_older_commit_has_an_environment_and_files_of_its_own(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("amqp", "no such cell: amqp; there are django-webhook, "),
+        ("amqp", "no such cell: amqp; there are django-https, "),
         ("--rounds 0", "--rounds: expected 1 or more, got 0"),
         ("sleep --against floor", "--against: no commit and nobody in sleep is called floor; there are celery, "),
         ("sleep --against celery --report", "--report keeps cells with all their contenders"),
