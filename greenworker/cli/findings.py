@@ -11,7 +11,7 @@ from greenworker.base.records import record
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.broker.health import DISK, MEMORY, ServerHealth
 from greenworker.green.fork_watch import FORK, TERMINAL
-from greenworker.isolation.profiles import PINS
+from greenworker.isolation.profiles import PINS, SHARED_STATE
 from greenworker.protocol.results import RETRY
 from greenworker.settings.named import AUTO, GREEN, PROCESS
 
@@ -235,6 +235,8 @@ def task_profiles(facts: Facts) -> dict[str, dict[str, Any]]:
 
 
 def _process_behavior(task: Mapping[str, Any]) -> dict[str, str]:
+    if task.get("reason") == PINS[SHARED_STATE]:
+        return {"behavior": "shares state", "suits": PROCESS}
     starts_processes = task.get("uses") or task.get("reason") in (PINS[FORK], PINS[TERMINAL])
     return {"behavior": "starts processes", "suits": PROCESS} if starts_processes else {}
 

@@ -1,4 +1,4 @@
-"""Warns when concurrent runs overwrite state that separate processes would keep apart.
+"""Detects when concurrent runs overwrite state that separate processes would keep apart.
 
 That state is the attributes of a task object, the working directory and the environment.
 
@@ -15,7 +15,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,7 +41,9 @@ class LastWrite:
 class SharedState:
     """Watches the writes of running tasks. It takes no lock: with threads, a race at worst repeats a warning."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_conflict: Callable[[Request], object]) -> None:
+        """``on_conflict`` is called with both runs whenever one overwrites what the other has set."""
+        self._on_conflict = on_conflict
         self._writes: dict[tuple[int, str], LastWrite] = {}  # by the owner's id and the name
 
     def watch(self, tasks: Iterable[Any]) -> None:
@@ -95,15 +97,19 @@ class SharedState:
                 self._writes[id(owner), name] = LastWrite(request.run, time.monotonic())
             return
         other, last.run = last.run.subject, request.run  # the subject is None once a run has ended
-        if other is None or other is request or last.reported or (may_be_cache and request.started_at < last.first_at):
+        if other is None or other is request or (may_be_cache and request.started_at < last.first_at):
             return
-        last.reported = True
-        _report(request, other, name)
+        self._on_conflict(request)
+        self._on_conflict(other)
+        if not last.reported:
+            last.reported = True
+            _report(request, other, name)
 
 
 def _report(request: Request, other: Request, name: str) -> None:
     logger.warning(
         "Task %s overwrote %s, which task %s had set and may still be using: all tasks of a process share it. Use "
-        "local variables or arguments instead, or set isolation = process for this task. This is logged only once",
+        "local variables or arguments instead, or set isolation = process for this task; with isolation = auto, its "
+        "next runs are in child processes. This is logged only once",
         *(request, name, other),
     )

@@ -26,11 +26,12 @@ MIN_RUNS = 10  # a new name counts as having run this often, because a first run
 MAX_BLOCK = 1.0  # seconds that one block counts for at most, so that one accident is soon forgotten
 UNPIN_RUNS = 4 * WINDOW  # runs in the worker without a wait inside C, which show that the earlier waits were accidents
 SAVED = ("moved", "runs", "blocked", "waited", "seconds", "load")
-WAIT = "wait"
+WAIT, SHARED_STATE = "wait", "shared state"
 # Causes that keep a name in child processes for good, because a child cannot see them end
 PINS = {
     FORK: "a run has forked or used multiprocessing",
     TERMINAL: "a run has opened a pseudo-terminal",
+    SHARED_STATE: "concurrent runs overwrite an attribute of the task, the environment or the working directory",
     WAIT: "it has waited inside a C library",
 }
 
@@ -81,14 +82,14 @@ class Profile:
         return self.announced == (self.moved, self.pinned)
 
     @property
-    def starts_processes(self) -> bool:
+    def needs_own_process(self) -> bool:
         """Whether it needs a process to itself, however little it blocks."""
-        return bool(self.uses) or self.pinned in (FORK, TERMINAL)
+        return bool(self.uses) or self.pinned in (FORK, TERMINAL, SHARED_STATE)
 
     def pin(self, cause: str) -> None:
         """Move the name for good. ``cause`` is a key of PINS."""
         self.moved = True
-        if not self.starts_processes:
+        if not self.needs_own_process:
             self.pinned = cause
 
     @property
@@ -143,7 +144,7 @@ class Profile:
         ``children`` / (blocked + waited).
         """
         blocked = self.mean_blocked
-        always = self.mode == PROCESS or self.starts_processes
+        always = self.mode == PROCESS or self.needs_own_process
         return self.moved and (always or blocked * children >= blocked + self.waited)
 
     def reason(self) -> str:

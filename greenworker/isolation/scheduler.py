@@ -245,9 +245,12 @@ class ChildScheduler(Middleware):
                 self._spreader.add_sample(request.name, seconds)
 
     def _on_fork(self, cause: str) -> None:
-        """Called in the middle of a fork, so it must not log, lock or wait either."""
-        request = current_request()
-        profile = None if request is None else self._profiles.get(request.name)
+        if (request := current_request()) is not None:
+            self.pin(request, cause)
+
+    def pin(self, request: Request, cause: str) -> None:
+        """Move the request's name to children, if it is ``auto``. This may run inside a fork, so it takes no lock."""
+        profile = self._profiles.get(request.name)
         if profile is not None and profile.mode == AUTO:
             profile.pin(cause)
 

@@ -41,6 +41,7 @@ from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.isolation.profiles import SHARED_STATE
 from greenworker.limits.client import LimitClient
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.middleware.django_caches import reuse_cache_connections
@@ -157,7 +158,7 @@ class Execution:
     def prepare_project(self) -> None:
         """Adapt code that expects a process to itself. Call in the main thread, after the project's startup signals."""
         if self._worker.isolation.in_worker:
-            _prepare_project(self._worker, self.start_context)
+            _prepare_project(self._worker, self.start_context, SharedState(self._on_shared_state))
             self._middleware.refresh()
 
     def start(self) -> None:
@@ -340,6 +341,10 @@ class Execution:
         self._early_acks.ack(request)
         self._children.after_early_ack(request)
 
+    def _on_shared_state(self, request: Request) -> None:
+        if self._children is not None:
+            self._children.pin(request, SHARED_STATE)
+
     def _refresh_prefetch(self) -> None:
         self.tasks.dispatcher.refresh_prefetch()
 
@@ -349,9 +354,9 @@ class Execution:
             self._limiter.on_release(request)
 
 
-def _prepare_project(worker: WorkController, context: StartContext) -> None:
+def _prepare_project(worker: WorkController, context: StartContext, shared_state: SharedState) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
-    SharedState().watch(tasks)
+    shared_state.watch(tasks)
     if worker.capabilities.terminate:
         track_subprocesses()
     if uses_django():

@@ -194,3 +194,27 @@ def test_ignore_result_of_the_task_wins_in_celery_5_5(redis_url: str, tmp_path: 
         ignored = client.send_task("ignored", ignore_result=False)
         check_like_prefork(Project(client, tmp_path, worker))
         assert ignored.state == "PENDING"
+
+
+def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: Path) -> None:
+    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=["-l", "INFO"])
+    with open_client(redis_url) as client, worker:
+        project = Project(client, tmp_path, worker)
+
+        def overlap(task: str, *names: str) -> list[Any]:
+            results = []
+            for name in names:
+                results.append(client.send_task(task, [name, names[-1]]))
+                project.wait_for(f"{name}-set")
+            return [result.get(TIMEOUT) for result in results]
+
+        assert overlap("remembers", "alone") == ["alone"]
+        assert overlap("remembers", "again") == ["again"]
+        assert "overwrite" not in worker.output
+        assert overlap("remembers", "a", "b") == ["b", "b"], "they share the worker's process"
+        assert overlap("remembers", "c", "d") == ["c", "d"]
+        worker.wait_for_line("remembers moves to child processes: concurrent runs overwrite")
+        # The warning comes once for each variable, but every name that writes it must move.
+        for task in ("exports", "exports_too"):
+            overlap(task, f"{task}-a", f"{task}-b")
+            assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]

@@ -139,6 +139,25 @@ def overwrites(self, name):
 HOME = Path.cwd()
 
 
+@app.task(name="remembers", bind=True)
+def remembers(self, name, last):
+    self.invoice = name
+    Path(f"{name}-set").touch()
+    wait_for(f"{last}-set")
+    return self.invoice
+
+
+def exports(name, last):
+    os.environ["INVOICE"] = name
+    Path(f"{name}-set").touch()
+    wait_for(f"{last}-set")
+    return os.environ["INVOICE"]
+
+
+app.task(name="exports")(exports)
+app.task(name="exports_too")(exports)
+
+
 @app.task(name="caches", bind=True, client=None)
 def caches(self, name):
     if self.client is None:
