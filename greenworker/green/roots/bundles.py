@@ -30,8 +30,9 @@ def split_bundle(content: bytes) -> dict[str, list[bytes]]:
 
 def _subject_hash(der: bytes) -> str:
     """Return what ``openssl x509 -subject_hash`` prints."""
-    # Nothing may follow the certificate. OpenSSL ignores that in a bundle, but reads trust attributes in a directory.
-    [(_, certificate)] = _elements(der)
+    (_, certificate), *trailing = _elements(der)
+    if trailing:  # OpenSSL ignores that in a bundle, but takes it for trust attributes in a directory
+        raise ValueError("expected nothing after the end of a certificate")
     (_, signed), _, _ = _elements(certificate)
     fields = [value for tag, value in _elements(signed) if tag != VERSION]
     if len(fields) <= SUBJECT:

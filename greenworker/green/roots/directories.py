@@ -25,6 +25,7 @@ from pathlib import Path
 from greenworker.green.roots.bundles import split_bundle
 
 PREFIX = "greenworker-ca-"
+COPY = "bundle.pem"
 HASHED_NAME = re.compile(r"([0-9a-f]{8}\.r?)(\d+)", re.IGNORECASE)
 OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 load_locations = _ssl._SSLContext.load_verify_locations
@@ -35,14 +36,10 @@ class Directory:
 
     def __init__(self, content: bytes) -> None:
         """Raise ValueError if the bundle is unusual, and OSError if it is corrupt or cannot be written."""
-        self.content = content
         subjects = split_bundle(content)
         self.hashes = frozenset(subjects)
         self.namesakes = b"".join(pem for pems in subjects.values() if len(pems) > 1 for pem in pems).decode()
-        trial = _ssl._SSLContext(_ssl.PROTOCOL_TLS_CLIENT)
-        self.load_all(trial)
-        if trial.cert_store_stats()["x509"] != sum(map(len, subjects.values())):
-            raise ValueError("OpenSSL finds other certificates in it")
+        self._certificates = [pem for pems in subjects.values() for pem in pems]
         remove_unused()
         self._changed_at = 0
         outer = _temporary() / f"{PREFIX}{os.urandom(8).hex()}"
@@ -56,6 +53,11 @@ class Directory:
             Path(self.path).mkdir(0o700)
             for name, pems in subjects.items():
                 Path(self.path, f"{name}.0").write_bytes(b"".join(pems))
+            Path(self.path, COPY).write_bytes(content)
+            trial = _ssl._SSLContext(_ssl.PROTOCOL_TLS_CLIENT)
+            load_locations(trial, f"{self.path}/{COPY}")
+            if trial.cert_store_stats()["x509"] != len(self._certificates):
+                raise ValueError("OpenSSL finds other certificates in it")
         except BaseException:
             posix.close(self._descriptor)
             with suppress(OSError):  # it is not empty, and so left to remove_unused
@@ -71,7 +73,7 @@ class Directory:
         """Return whether all files are there. Cleaners remove them, and a process may give up its privileges."""
         try:
             changed_at = posix.stat(self.path).st_ctime_ns
-            if changed_at != self._changed_at and len(posix.listdir(self.path)) != len(self.hashes):
+            if changed_at != self._changed_at and len(posix.listdir(self.path)) != len(self.hashes) + 1:
                 return False
         except OSError:
             return False
@@ -79,11 +81,11 @@ class Directory:
         return True
 
     def load_all(self, context: _ssl._SSLContext) -> None:
-        """Load the whole bundle from memory. As ``cadata``, it would be parsed with the GIL held."""
-        with open(os.memfd_create("ca-bundle"), "wb") as file:  # noqa: PTH123 - a descriptor
-            file.write(self.content)
-            file.flush()
-            load_locations(context, f"/proc/self/fd/{file.fileno()}")
+        """Load the whole bundle."""
+        try:
+            load_locations(context, f"{self.path}/{COPY}")
+        except OSError:  # it has been removed. Unlike a file, ``cadata`` is parsed with the GIL held
+            load_locations(context, None, None, b"".join(self._certificates).decode())
 
 
 def _temporary() -> Path:
@@ -114,7 +116,7 @@ def _remove(path: Path) -> None:
         if _is_private(descriptor) and posix.listdir(descriptor):  # an empty one is about to be locked
             _lock(descriptor, fcntl.LOCK_EX)
             for inner in Path(f"/proc/self/fd/{descriptor}").iterdir():
-                for file in inner.glob("????????.0"):
+                for file in inner.iterdir():
                     file.unlink()
                 inner.rmdir()
             path.rmdir()

@@ -122,7 +122,8 @@ def inspected():
 def corrupt():
     lines = text("other").splitlines(keepends=True)
     broken = "".join([*lines[:-2], lines[-1]]), "".join(lines[:-1]), text("other").replace("-\nMII", "-\nMIJ")
-    return [error(write(text("public") + each)) for each in broken]
+    bad_date = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(text("other")).replace(b"\x17\x0d", b"\x04\x0d"))
+    return [error(write(text("public") + each)) for each in (*broken, bad_date)]
 
 
 def capath(name, cafile=None):
