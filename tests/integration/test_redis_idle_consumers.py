@@ -121,3 +121,32 @@ def test_a_stuck_consumer_loses_its_place_to_the_one_behind_it(redis_url: str) -
         assert fleet.deliver().channel is behind.source
         assert not fleet.is_in_line(stuck)
         stuck.pump_until(lambda: fleet.is_in_line(stuck))
+
+
+def test_a_turn_takes_few_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
+    with RedisServer(tmp_path) as server, fleet_at(server.new_database()) as fleet:
+        consumers = [fleet.add() for _ in range(3)]
+        fleet.deliver().ack()
+        message = '{"body": "", "properties": {"delivery_tag": "1"}, "content-type": "application/json"}'
+        fleet.redis.config_resetstat()
+        for _ in range(20):
+            fleet.redis.lpush("q", message)
+            fleet._deliveries.get(timeout=DEADLINE).ack()
+            wait_until(lambda: fleet.redis.zcount(line_key("q"), 0, "inf") == len(consumers))
+        calls = {name[8:]: each["calls"] for name, each in fleet.redis.info("commandstats").items()}
+        assert sum(calls.values()) - calls["zcount"] <= 21 * 20, calls
+
+
+def test_consumers_take_turns_while_redis_is_out_of_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(line, "CHECK_INTERVAL", NEVER)
+    with RedisServer(tmp_path) as server, fleet_at(server.new_database()) as fleet:
+        consumers = [fleet.add(), fleet.add()]
+        publish(fleet.url, [1], queue=QueueSpec("other"))
+        fleet.redis.config_set("maxmemory", 1)
+        fleet.redis.rename("other", "q")
+        assert fleet._deliveries.get(timeout=DEADLINE).channel is consumers[0].source
+        wait_until(lambda: fleet.redis.zrank(line_key("q"), consumers[0].source.session) == 1)
+    assert "refuses" not in caplog.text

@@ -67,6 +67,25 @@ local function usable(key)
 end
 """
 _NOOP_WRITE = "redis.call('ZREM', KEYS[1], '')\n"  # a no-op write that allocates nothing: see the third rule
+# Removes the session ARGV[1] from the lines KEYS[from] and up. Sends the next in each the line's key, which tells it
+# that it is first. If another session was first, it may be stuck, so it is removed too, and woken to join again.
+# Sessions that no longer listen are dropped.
+_LEAVE = """
+local function leave(from, channels)
+  local function wake(session, text) return redis.pcall('PUBLISH', channels .. session, text) ~= 0 end
+  for number = from, #KEYS do
+    local line = KEYS[number]
+    local first = redis.call('ZPOPMIN', line)[1]
+    if first and first ~= ARGV[1] then
+      redis.call('ZREM', line, ARGV[1])
+      wake(first, '')
+    end
+    repeat
+      first = redis.call('ZRANGE', line, 0, 0)[1]
+    until not first or wake(first, line) or redis.call('ZREM', line, first) == 0
+  end
+end
+"""
 
 # KEYS: sessions. ARGV: session, lease (ms). Starts a session.
 BEGIN = Script(_CLOCK + _NOOP_WRITE + "redis.call('ZADD', KEYS[1], now + ARGV[2], ARGV[1])")
@@ -139,10 +158,12 @@ end
 """)
 
 # Takes a batch of messages from queues.
-# KEYS: sessions, held, unacked, unacked_index, then the lists of each queue (the same number for each).
+# KEYS: sessions, held, unacked, unacked_index, then the lists of each queue (the same number for each), then the lines
+# to leave if there is a message.
 # ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, strict order (1) or weighted
 # (0), the byte count at which to stop, priority first (1) or queue first (0); then for each queue: its weight, its
-# credit, its maximum number of messages, and the suffix of its entries in unacked.
+# credit, its maximum number of messages, and the suffix of its entries in unacked; then the number of lines, and the
+# prefix of the wakeup channels.
 # * Priority first: as in kombu, there is one round for each priority, and the order of the queues applies within a
 #   round. Otherwise there is a single round, in which each queue supplies its own highest priority.
 # * Strict order: drains the first queue, then the next. It stops after a queue that reaches its maximum: that queue may
@@ -150,13 +171,14 @@ end
 # * Weighted: smooth weighted round robin. For each message, every queue gains its weight as credit; the queue with the
 #   most credit supplies the message and pays the sum of all weights. The caller carries the credits over from call to
 #   call. A queue that is empty in the last round loses its credit.
-# Returns the queue number and text of each message in delivery order, the queues' credits, and any error about a
-# queue's key. If unacked cannot be written (no permission, wrong key type), all messages are pushed back.
+# Returns the queue number and text of each message in delivery order, the queues' credits, any error about a queue's
+# key, and the time (ms) if it has left the lines. If unacked cannot be written (no permission, wrong key type), all
+# messages are pushed back. RPOP is the first write, which allocates nothing.
 # Timestamps in unacked_index are whole seconds: Redis stores a small sorted set as a list and parses its scores one by
 # one on every insert, which is slow for fractions.
 TAKE = Script(
     _CLOCK
-    + _NOOP_WRITE
+    + _LEAVE
     + f"""
 if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then
     return redis.error_reply('{SESSION_EXPIRED} its lease has expired')
@@ -166,8 +188,8 @@ end
 local number, capacity, strict, bytes = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
 local open, weight, credit, limit, list, last, taken, problem = {}, {}, {}, {}, {}, {}, {}, ''
 local tags, lists, entries, index, held = {}, {}, {}, {}, {}
-local queues = (#ARGV - 7) / 4
-local steps = (#KEYS - 4) / queues
+local queues, last_list = (#ARGV - 9) / 4, #KEYS - ARGV[#ARGV - 1]
+local steps = (last_list - 4) / queues
 local begun, span = 0, ARGV[7] == '1' and 1 or steps
 for queue = 1, queues do
   weight[queue], credit[queue] = tonumber(ARGV[queue * 4 + 4]), tonumber(ARGV[queue * 4 + 5])
@@ -218,12 +240,17 @@ while capacity > 0 and bytes > 0 and (#open > 0 or next_round()) do
     number, capacity, limit[queue], bytes = number + 1, capacity - 1, limit[queue] - 1, bytes - #message
     pay(queue)
     if strict and limit[queue] == 0 then break end
+    -- A lone message is usual when idle, and this saves an RPOP for each list. An error here would lose the message.
+    if #tags == 1 and capacity > 0 and last_list < 1000 and redis.pcall('EXISTS', unpack(KEYS, 5, last_list)) == 0 then
+      for each = 1, queues do credit[each] = 0 end
+      break
+    end
   else
     if begun == steps then credit[queue] = 0 end
     table.remove(open, best)
   end
 end
-if #tags == 0 then return {taken, credit, problem} end
+if #tags == 0 then return {taken, credit, problem, 0} end
 for _, write in ipairs({{'HSET', KEYS[3], entries}, {'ZADD', KEYS[4], index}, {'ZADD', KEYS[2], held}}) do
   local reply = redis.pcall(write[1], write[2], unpack(write[3]))
   if type(reply) == 'table' and reply.err then
@@ -234,7 +261,8 @@ for _, write in ipairs({{'HSET', KEYS[3], entries}, {'ZADD', KEYS[4], index}, {'
     return reply
   end
 end
-return {taken, credit, problem}
+local left = last_list < #KEYS and pcall(leave, last_list + 1, ARGV[#ARGV]) -- an error must not lose the reply
+return {taken, credit, problem, left and now or 0}
 """
 )
 
@@ -248,33 +276,15 @@ for number, line in ipairs(KEYS) do
     local time = redis.call('TIME')
     redis.call('ZREM', line, '')
     redis.call('ZADD', line, time[1] + time[2] / 1000000, ARGV[1])
-    redis.call('PEXPIRE', line, ARGV[2])
     ranks[number] = redis.call('ZCARD', line) - 1
   end
+  if ranks[number] == 0 then redis.call('PEXPIRE', line, ARGV[2]) end
 end
 return ranks
 """)
 
-# KEYS: held, then lines. ARGV: session, prefix of the wakeup channels, and optionally a tag.
-# Removes the session from the lines and wakes the next in each. Does nothing and returns 0 if the tag is not in held.
-# If another session was first, it may be stuck, so it is removed too, and woken to join again. Sessions that no longer
-# listen are dropped.
-LEAVE = Script("""
-if ARGV[3] and not redis.call('ZSCORE', KEYS[1], ARGV[3]) then return 0 end
-local function wake(session) return redis.pcall('PUBLISH', ARGV[2] .. session, '') ~= 0 end
-for number = 2, #KEYS do
-  local line = KEYS[number]
-  local first = redis.call('ZPOPMIN', line)[1]
-  if first and first ~= ARGV[1] then
-    redis.call('ZREM', line, ARGV[1])
-    wake(first)
-  end
-  repeat
-    first = redis.call('ZRANGE', line, 0, 0)[1]
-  until not first or wake(first) or redis.call('ZREM', line, first) == 0
-end
-return 1
-""")
+# KEYS: lines. ARGV: session, prefix of the wakeup channels.
+LEAVE = Script(_LEAVE + "leave(1, ARGV[2])")
 
 # KEYS: unacked, unacked_index, held. ARGV: tags. Deletes their messages and returns how many existed.
 ACK = Script("""

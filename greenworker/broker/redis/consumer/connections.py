@@ -100,13 +100,14 @@ class ConsumerConnection:
     def pipeline(self, steps: Sequence[PipelineStep], meanwhile: Callable[[], object]) -> None:
         """Pipeline the commands of ``steps`` and pass each reply to its callback. Raises like ``call``.
 
-        If Redis refuses some commands, the other callbacks still run, and then ResponseError is raised.
+        If Redis refuses some commands, the other callbacks still run, and then ResponseError is raised. A ZADD is
+        exempt: it only joins a line, and Redis refuses it when its memory is full.
         """
         replies = self.call(*(command for command, _ in steps), meanwhile=meanwhile)
         for (_, on_reply), reply in zip(steps, replies, strict=True):
             if on_reply is not None and not isinstance(reply, ResponseError):
                 on_reply(reply)
-        check_replies(replies)
+        check_replies([reply for (command, _), reply in zip(steps, replies, strict=True) if not _is_zadd(command)])
 
     def send_without_reply(self, command: ScriptCall) -> None:
         """Like ``RedisConnection.send_without_reply``, but do nothing while the connection is down."""
@@ -205,7 +206,7 @@ class ConsumerConnection:
         return self.wakeups() if waiter.wait(descriptor, timeout) else ()
 
     def wakeups(self) -> Sequence[bytes]:
-        """Return the tracked keys that have changed since the last call, and ``channel`` if it had a message.
+        """Return the keys that have changed or were sent to ``channel``, and ``channel`` if it had an empty message.
 
         After one of CONNECTION_ERRORS, the connection is down.
         """
@@ -214,6 +215,10 @@ class ConsumerConnection:
         except CONNECTION_ERRORS as exc:
             self.disconnect(exc)
             raise
+
+
+def _is_zadd(command: Command) -> bool:
+    return not isinstance(command, ScriptCall) and command[0] == "ZADD"
 
 
 class RefusalBackoff:
@@ -280,7 +285,7 @@ class WakeupConnection:
         return int(self._conn.socket.fileno())
 
     def read(self) -> Sequence[bytes]:
-        """Drain the socket, and return the keys and channels that the wakeups name.
+        """Drain the socket, and return the keys that the wakeups name, or else their channels.
 
         Also send a ping if one is due, because firewalls drop idle connections.
         """
@@ -288,7 +293,7 @@ class WakeupConnection:
         while (reply := self._conn.receive(0.0)) is not None:
             self._answered = True
             if isinstance(reply, list) and reply[0] == b"message":
-                names += reply[2] if isinstance(reply[2], list) else [reply[1]]
+                names += reply[2] if isinstance(reply[2], list) else [reply[2] or reply[1]]
         now = time.monotonic()
         if now - self._pinged_at >= self._timeout:
             if not self._answered:

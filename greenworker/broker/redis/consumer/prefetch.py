@@ -87,10 +87,11 @@ class Prefetcher:
         """Whether the last take found a queue's key that is not a list."""
         return bool(self._key_errors.last)
 
-    def plan(self, session: RedisSession, settling: Iterable[str]) -> TakeCall | None:
+    def plan(self, session: RedisSession, settling: Iterable[str], lines: Sequence[str] = ()) -> TakeCall | None:
         """Return the next call that takes messages, or None if there is no capacity or no sign of messages.
 
-        ``settling`` are the tags settled in the same round trip, which frees capacity.
+        ``settling`` are the tags settled in the same round trip, which frees capacity. See RedisSession.take for
+        ``lines``.
         """
         if self.stopped or not self.more:
             return None
@@ -115,6 +116,7 @@ class Prefetcher:
             strict=self._strict,
             by_priority=self._by_priority,
             capacity_bytes=min(BATCH_BYTES, free_bytes),
+            lines=lines,
         )
 
     def record_take(self, take: TakeCall, result: TakeResult) -> None:

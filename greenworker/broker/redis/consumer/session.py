@@ -84,7 +84,7 @@ class TakeCall:
 
     def read(self, reply: Any) -> TakeResult:
         """Parse the reply to ``call``."""
-        rows, credits, problem = reply
+        rows, credits, problem, left_at = reply
         taken = [
             TakenMessage(
                 tag_of(self.session, self.first_number + index // 2), self.wanted[rows[index]].queue, rows[index + 1]
@@ -92,16 +92,20 @@ class TakeCall:
             for index in range(0, len(rows), 2)
         ]
         by_queue = {each.queue: credit for each, credit in zip(self.wanted, credits, strict=True)}
-        return TakeResult(taken, by_queue, problem)
+        return TakeResult(taken, by_queue, problem, left_at / 1000)
 
 
 @record
 class TakeResult:
-    """The messages in delivery order, the queues' new credits, and any error about a queue's key."""
+    """The messages in delivery order, the queues' new credits, and any error about a queue's key.
+
+    ``left_at``: when the session left the lines, in seconds by Redis' clock, or 0 if it did not.
+    """
 
     taken: Sequence[TakenMessage]
     credits: Mapping[str, int]
     problem: bytes
+    left_at: float = 0.0
 
 
 @record
@@ -172,15 +176,19 @@ class RedisSession:
         strict: bool,
         by_priority: bool = False,
         capacity_bytes: int = sys.maxsize,
+        lines: Sequence[str] = (),
     ) -> TakeCall:
-        """Return the call that takes up to ``capacity`` messages from ``wanted``, stopping at ``capacity_bytes``."""
+        """Return the call that takes up to ``capacity`` messages from ``wanted``, stopping at ``capacity_bytes``.
+
+        If it finds one, it also leaves the lines of the queues in ``lines``.
+        """
         first, self._number = self._number, self._number + capacity
         lists = [key for each in wanted for key in queue_keys(each.queue, self.layout)]
         queues = [
             argument for each in wanted for argument in (each.weight, each.credit, each.limit, entry_end(each.queue))
         ]
         call = TAKE(
-            [SESSIONS, self.held, UNACKED, UNACKED_INDEX, *lists],
+            [SESSIONS, self.held, UNACKED, UNACKED_INDEX, *lists, *map(line_key, lines)],
             self.id,
             f"{TAG_PREFIX}{self.id}:",
             first,
@@ -189,6 +197,8 @@ class RedisSession:
             capacity_bytes,
             int(by_priority),
             *queues,
+            len(lines),
+            self.layout.prefix + WAKEUP_PREFIX,
         )
         return TakeCall(call, self.id, first, wanted, capacity, capacity_bytes)
 
@@ -196,10 +206,9 @@ class RedisSession:
         """Return the call that joins the lines of ``queues``. Its reply is the number of sessions ahead in each."""
         return JOIN([line_key(queue) for queue in queues], self.id, int(LINE_TTL * 1000))
 
-    def leave(self, queues: Sequence[str], after: TakeCall | None = None) -> ScriptCall:
-        """Return the call that leaves the lines of ``queues``, unless it comes ``after`` a take that found nothing."""
-        tag = [tag_of(self.id, after.first_number)] if after else []
-        return LEAVE([self.held, *map(line_key, queues)], self.id, self.layout.prefix + WAKEUP_PREFIX, *tag)
+    def leave(self, queues: Sequence[str]) -> ScriptCall:
+        """Return the call that leaves the lines of ``queues``."""
+        return LEAVE([line_key(queue) for queue in queues], self.id, self.layout.prefix + WAKEUP_PREFIX)
 
     def ack(self, tags: Sequence[str]) -> ScriptCall:
         """Return the call that acks ``tags``. Its reply is the number of them that this session still held."""

@@ -35,7 +35,7 @@ from greenworker.broker.redis.consumer.lease import (
 )
 from greenworker.broker.redis.consumer.line import WaitingLine
 from greenworker.broker.redis.consumer.prefetch import Outbox, Prefetcher, Settled
-from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakenMessage
+from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
 from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
 from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
@@ -346,10 +346,10 @@ class RedisSource:
         steps += [(call, None) for call in self._session.touch_if_due(known)]
         if settled.acked:
             steps.append((self._session.ack(settled.acked), functools.partial(self._on_acked, settled)))
-        take = self._prefetcher.plan(self._session, settled.acked)
+        take = self._prefetcher.plan(self._session, settled.acked, self._line.joined)
         if take is not None:
-            steps.append((take.call, lambda reply: self._prefetcher.record_take(take, take.read(reply))))
-            steps += self._line.steps_after(take)
+            self._line.outdated = True
+            steps.append((take.call, functools.partial(self._on_taken, take)))
         elif idle:
             steps += self._line.steps(self._prefetcher.wanted)
         if steps:
@@ -364,6 +364,12 @@ class RedisSource:
         if held and held[0] > known:
             self._lease.reclaim(self._prefetcher.unsettled)
             self._prefetcher.more = True
+
+    def _on_taken(self, take: TakeCall, reply: Any) -> None:
+        result = take.read(reply)
+        self._prefetcher.record_take(take, result)
+        if result.left_at:
+            self._line.on_left(result.left_at)
 
     # --- settling
 

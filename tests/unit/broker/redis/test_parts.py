@@ -273,7 +273,7 @@ def test_numbers_of_takes_never_overlap() -> None:
     session = RedisSession(60.0, 3_600.0)
     first = session.take([QueueQuota("q", 10)], 10, strict=False)
     second = session.take([QueueQuota("q", 10)], 10, strict=False)
-    result = second.read([[0, b"m"], [3], b""])
+    result = second.read([[0, b"m"], [3], b"", 0])
     assert (first.first_number, second.first_number) == (0, 10)
     assert [(taken.tag, taken.queue, taken.raw) for taken in result.taken] == [(tag_of(session.id, 10), "q", b"m")]
     assert result.credits == {"q": 3}
