@@ -20,7 +20,7 @@ from greenworker.app import eager
 from greenworker.app.builtin_tasks import add_builtin_tasks
 from greenworker.app.client import Client
 from greenworker.app.generics import Arguments, Returned_co
-from greenworker.app.limits import limits_of
+from greenworker.app.limits import unique_of
 from greenworker.app.options import TaskOptions, UnboundOptions
 from greenworker.app.periodic import PeriodicTask, new_periodic_task
 from greenworker.app.process import app_again, current_app, join_process, set_current, share
@@ -156,7 +156,7 @@ class App(Client):
 
         The worker stores the REVOKED state when their messages arrive.
         """
-        if any(limits_of(task).unique for task in self.tasks.values()):
+        if any(unique_of(task) for task in self.tasks.values()):
             self.stale_locks.note_revoked(ids)
 
     @overload  # the first three overloads match TaskDecorator

@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
 from greenworker.app.options import HasSettings
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.records import record
+from greenworker.base.units import parse_duration
 from greenworker.errors import SettingsError
-from greenworker.limits.notation import MaxRunning, Unique, check_scope, parse_max_running, parse_rate, parse_unique
+from greenworker.limits.breaker import MAX_PAUSE, BreakerRule
+from greenworker.limits.gates import Gate
+from greenworker.limits.notation import (
+    LimitKey,
+    MaxRunning,
+    Unique,
+    check_scope,
+    parse_max_running,
+    parse_rate,
+    parse_unique,
+    split_key,
+)
 from greenworker.settings.model import Settings
 from greenworker.settings.named import LimitSettings
 
@@ -38,18 +51,31 @@ Limited = TypeVar("Limited", bound=LimitedTask)
 
 @record
 class LimitOptions:
-    """A task's parsed limits, each None if unset. ``shared_...`` is True if the limit applies across all workers."""
+    """A task's parsed limits, each None if unset. ``shared_...`` is True if the limit applies across all workers.
+
+    ``rate_limit`` is a rate without a key, which the task has together with the others of ``rate_budget``, if that is
+    set. ``gates`` has the limits that use side queues, ``max_running`` among them.
+    """
 
     rate_limit: str | float | None
     shared_rate: bool
     max_running: MaxRunning | None
     shared_running: bool
     unique: Unique | None
+    rate_budget: str = ""
+    burst: int = 1
+    gates: tuple[Gate, ...] = ()
 
     @property
     def needing_store(self) -> list[str]:
         """The names of the limits that cannot work without a limit store."""
-        return [name for name in ("max_running", "unique") if getattr(self, name)]
+        needed = {
+            "max_running": self.max_running,
+            "unique": self.unique,
+            "rate_limit": any(gate.rate for gate in self.gates),
+            "pause_after": any(gate.breaker for gate in self.gates),
+        }
+        return [name for name, limit in needed.items() if limit]
 
 
 def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., Any]) -> LimitOptions:
@@ -76,14 +102,15 @@ def own_options(task: object) -> dict[str, Any]:
 
 
 def limit_section(task: LimitedTask) -> tuple[str, LimitSettings | None]:
-    """Return the task's section and its name. A wildcard that needs an argument is not meant for Celery's own tasks."""
+    """Return the task's section and its name. For Celery's own tasks, a wildcard may only have simple limits."""
     sections = task.app.settings.limits
     pattern = find_pattern(sections, task.name)
     if pattern is None:
         return "", None
     section = sections[pattern]
     is_builtin = task.name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)
-    if is_builtin and any("argument" in str(getattr(section, name)).split() for name in OPTIONS):
+    needs_argument = any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
+    if is_builtin and (needs_argument or section.shared or section.pause_after or " " in (section.rate_limit or "")):
         return "", None
     return f"limit {pattern}", section
 
@@ -97,15 +124,66 @@ def limits_of(task: LimitedTask) -> LimitOptions:
     """Return the effective limits. Raise ValueError for a bad task option, SettingsError for a bad section."""
     options, (name, section) = own_options(task), limit_section(task)
     limits = read_limits(f"task {task.name}", options, task.declared_function)
-    for key in OPTIONS if section is not None else ():
-        if (value := getattr(section, key)) is not None:  # one at a time, so that an error has the right line
+    if section is None:
+        return replace(limits, gates=_gates(task.name, "", limits, {}))
+    timed: dict[str, tuple[LimitKey, dict[str, Any]]] = {}
+    for key in (*OPTIONS, "pause_after"):
+        if (value := getattr(section, key)) is None:  # one at a time, so that an error has the right line
+            continue
+        where = f"{task.app.settings.origin(name, key)}: [{name}] of task {task.name}"
+        try:
+            if key == "pause_after":
+                words, by = split_key(f"{where}, {key}", value, task.declared_function)
+                timed[key] = by, {"breaker": _breaker_rule(task, name, section, words)}
+                continue
+            if key == "rate_limit":
+                (value,), by = split_key(f"{where}, {key}", value, task.declared_function)
+                if by.kind != "task" and (rate := parse_rate(value)):
+                    timed[key], value = (by, {"rate": rate, "burst": section.burst or 1}), None
             options[key] = value
-            where = f"{task.app.settings.origin(name, key)}: [{name}] of task {task.name}"
-            try:
-                limits = read_limits(where, options, task.declared_function)
-            except ValueError as exc:
-                raise SettingsError([str(exc)]) from None
-    return limits
+            limits = read_limits(where, options, task.declared_function)
+        except ValueError as exc:
+            raise SettingsError([str(exc)]) from None
+    pattern = name.removeprefix("limit ") if section.shared else ""
+    return replace(
+        limits,
+        rate_budget=pattern if section.rate_limit else "",
+        burst=section.burst or 1,
+        gates=_gates(task.name, pattern, limits, timed, own_running=section.max_running is None),
+    )
+
+
+def unique_of(task: LimitedTask) -> Unique | None:
+    """Like ``limits_of(task).unique``, but a task without ``unique`` does not cost its sender the other limits."""
+    _, section = limit_section(task)
+    return limits_of(task).unique if task.unique or (section is not None and section.unique) else None
+
+
+def _breaker_rule(task: LimitedTask, name: str, section: LimitSettings, words: list[str]) -> BreakerRule:
+    where = setting_name(task.app.settings, name, "pause_on", task.name)
+    exceptions = exception_classes_named(where, section.pause_on or ())
+    return BreakerRule(int(words[0]), parse_duration(words[-1]), exceptions, section.max_pause or MAX_PAUSE)
+
+
+def _gates(
+    task: str,
+    pattern: str,
+    limits: LimitOptions,
+    timed: Mapping[str, tuple[LimitKey, Mapping[str, Any]]],
+    *,
+    own_running: bool = True,
+) -> tuple[Gate, ...]:
+    """Combine the limits that have the same key and budget. ``pattern`` is the budget of a section with ``shared``."""
+    parts = [(pattern, *timed[name]) for name in ("pause_after", "rate_limit") if name in timed]
+    if (running := limits.max_running) is not None:
+        fields = {"count": running.count, "shared_running": limits.shared_running}
+        parts.append(("" if own_running else pattern, running.key, fields))
+    gates: dict[tuple[str, str, str], Gate] = {}
+    for budget, key, given in parts:
+        index = budget, key.kind, key.name
+        gate = gates.get(index) or Gate(budget or task, key, bool(budget), shared_rate=limits.shared_rate)
+        gates[index] = replace(gate, **given)
+    return tuple(gates.values())
 
 
 def exception_classes_named(where: str, names: Iterable[str]) -> tuple[type[BaseException], ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -26,6 +27,7 @@ FILES_PER_SLOT = 2
 RETRY_STORM = 50  # retries without a success
 LONG_BLOCK, SHORT_RUN = 0.1, 0.01  # seconds
 MAX_NAMES = 3
+MAX_BREAKERS = 10
 
 _ALARM_FIXES = {
     ("RabbitMQ", MEMORY): "consume or purge the longest queues, or raise vm_memory_high_watermark",
@@ -102,6 +104,20 @@ def check_queues(found: Survey) -> Iterator[Finding]:
             yield Finding(WARNING, "queues", text, f"greenworker dead list -Q {name}")
     if consumed := [queue.name for queue in found.queues if queue.consumers]:
         yield Finding(OK, "queues", f"Workers consume {listing(consumed)}")
+
+
+def check_breakers(found: Survey) -> Iterator[Finding]:
+    for each in found.breakers[:MAX_BREAKERS]:
+        title, key = (f"{each.name} for {each.key}", [f"key={each.key}"]) if each.key else (each.name, [])
+        state = "is open" if each.limit == 1 else f"is recovering, with {each.limit} tasks at a time"
+        text = f"The circuit breaker of {title} {state}; {each.waiting:,} task(s) wait. Last error: {each.error}"
+        fix = f"repair the service; to resume now: greenworker control close_breaker {shlex.join([each.name, *key])}"
+        yield Finding(PROBLEM if each.waiting and each.limit == 1 else WARNING, "breakers", text, fix)
+    if more := found.breakers[MAX_BREAKERS:]:
+        text = (
+            f"{len(more):,} more are open or recovering; {sum(each.waiting for each in more):,} task(s) wait for them"
+        )
+        yield Finding(WARNING, "breakers", text, "repair the services")
 
 
 def check_clocks(found: Survey) -> Iterator[Finding]:

@@ -59,9 +59,11 @@ class ReceivedMessage:
     @property
     def delivery_info(self) -> Mapping[str, Any]:
         delivery = self.delivery
+        has_waited = delivery.is_from_side_queue and ".side." in delivery.routing_key
         return {
             "exchange": delivery.exchange,
-            "routing_key": delivery.routing_key,
+            # Celery sends a retry there, and nothing would expect it in a side queue.
+            "routing_key": delivery.queue if has_waited else delivery.routing_key,
             "priority": self.task_message.priority,
             "redelivered": delivery.redelivered,
         }

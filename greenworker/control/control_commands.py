@@ -36,6 +36,7 @@ from greenworker.errors import BrokerError
 from greenworker.execution.request import Request
 from greenworker.protocol.control_state import UNDO
 from greenworker.protocol.stamps import stamps_in
+from greenworker.settings.kinds import Text
 
 logger = logging.getLogger(__name__)
 
@@ -151,6 +152,22 @@ def time_limit(
     """
     node.task_limits.set_time(task_name, soft, hard)
     return {"ok": "time limits set successfully"}
+
+
+@commands.control
+def close_breaker(
+    node: Node,
+    name: Annotated[
+        str, Argument(NAME, "the breaker's task or shared section, as doctor shows it; * matches any text")
+    ],
+    key: Annotated[str | None, Argument(Text("VALUE"), "only the breaker for this value of the key")] = None,
+) -> Any:
+    """Close circuit breakers, so that their tasks run again at once.
+
+    Breakers are shared by all nodes, so only the first to act reports them as closed.
+    """
+    closed = node.task_limits.close_breakers(name, key)
+    return {"ok": f"closed {len(closed)} circuit breaker(s)" if closed else "no such circuit breaker is open"}
 
 
 def _is_soft(signal: str | int | None) -> bool:

@@ -277,6 +277,15 @@ class Dispatcher:
         """
         self._call_soon(functools.partial(self._resume, request, delay))
 
+    def resume_in(self, request: Request, delay: float) -> None:
+        """Like ``resume``, after ``delay`` seconds in memory. The request counts as deferred meanwhile."""
+        self._call_soon(functools.partial(self._hold, request, self._clock.monotonic() + delay))
+
+    def _hold(self, request: Request, deadline: float) -> None:
+        if request.stage is WAITING:  # or it was requeued meanwhile
+            self._begin_deferral(request)
+            self._start_in(request, deadline - self._clock.monotonic())
+
     def deferral_room(self) -> int | None:
         """Return how many more requests may wait in memory, or None if the broker cannot park the others."""
         return self._deferred_limit - self.deferred if self._can_park else None

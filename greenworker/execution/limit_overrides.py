@@ -33,6 +33,7 @@ class TaskLimits:
         ``changes`` persists the overrides: task name -> option -> value. For ``changed_at`` see
         ControlState in consumer/consumer.py.
         """
+        self.close_breakers: Callable[[str, str | None], list[str]] = lambda pattern, key: []  # see Breakers.close
         self._tasks = tasks
         self._rates = rates
         self._rate_changed = rate_changed

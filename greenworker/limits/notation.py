@@ -1,6 +1,7 @@
 """The syntax of a task's limits, and the keys that decide which calls share a limit.
 
-rate_limit  = 100/s | 10/m | 1/h
+rate_limit  = 100/s | 10/m | 1/h | 10/m per argument account (with a key only in [limit PATTERN])
+pause_after = 20 failures in 1m | 20 failures in 1m per header host
 max_running = 5 | 2 per header tenant | 2 per argument customer
 unique      = by args for 1h | by argument order for 10m
 """
@@ -47,15 +48,7 @@ class LimitKey:
         All calls that lack the header or argument share one digest. Raises EncodeError for values that are not
         JSON-serializable.
         """
-        match self.kind:
-            case "header":
-                value = headers.get(self.name)
-            case "argument":
-                value = self._arguments(args, kwargs).get(self.name)
-            case "args":
-                value = self._arguments(args, kwargs)
-            case _:
-                value = None
+        value = self.value(args, kwargs, headers)
         try:
             text = dumps([task, self.name, value], sort_keys=True)  # type: ignore[no-untyped-call]
         except (TypeError, ValueError) as exc:
@@ -65,6 +58,17 @@ class LimitKey:
         import hashlib  # 0.6 MB, which most workers never need
 
         return hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
+
+    def value(self, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Mapping[str, Any]) -> Any:
+        """Return what this key selects of a call."""
+        match self.kind:
+            case "header":
+                return headers.get(self.name)
+            case "argument":
+                return self._arguments(args, kwargs).get(self.name)
+            case "args":
+                return self._arguments(args, kwargs)
+        return None
 
     def _arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the arguments by name, including defaults, so that positional and keyword calls compare equal."""
@@ -128,6 +132,14 @@ def parse_unique(where: str, given: str, function: Callable[..., Any]) -> Unique
     if found is None or not period:
         raise ValueError(f"{where}, unique: expected {UNIQUE_FORMS}, got {given!r}")
     return Unique(_key(f"{where}, unique", found[1] or found[2], found[3] or "", function), period)
+
+
+def split_key(where: str, given: str, function: Callable[..., Any]) -> tuple[list[str], LimitKey]:
+    """Return the words of a valid setting without its ``per ...``, and that key. Raises ValueError."""
+    words = given.split()
+    if words[-3:-2] == ["per"]:
+        return words[:-3], _key(where, words[-2], words[-1], function)
+    return words, _key(where, "task", "", function)
 
 
 def check_scope(where: str, scope: str) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from greenworker.base.clock import Clock, Timer, TimerEntry
 from greenworker.limits.client import LimitClient
 from greenworker.limits.notation import parse_rate
-from greenworker.limits.store import HORIZON, Starts
+from greenworker.limits.store import HORIZON, Starts, StartsClaim
 
 POLL_INTERVAL = HORIZON / 5  # seconds between calls to the store while requests are waiting
 RETRY_DELAY = 1.0  # the same, after a failed call
@@ -43,6 +43,13 @@ class RateLimits:
         self._live_nodes = live_nodes
         self._processes = processes
         self._shared: set[str] = set()  # tasks with a cluster-wide rate
+        self._configured: dict[str, tuple[float | None, str, int]] = {}  # task -> starts per second, budget, burst
+        self._budgets: dict[str, TokenBucket | SharedRate] = {}  # the limits that several tasks have together
+
+    def configure(self, task_name: str, rate: str | float | None, budget: str, burst: int) -> None:
+        """While this task has ``rate``, give it one limit with the others of ``budget``. Call this before ``limit``."""
+        if budget or burst > 1:
+            self._configured[task_name] = parse_rate(rate), budget, burst
 
     def share(self, task_name: str) -> None:
         """Make this task's rate limit cluster-wide, whatever its value. Call this before ``limit``."""
@@ -55,10 +62,15 @@ class RateLimits:
             self.by_task.pop(task_name, None)
             return
         limit = self.by_task.get(task_name)
-        if isinstance(limit, SharedRate):
+        configured, budget, _ = self._configured.get(task_name, (None, "", 1))
+        if budget and starts == configured:
+            if budget not in self._budgets:
+                self._budgets[budget] = self._make(task_name, starts, f"[{budget}]")
+            self.by_task[task_name] = self._budgets[budget]
+        elif isinstance(limit, SharedRate) and limit is not self._budgets.get(budget):
             limit.change(starts)
         elif limit is None or limit.rate != starts:  # a reconnect must not grant an extra start
-            self.by_task[task_name] = self._make(task_name, starts)
+            self.by_task[task_name] = self._make(task_name, starts, task_name)
 
     def forget_parked(self) -> None:
         """Forget the starts planned for parked tasks, which may have been deleted on the broker.
@@ -68,22 +80,28 @@ class RateLimits:
         for limit in self.by_task.values():
             limit.forget_parked()
 
-    def _make(self, task_name: str, starts: float) -> TokenBucket | SharedRate:
+    def _make(self, task_name: str, starts: float, stored_name: str) -> TokenBucket | SharedRate:
+        limit: TokenBucket | SharedRate
         if task_name not in self._shared:
-            return TokenBucket(starts, self._clock, lambda: self._processes)
-        if self._make_shared is None:
-            return TokenBucket(starts, self._clock, self._live_nodes)
-        return self._make_shared(task_name, starts)
+            limit = TokenBucket(starts, self._clock, lambda: self._processes)
+        elif self._make_shared is None:
+            limit = TokenBucket(starts, self._clock, self._live_nodes)
+        else:
+            limit = self._make_shared(stored_name, starts)
+        _, _, limit.burst = self._configured.get(task_name, (None, "", 1))
+        return limit
 
 
 class TokenBucket:
     """Allows ``rate`` evenly spaced starts per second. Each caller gets the next free start, possibly in the future.
 
-    ``worker_count`` returns the number of workers that currently divide the rate. Used only by the loop.
+    ``worker_count`` returns the number of workers that currently divide the rate, and the ``burst`` of starts
+    that are free at once after a quiet time. Used only by the loop.
     """
 
     def __init__(self, rate: float, clock: Clock, worker_count: Callable[[], int] = lambda: 1) -> None:
         self.rate = rate
+        self.burst = 1
         self.since = clock.monotonic()  # requests received earlier have not passed this rate
         self._clock = clock
         self._worker_count = worker_count
@@ -100,7 +118,12 @@ class TokenBucket:
         now = self._clock.monotonic()
         due = max(self._next, now)
         self._next = due + self.interval
-        return due - now
+        return max(0.0, due - now - self._credit)
+
+    @property
+    def _credit(self) -> float:
+        """The seconds by which a start may be early. The microsecond makes up for rounding."""
+        return 0.0 if self.burst == 1 else max(0.0, self.burst / self.rate - self.interval) + 1e-6
 
     def cancel_reservation(self) -> None:
         """Cancel one reservation."""
@@ -114,7 +137,7 @@ class TokenBucket:
         """
         self.cancel_reservation()
         now = self._clock.monotonic()
-        due = max(self._next, self._next_parked, now)
+        due = max(self._next - self._credit, self._next_parked, now)
         self._next_parked = due + self.interval
         return due - now
 
@@ -140,6 +163,7 @@ class SharedRate:
         call_soon: Callable[[Callable[[], None]], None],
     ) -> None:
         self.rate = rate
+        self.burst = 1
         self.since = clock.monotonic()  # as in TokenBucket
         self._name = name
         self._client = calls
@@ -206,7 +230,7 @@ class SharedRate:
         """Call the store. Runs in the LimitClient thread."""
         starts: Starts | None = None
         try:
-            starts = self._client.store.reserve_starts(self._name, self.rate, wanted)
+            [starts] = self._client.store.reserve_all([StartsClaim(self._name, self.rate, wanted, self.burst)])
         finally:
             self._call_soon(functools.partial(self._on_reply, starts, wanted))
 

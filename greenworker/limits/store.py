@@ -1,11 +1,12 @@
 """The limit store interface, and the arithmetic of a rate limit that many processes share.
 
-A store holds four things:
+A store holds five things:
 
 * Permits. A name has a fixed number of permits. Each is held by one holder until its lease expires, so a killed
   process does not keep it forever. ``max_running`` uses permits, and so does ``unique``: a task's lock is the only
   permit of its name.
 * For each rate limit, the time of the next free start.
+* The state of each circuit breaker, as a text that only limits/breaker.py reads.
 * A list of side queues: broker queues for messages that must wait for a permit. Each has a mark that changes whenever
   a message is added. A holder that releases a permit passes the mark that the queue had when it was found empty. If
   the mark has changed since, the store refuses: the holder keeps the permit and checks the queue again. So no message
@@ -34,6 +35,7 @@ FORGET_AFTER = 60.0  # idle seconds (or lease_timeout, if longer) after which a 
 IN_USE_AFTER = FORGET_AFTER / 3  # seconds after which renewing a permit also renews the mark: a task still runs
 SIDE_QUEUE_PAGE_SIZE = 1_000  # side queues per reply
 HORIZON = 0.5  # the maximum seconds ahead for which starts are reserved
+MAX_BREAKERS = 10_000  # open ones that are listed
 NO_MARK = ""  # the mark of an unlisted side queue
 WAITING, TAKEN, RUNNING = "waits", "taken", "runs"  # the states of a TaskLocation
 MAX_REMEMBERED = 50_000  # revoked tasks, and purged queues, that a store remembers; the oldest are dropped
@@ -117,10 +119,23 @@ class ClaimResult:
 
 @record
 class Starts:
-    """``count`` starts of a rate limit, the first in ``delay`` seconds. If ``count`` is 0, the next is free then."""
+    """``count`` starts of a rate limit, the first in ``delay`` seconds. If ``count`` is 0, the next is free then.
+
+    In a burst ``delay`` is negative: the starts whose times have passed are all free now.
+    """
 
     delay: float
     count: int
+
+
+@record
+class StartsClaim:
+    """Asks for up to ``wanted`` starts of the limit ``name``, or returns unused ones if that is negative."""
+
+    name: str
+    rate: float
+    wanted: int
+    burst: int = 1
 
 
 class LimitStore(Protocol):
@@ -152,8 +167,8 @@ class LimitStore(Protocol):
     def record_revoked(self, ids: Sequence[str]) -> None:
         """Record that these tasks will not run, unless they are already running."""
 
-    def mark_side_queue(self, side: SideQueue) -> None:
-        """Record that messages were added to ``side``, which changes its mark."""
+    def mark_side_queue(self, *sides: SideQueue) -> None:
+        """Record that messages were added to each of ``sides``, which changes its mark."""
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
         """Return the side queues whose mark changed in the last ``within`` seconds, oldest change first.
@@ -164,8 +179,17 @@ class LimitStore(Protocol):
     def forget(self, side: SideQueue, mark: str) -> bool:
         """Remove a side queue from the list. Return False, and do nothing, if its mark is no longer ``mark``."""
 
-    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
-        """Reserve up to ``wanted`` of the next free starts of a limit of ``rate`` per second (see next_starts)."""
+    def reserve_all(self, claims: Sequence[StartsClaim]) -> list[Starts]:
+        """Reserve the next free starts for each claim, in order (see next_starts). Idle limits are forgotten."""
+
+    def read_breakers(self, names: Sequence[str]) -> list[str]:
+        """Return the state of each breaker, or "" if it has none."""
+
+    def swap_breaker(self, name: str, old: str, new: str, ttl: float, *, is_open: bool) -> str:
+        """Replace a breaker's state, for ``ttl`` seconds, if it is still ``old``. Return the state that it has now."""
+
+    def open_breakers(self) -> dict[str, str]:
+        """Return the states that were stored with ``is_open``, by name: at most MAX_BREAKERS."""
 
     def close(self) -> None:
         """Disconnect. Idempotent; a later call reconnects."""
@@ -193,13 +217,15 @@ class LimitStoreOptions:
     broker: Callable[[], str] | None = None
 
 
-def next_starts(free: float | None, now: float, interval: float, wanted: int) -> tuple[float, Starts]:
+def next_starts(free: float | None, now: float, interval: float, wanted: int, burst: int = 1) -> tuple[float, Starts]:
     """Grant up to ``wanted`` starts, ``interval`` seconds apart. ``free`` is the next free start (None: now).
 
-    Return the new next free start, and the granted starts. If ``free`` is impossibly far ahead, because a clock was set
-    back or the rate was raised, the next start is free now.
+    Return the new next free start, and the granted starts. With a ``burst``, starts are granted that many intervals
+    early, less one. If ``free`` is impossibly far ahead, because a clock was set back or the rate was raised, the next
+    start is free now.
     """
-    if free is None or free < now or free > now + HORIZON + interval:
+    credit = (burst - 1) * interval
+    if free is None or free < now or free > now + HORIZON + interval + credit:
         free = now
-    count = max(0, min(wanted, math.floor((now + HORIZON - free) / interval) + 1))
-    return free + count * interval, Starts(free - now, count)
+    count = min(wanted, max(0, math.floor((now + HORIZON + credit - free) / interval) + 1))
+    return free + count * interval, Starts(free - credit - now, count)

@@ -24,6 +24,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Protocol
 from uuid import uuid4
@@ -40,8 +41,9 @@ from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Move, Request
 from greenworker.execution.settlement import Settler
+from greenworker.limits.breaker import CLOSED, Breaker
 from greenworker.limits.client import LimitClient
-from greenworker.limits.notation import LimitKey, MaxRunning
+from greenworker.limits.gates import Gate
 from greenworker.limits.store import (
     ANY_AGE,
     FORGET_AFTER,
@@ -84,11 +86,16 @@ class SideConsumer(Protocol):
 
 @record
 class Permit:
-    """A permit that this worker holds. ``mark`` is its side queue's mark at the time of the claim."""
+    """A permit that this worker holds. ``mark`` is its side queue's mark at the time of the claim.
+
+    Only a timed gate sets ``due``, the monotonic time of its start, and the state of its ``breaker``.
+    """
 
     claim: PermitClaim
     side: SideQueue
     mark: str
+    due: float = 0.0
+    breaker: Breaker = CLOSED
 
 
 @dataclass(slots=True)
@@ -105,16 +112,16 @@ class FullKeys:
 
     def __init__(self) -> None:
         self._keys: dict[str, FullKey] = {}  # by side queue name
-        self._by_header: dict[str, LimitKey] = {}  # task name -> its key, if that is a header
+        self._by_header: dict[str, Gate] = {}  # task name -> its gate, if that has a header as its key
         self._side_of: Callable[[str, str, str], str] = functools.lru_cache(NAME_CACHE_SIZE)(self._side_queue_name)
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
-    def limit(self, task: str, key: LimitKey) -> None:
-        """Register that ``task`` is limited by ``key``."""
-        if key.kind == "header":
-            self._by_header[task] = key
+    def limit(self, task: str, gate: Gate) -> None:
+        """Register that ``task`` is limited by ``gate``."""
+        if gate.key.kind == "header":
+            self._by_header[task] = gate
 
     def get(self, side: SideQueue) -> FullKey | None:
         """Return the full key of a side queue, or None if a permit may be free."""
@@ -137,22 +144,22 @@ class FullKeys:
     def find(self, delivery: Delivery) -> FullKey | None:
         """Return the full key of a message, or None if its key is not full or cannot be derived from its headers.
 
-        A message with an ETA does not need a permit yet, and one fetched from the side queue must not go back there.
+        A message with an ETA does not need a permit yet, and one from a side queue has come for its permit.
         """
         headers = delivery.envelope.headers
         task = headers.get("task")
-        key = self._by_header.get(task) if isinstance(task, str) else None
-        if key is None or headers.get("eta") is not None:
+        gate = self._by_header.get(task) if isinstance(task, str) else None
+        if gate is None or headers.get("eta") is not None or delivery.is_from_side_queue:
             return None
-        value = headers.get(key.name)
+        value = headers.get(gate.key.name)
         if not isinstance(value, str):
             return None
         side = self._side_of(delivery.queue, task, value)  # type: ignore[arg-type]  # a key was found for it
-        return self._keys.get(side) if side != delivery.routing_key else None
+        return self._keys.get(side)
 
     def _side_queue_name(self, queue: str, task: str, value: str) -> str:
-        key = self._by_header[task]
-        return SideQueue(queue, task, key.of(task, (), {}, {key.name: value})).name
+        gate = self._by_header[task]
+        return gate.side(queue, (), {}, {gate.key.name: value}).name
 
 
 class MaxRunningLimiter(Middleware):
@@ -188,7 +195,8 @@ class MaxRunningLimiter(Middleware):
         self._call_soon = call_soon
         self._resume = resume
         self._family = family
-        self._limits: dict[str, tuple[MaxRunning, bool]] = {}  # task name -> limit, and whether all workers share it
+        self._gates: dict[str, Gate] = {}  # by task name
+        self._by_name: dict[str, Gate] = {}  # by the name that their side queues have as ``task``
         self._permits: dict[Request, Permit] = {}
         self._reserved: deque[Permit] = deque()  # permits for the messages being fetched from a side queue
         self._checks_due: set[str] = set()  # side queues with a check scheduled
@@ -199,10 +207,10 @@ class MaxRunningLimiter(Middleware):
         self._sweep_offset = 0  # offset of that sweep in the list of side queues
         self._forget_after = max(FORGET_AFTER, calls.lease_timeout)  # seconds
 
-    def limit(self, task: str, limit: MaxRunning, *, shared: bool) -> None:
-        """Limit the named task: across all workers if ``shared``, otherwise within this worker's family."""
-        self._limits[task] = limit, shared
-        self._full.limit(task, limit.key)
+    def limit(self, task: str, gate: Gate) -> None:
+        """Limit the named task."""
+        self._gates[task] = self._by_name[gate.name] = gate
+        self._full.limit(task, gate)
 
     # --- messages and requests ----------------------------------------------------------------------------------
 
@@ -222,7 +230,7 @@ class MaxRunningLimiter(Middleware):
 
     def may_start(self, request: Request) -> bool:
         """Claim a permit. If none is free, set the request aside."""
-        if request.message.task not in self._limits or request in self._permits or request.stopping is not None:
+        if request.message.task not in self._gates or request in self._permits or request.stopping is not None:
             return True
         side = self._side(request)
         if side is None:
@@ -233,9 +241,7 @@ class MaxRunningLimiter(Middleware):
             try:
                 answer = self._client.wait(self._client.acquire(claim))
             except LimitStoreError as exc:
-                # Do not requeue it: the broker may drop a message that is redelivered too often.
-                logger.debug("Task %s is waiting for the limit store: %s", request, exc)
-                self._timer.call_later(STORE_RETRY_DELAY, functools.partial(self._resume, request))
+                self._wait_for_store(request, exc)
                 return False
             permit = self._granted(side, claim, answer)
             if permit is not None:
@@ -245,16 +251,19 @@ class MaxRunningLimiter(Middleware):
         self._move(request, full)
         return False
 
+    def _wait_for_store(self, request: Request, exc: LimitStoreError) -> None:
+        """Try again later. Do not requeue it: the broker may drop a message that is redelivered too often."""
+        logger.debug("Task %s is waiting for the limit store: %s", request, exc)
+        self._timer.call_later(STORE_RETRY_DELAY, functools.partial(self._resume, request))
+
     def _side(self, request: Request) -> SideQueue | None:
         """Return the side queue of the request's key, or fail the request and return None if it has no valid key."""
         message = request.message
-        key = self._limits[message.task][0].key
         try:
-            digest = key.of(message.task, message.args, message.kwargs, message.headers)
+            return self._gates[message.task].side(request.delivery.queue, message.args, message.kwargs, message.headers)
         except EncodeError as exc:
             request.stopping = Failed(exc, "")  # settled in its slot, without running
             return None
-        return SideQueue(request.delivery.queue, message.task, digest)
 
     def _mark_full(self, side: SideQueue) -> FullKey:
         """Record that the key has no free permit, and return that record."""
@@ -275,6 +284,9 @@ class MaxRunningLimiter(Middleware):
             return
         if request.delivery.settled is None and request.delivery.routing_key == permit.side.name:
             self._unacked.append((request.delivery, permit.side))
+        self._pass_on(permit)
+
+    def _pass_on(self, permit: Permit) -> None:
         if not self._client.holds(permit.claim):  # the lease was lost, and another worker hands the permit over
             return
         if permit.mark == NO_MARK:
@@ -284,11 +296,12 @@ class MaxRunningLimiter(Middleware):
 
     # --- permits ------------------------------------------------------------------------------------------------
 
-    def _claim(self, side: SideQueue, *, puts_aside: bool = False) -> PermitClaim:
-        limit, shared = self._limits[side.task]
-        name = side.name if shared else f"{side.name}@{self._family}"
+    def _claim(self, side: SideQueue, *, puts_aside: bool = False, at_most: int | None = None) -> PermitClaim:
+        gate = self._by_name[side.task]
+        name = side.key if gate.pooled else side.name  # one budget, even if its tasks are on several queues
+        name = name if gate.shared_running else f"{name}@{self._family}"
         lease = self._client.lease_timeout * LEASE
-        return PermitClaim(name, uuid4().hex, lease, limit.count, side.entry, puts_aside)
+        return PermitClaim(name, uuid4().hex, lease, min(gate.count, at_most or gate.count), side.entry, puts_aside)
 
     def _granted(self, side: SideQueue, claim: PermitClaim, answer: ClaimResult) -> Permit | None:
         """Return the permit that ``answer`` grants, or None if none was free."""
@@ -348,11 +361,15 @@ class MaxRunningLimiter(Middleware):
             )
             return
         mark = answer.result()
-        if mark is not None:  # refused: messages were set aside since the last fetch
-            self._client.start_renewing(permit.claim)
-            self._hand_over([dataclasses.replace(permit, mark=mark)])
+        if mark is not None:
+            self._refused(permit, mark)
         elif forget and self._client.store.forget(permit.side, permit.mark):
             self._call_in_background(functools.partial(self._consumer().discard, self._spec(permit.side)))
+
+    def _refused(self, permit: Permit, mark: str) -> None:
+        """Keep a permit that the store has not taken back, because messages were set aside since the last fetch."""
+        self._client.start_renewing(permit.claim)
+        self._hand_over([dataclasses.replace(permit, mark=mark)])
 
     def _call_in_background(self, job: Callable[[], None]) -> None:
         """Queue low-priority work for the loop, such as one of the thousands of fetches after a sweep."""
@@ -388,7 +405,7 @@ class MaxRunningLimiter(Middleware):
     def _check(self, side: SideQueue) -> None:
         self._checks_due.discard(side.name)
         self._client.store.mark_side_queue(side)
-        if not self._offer([side] * min(MAX_CLAIMS, self._limits[side.task][0].count)):
+        if not self._offer([side] * min(MAX_CLAIMS, self._by_name[side.task].count)):
             self._mark_full(side)
 
     def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
@@ -413,7 +430,7 @@ class MaxRunningLimiter(Middleware):
         It usually covers only recently used side queues. Periodically it covers all of them, to find messages left by a
         killed worker.
         """
-        if not self._limits:
+        if not self._gates:
             return
         self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._client.call, self.sweep))
         now = self._clock.monotonic()
@@ -427,7 +444,7 @@ class MaxRunningLimiter(Middleware):
             self._sweep_offset = self._sweep_offset + SIDE_QUEUE_PAGE_SIZE if len(sides) == SIDE_QUEUE_PAGE_SIZE else 0
         else:
             sides = self._client.store.side_queues(2 * SWEEP_INTERVAL)
-        ours = [side for side in sides if side.task in self._limits and self._consumer().consumes(side.origin)]
+        ours = [side for side in sides if side.task in self._by_name and self._consumer().consumes(side.origin)]
         if all_due and (ours or not sides):  # otherwise there may be no connection yet; try again in a second
             self._sweep_all_at = now + self._client.lease_timeout / 6
         for start in range(0, len(ours), SWEEP_BATCH):
@@ -442,7 +459,7 @@ class MaxRunningLimiter(Middleware):
 
 
 class RemovedLimits:
-    """Returns messages from side queues to their original queue when their task no longer has ``max_running``.
+    """Returns messages from side queues to their original queue when their task no longer has that limit.
 
     While a task has that limit, its workers drain its side queues. Once the limit or the task is removed, nothing
     would. So every worker that can reach a limit store periodically scans it, in a separate thread, for side queues of
@@ -456,7 +473,8 @@ class RemovedLimits:
         self._app = app
         self._timer = timer
         self._discard = discard
-        self._limited = {task.name: limits_of(task).max_running is not None for task in app.tasks.values()}
+        self._limited = dict.fromkeys(app.tasks, False)
+        self._limited |= {gate.name: True for task in app.tasks.values() for gate in limits_of(task).gates}
         self._abandoned_after = max(FORGET_AFTER, app.settings.broker.lease_timeout)  # seconds without a change
 
     def start(self) -> None:
@@ -491,18 +509,20 @@ class RemovedLimits:
     def _drain(self, store: LimitStore, side: SideQueue) -> None:
         # The only way to read a side queue's mark is to claim a permit, so claim one under an otherwise unused name.
         [answer] = store.acquire([PermitClaim(f"{side.name}@lifted", uuid4().hex, 1.0, side=side.entry)])
-        settings, origin, count = self._app.settings, self._app.queue_spec(side.origin), 0
-        queue = driver_for(settings).dead_queue(side.name, publisher_options(settings))
-        waiting = queue.browse()
-        try:
-            while batch := list(itertools.islice(waiting, CHUNK)):
-                count += queue.move(batch, [Outgoing(each.envelope, origin.name, queue=origin) for each in batch])
-        finally:
-            queue.close()
-            if count:
-                logger.warning(
-                    "Task %s no longer has max_running here: %d waiting message(s) moved back to queue %s",
-                    *(side.task, count, origin.name),
-                )
+        if count := return_to_origin(self._app, side):
+            logger.warning(
+                "Task %s no longer has that limit here: %d waiting message(s) moved back to queue %s",
+                *(side.task, count, side.origin),
+            )
         if store.forget(side, answer.mark):
-            self._discard(origin.auxiliary_queue(side.name))
+            self._discard(self._app.queue_spec(side.origin).auxiliary_queue(side.name))
+
+
+def return_to_origin(app: App, side: SideQueue) -> int:
+    """Move the messages of a side queue back to their own queue, and return their number. Raise GreenworkerError."""
+    settings, origin, count = app.settings, app.queue_spec(side.origin), 0
+    with closing(driver_for(settings).dead_queue(side.name, publisher_options(settings))) as queue:
+        waiting = queue.browse()
+        while batch := list(itertools.islice(waiting, CHUNK)):
+            count += queue.move(batch, [Outgoing(each.envelope, origin.name, queue=origin) for each in batch])
+    return count

@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from greenworker.base.records import record
 from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
-from greenworker.settings.named import MAX_NAME_BYTES, PeriodicSettings, QueueSettings
+from greenworker.settings.named import MAX_NAME_BYTES, LimitSettings, PeriodicSettings, QueueSettings
 from greenworker.settings.sources import RawValue, SettingsProblem
 
 Name = tuple[str, str]
@@ -54,8 +54,9 @@ def _violations(settings: Settings) -> Iterator[Violation]:
         yield from _queue(f"{table.QUEUE.name} {name}", name, queue)
     for pattern in settings.routes:
         yield from _pattern(table.ROUTE, pattern)
-    for pattern in settings.limits:
+    for pattern, limits in settings.limits.items():
         yield from _pattern(table.LIMIT, pattern)
+        yield from _limits(f"{table.LIMIT.name} {pattern}", limits)
     for pattern in settings.tasks:
         yield from _pattern(table.TASK_PATTERN, pattern)
     for name, periodic in settings.periodic.items():
@@ -158,6 +159,18 @@ def _pattern(named: table.Section, pattern: str) -> Iterator[Violation]:
         section = f"{named.name} {pattern}"
         names = tuple((section, key) for key in named.keys)
         yield Violation(names, f"[{section}] expected a single task name pattern without spaces, such as shop.*")
+
+
+def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
+    needs = {
+        "shared": ("rate_limit", "max_running", "pause_after"),
+        "pause_on": ("pause_after",),
+        "max_pause": ("pause_after",),
+    }
+    for key, others in needs.items():
+        if getattr(limits, key) and not any(getattr(limits, other) for other in others):
+            text = f"[{section}] {key} has no effect by itself; expected {' or '.join(others)} in this section too"
+            yield Violation(tuple((section, name) for name in (key, *others)), text)
 
 
 def _periodic(name: str, periodic: PeriodicSettings) -> Iterator[Violation]:

@@ -189,6 +189,7 @@ class TaskPatternSettings:
 
 
 _SCOPE = Choice(("worker", "cluster"))
+_PER_KEY = r"(\s+per\s+(header|argument)\s+\S+)?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,11 +200,19 @@ class LimitSettings:
     limits override the ones in the task's definition. docs/limits.md explains each limit.
     """
 
+    shared: bool | None = optional(
+        Boolean(), "Whether all matching tasks have one budget, instead of one each.", default_note="no"
+    )
     rate_limit: str | None = optional(
-        Text("RATE", "a rate such as 100/s, 10/m or 1/h", r"\d{1,9}(\.\d{1,9})?/[smh]"),
-        "Maximum number of task starts per second, minute or hour. 0/s means no limit.",
+        Text(
+            "RATE [per ...]",
+            "a rate such as 100/s, 10/m, 1/h or 10/m per argument account",
+            r"\d{1,9}(\.\d{1,9})?/[smh]" + _PER_KEY,
+        ),
+        "Maximum number of task starts per second, minute or hour, in total or per key. 0/s means no limit.",
         default_note="the task's own",
     )
+    burst: int | None = optional(Integer(1, 1_000_000), "Starts allowed at once after a quiet time.", default_note="1")
     rate_scope: str | None = optional(
         _SCOPE, "Whether rate_limit applies per worker or across all workers.", default_note="the task's own"
     )
@@ -211,13 +220,26 @@ class LimitSettings:
         Text(
             "N [per ...]",
             "a number, optionally per key, such as 2 per header tenant or 2 per argument customer",
-            r"[1-9]\d{0,5}(\s+per\s+(header|argument)\s+\S+)?",
+            r"[1-9]\d{0,5}" + _PER_KEY,
         ),
         "Maximum number of these tasks running at once, in total or per tenant, customer or other key.",
         default_note="the task's own",
     )
     running_scope: str | None = optional(
         _SCOPE, "Whether max_running applies per worker or across all workers.", default_note="the task's own"
+    )
+    pause_after: str | None = optional(
+        Text(
+            "N failures in DURATION [per ...]",
+            "up to 1000 failures in a time, such as 20 failures in 1m or 5 failures in 30s per argument host",
+            r"([1-9]\d{0,2}|1000)\s+failures?\s+in\s+[1-9]\d{0,4}[smh]" + _PER_KEY,
+        ),
+        "Failures that open the circuit breaker.",
+        default_note="no breaker",
+    )
+    pause_on: tuple[str, ...] | None = optional(_EXCEPTIONS, "Exceptions that count as failures.", default_note="all")
+    max_pause: float | None = optional(
+        Duration(minimum=units.SECOND, maximum=units.DAY), "The breaker's longest pause.", default_note="45s"
     )
     unique: str | None = optional(
         Text(

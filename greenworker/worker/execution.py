@@ -13,8 +13,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.context import CURRENT
-from greenworker.app.limits import limits_of
-from greenworker.app.services import limit_store, open_broadcasts, start_log
+from greenworker.app.services import open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, prepare_tasks
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, Settlement
@@ -42,13 +41,12 @@ from greenworker.execution.shared_state import SharedState
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.isolation.profiles import SHARED_STATE
-from greenworker.limits.client import LimitClient
-from greenworker.limits.rate_limits import RateLimits, SharedRate
+from greenworker.limits.rate_limits import RateLimits
 from greenworker.middleware.django_caches import reuse_cache_connections
 from greenworker.middleware.failures import MarkFailures
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.hooks import Hooks
-from greenworker.middleware.max_running import MaxRunningLimiter, RemovedLimits
+from greenworker.middleware.max_running import RemovedLimits
 from greenworker.middleware.poison import PoisonDetector
 from greenworker.middleware.release import uses_django, worker_releases
 from greenworker.middleware.reporting import StartedResults, TaskEvents
@@ -61,6 +59,7 @@ from greenworker.pool.paced import PacedPool
 from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
+from greenworker.worker.limits import WorkerLimits
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
@@ -101,8 +100,8 @@ class Execution:
         dead_letters = DeadLetters(self._replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
         self.running = RunningTasks(worker.ledger, worker.pool, self._settler)
-        self._limit_calls = _limit_calls(worker)
-        self._limiter = self._make_limiter()
+        self._limits = WorkerLimits(worker, self._settler, lambda: self.tasks.dispatcher)
+        self._limit_calls = self._limits.calls
         self._poison_detector = PoisonDetector(
             start_log(worker.settings),
             worker.timer,
@@ -122,7 +121,7 @@ class Execution:
         )
         self._middleware.use(self._ordered_middleware())
 
-        rates = self._make_rates()
+        rates = self._limits.rates
         directory = state_directory(worker.settings)
         self._early_acks = EarlyAcks(
             directory, inflight_key(worker), worker.timer, worker.call_soon, lambda: worker.consumer.source
@@ -137,6 +136,8 @@ class Execution:
         self.task_limits = TaskLimits(
             app.tasks, rates, dispatcher.rate_changed, worker.changed_limits, worker.changed_at
         )
+        if self._limits.breakers is not None:
+            self.task_limits.close_breakers = self._limits.breakers.close
         self._removed_limits = RemovedLimits(
             app,
             worker.timer,
@@ -149,7 +150,7 @@ class Execution:
             dead_letters=dead_letters,
             middleware=self._middleware,
             clock=worker.clock,
-            set_aside=None if self._limiter is None else self._limiter.set_aside,
+            set_aside=self._limits.set_aside,
             crash_count=lambda: self._poison_detector.deaths,
             extra_prefetch=int if self._children is None else self._children.extra_prefetch,
             spread_waiting=int if self._children is None else self._children.spread_waiting,
@@ -165,8 +166,8 @@ class Execution:
         """Start the services, before connecting. Raise StateFolderError or LimitStoreError if a file is unusable."""
         if self._limit_calls is not None:
             self._limit_calls.start()
-        if self._limiter is not None:
-            self._limiter.start()
+        for limiter in self._limits.limiters:
+            limiter.start()
         if self._children is not None:
             self._children.start()
         self._removed_limits.start()
@@ -217,8 +218,7 @@ class Execution:
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
         yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
         yield self._poison_detector  # before the limits: a quarantined task may wait long, and must not hold a permit
-        if self._limiter is not None:
-            yield self._limiter
+        yield from self._limits.limiters
         if self._children is not None:
             yield self._children  # after the limits, or one tenant's backlog would fill the queue for children
         if self._limit_calls is not None:
@@ -285,54 +285,6 @@ class Execution:
             queues=worker.queues,
         )
 
-    def _make_limiter(self) -> MaxRunningLimiter | None:
-        """Create the limiter for ``max_running``, or return None if no task uses it."""
-        worker = self._worker
-        limited = {task.name: limits_of(task) for task in self._app.tasks.values()}
-        if self._limit_calls is None or not any(limits.max_running for limits in limited.values()):
-            return None
-        limiter = MaxRunningLimiter(
-            calls=self._limit_calls,
-            settler=self._settler,
-            consumer=lambda: worker.consumer,
-            queues=worker.queues,
-            timer=worker.timer,
-            clock=worker.clock,
-            call_soon=worker.call_soon,
-            resume=self._resume,
-            family=worker.family,
-        )
-        for name, limits in limited.items():
-            if limits.max_running is not None:
-                limiter.limit(name, limits.max_running, shared=limits.shared_running)
-        return limiter
-
-    def _make_rates(self) -> RateLimits:
-        """Create the rate limits from the tasks' options and ``[limit PATTERN]``.
-
-        Rate limits set by remote control are applied later, and override these.
-        """
-        worker, calls = self._worker, self._limit_calls
-
-        def make_shared(task: str, rate: float) -> SharedRate:
-            assert calls is not None
-            return SharedRate(
-                task, rate, calls=calls, timer=worker.timer, clock=worker.clock, call_soon=worker.call_soon
-            )
-
-        rates = RateLimits(
-            worker.clock,
-            None if calls is None else make_shared,
-            lambda: worker.consumer.cluster.members.count,
-            worker.settings.worker.processes or 1,
-        )
-        for task in self._app.tasks.values():
-            limits = limits_of(task)
-            task.rate_limit = limits.rate_limit
-            if limits.shared_rate:
-                rates.share(task.name)
-        return rates
-
     def _resume(self, request: Request) -> None:
         self.tasks.dispatcher.resume(request)
 
@@ -350,8 +302,8 @@ class Execution:
 
     def _release_permit(self, request: Request) -> None:
         """Release the permit of a task whose body is suspended for good and will never leave its slot."""
-        if self._limiter is not None:
-            self._limiter.on_release(request)
+        for limiter in self._limits.limiters:
+            limiter.on_release(request)
 
 
 def _prepare_project(worker: WorkController, context: StartContext, shared_state: SharedState) -> None:
@@ -382,26 +334,6 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher) -> EventDis
         task_events=settings.tasks,
         buffer=EventBuffer(settings.buffer_limit, settings.buffer_bytes, make_lock),
     )
-
-
-def _limit_calls(worker: WorkController) -> LimitClient | None:
-    """Return the client of the shared limit store, or None if no task needs one or there is no store.
-
-    Without a store, rate limits of scope cluster are divided among the live workers.
-    """
-    settings = worker.settings
-    limits = [limits_of(task) for task in worker.app.tasks.values()]
-    if not any(each.needing_store or each.shared_rate for each in limits):
-        return None
-    store = limit_store(settings, create=True)
-    if store is None:
-        logger.warning(
-            "[results] url is not a Redis server, so rate limits of scope cluster are divided among the live workers "
-            "instead of being measured"
-        )
-        return None
-    worker.app.use_limits(store)
-    return LimitClient(store, settings.broker.lease_timeout)
 
 
 class DeadChannel:

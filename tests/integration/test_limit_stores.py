@@ -22,6 +22,7 @@ from greenworker.limits.store import (
     LimitStoreOptions,
     PermitClaim,
     SideQueue,
+    StartsClaim,
     TaskLocation,
 )
 from tests.support.polling import wait_until
@@ -197,15 +198,15 @@ def test_a_place_that_is_held_keeps_its_side_queue_on_the_list(
 def test_starts_are_given_ahead_and_once(store: LimitStore) -> None:
     rate = 100.0
     began = time.monotonic()
-    first = store.reserve_starts("name", rate, 10)
+    first = store.reserve_all([StartsClaim("name", rate, 10)])[0]
     assert (first.delay, first.count) == (0.0, 10)
-    second = store.reserve_starts("name", rate, 1_000)
+    second = store.reserve_all([StartsClaim("name", rate, 1_000)])[0]
     elapsed = time.monotonic() - began
     assert 0.1 - elapsed <= second.delay <= 0.1
     assert rate * HORIZON - 10 <= second.count <= rate * (HORIZON + elapsed) - 9
-    third = store.reserve_starts("name", rate, 1)
+    third = store.reserve_all([StartsClaim("name", rate, 1)])[0]
     assert third.count == 0 or time.monotonic() - began > 1 / rate
-    assert store.reserve_starts("other", rate, 1).count == 1
+    assert store.reserve_all([StartsClaim("other", rate, 1)])[0].count == 1
 
 
 def test_a_store_that_is_away_says_so(tmp_path: Path) -> None:
@@ -220,3 +221,25 @@ def test_a_file_is_made_by_the_worker_alone(tmp_path: Path) -> None:
     assert store is not None
     with pytest.raises(StateFolderError, match=r"limits: .*limits\.db does not exist, and only the worker creates it"):
         store.acquire([PermitClaim("name", "a", LONG)])
+
+
+def test_a_burst_is_free_at_once_and_unused_starts_can_be_returned(store: LimitStore) -> None:
+    def reserve(wanted: int) -> int:
+        return store.reserve_all([StartsClaim("name", 1 / 3_600, wanted, burst=5)])[0].count
+
+    assert [reserve(3), reserve(3), reserve(3)] == [3, 2, 0]
+    reserve(-2)
+    assert reserve(9) == 2
+    reserve(-100)
+    assert reserve(9) == 5
+
+
+def test_a_breaker_s_state_is_replaced_only_by_who_knows_it(store: LimitStore) -> None:
+    assert store.swap_breaker("a", "", "counting", LONG, is_open=False) == "counting"
+    assert store.swap_breaker("a", "", "late", LONG, is_open=True) == "counting"
+    assert (store.read_breakers(["b", "a"]), store.open_breakers()) == (["", "counting"], {})
+    store.swap_breaker("a", "counting", "open", LONG, is_open=True)
+    store.swap_breaker("b", "", "brief", SHORT, is_open=True)
+    wait_until(lambda: store.open_breakers() == {"a": "open"} and store.read_breakers(["b"]) == [""])
+    assert store.swap_breaker("a", "open", "", 0.0, is_open=False) == ""
+    assert (store.read_breakers(["a"]), store.open_breakers()) == ([""], {})

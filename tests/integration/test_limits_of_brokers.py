@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from greenworker.app.services import limit_store
-from greenworker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue
+from greenworker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue, StartsClaim
 from greenworker.settings import Settings
 from tests.support.scene import OpenScene
 
@@ -34,7 +34,7 @@ def test_staging_and_production_have_limits_of_their_own(open_scene: OpenScene) 
         for store in (ours, theirs):
             assert store.acquire([PermitClaim("place", "a", LONG)])[0].holder == "a"
             assert store.acquire([PermitClaim("place", "b", LONG)])[0].holder == "a"
-            assert store.reserve_starts("shop.add", 0.1, 5).count == 1  # the first is free for both
+            assert store.reserve_all([StartsClaim("shop.add", 0.1, 5)])[0].count == 1  # the first is free for both
         theirs.mark_side_queue(NEW)
         assert ours.side_queues(ANY_AGE) == []
 

@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
+import json
+import os
+import re
+import shlex
 import signal
+import threading
+import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
+from uuid import uuid4
 
 import pytest
 
+from greenworker.app.remote.survey import Survey, survey
+from greenworker.app.services import limit_store
 from greenworker.errors import EXIT_CONFIG, EXIT_OK
-from tests.conftest import new_broker_url
+from greenworker.limits.store import ANY_AGE
+from tests.conftest import new_broker_url, skip_or_fail
+from tests.support import browser as browser_support
+from tests.support.browser import Browser
 from tests.support.limits import Line, peak_concurrency
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, Scene
@@ -23,6 +38,24 @@ SECTIONS: dict[str, dict[str, object]] = {
     "task tests.retry.*": {"autoretry_for": "KeyError, OSError", "max_retries": 2, "default_retry_delay": "0s"},
     "task tests.time.*": {"time_limit": "300ms"},
     "limit tests.running.*": {"max_running": "2 per argument account"},
+    "limit tests.shared.*": {"shared": "yes", "max_running": "2 per argument account"},
+    "limit tests.rate.*": {"shared": "yes", "rate_limit": "1/h per argument account", "burst": 3},
+    "limit tests.burst.*": {"shared": "yes", "rate_limit": "1/h", "burst": 3},
+    "limit tests.pause.*": {"pause_after": "4 failures in 1m per argument account", "max_pause": "1s"},
+    "limit tests.wait.*": {"pause_after": "9 failures in 1m per argument account", "pause_on": "KeyError"},
+    "task tests.wait.other": {"autoretry_for": "Exception", "default_retry_delay": "0s"},
+    "limit tests.all.*": {
+        "rate_limit": "20/s per argument account",
+        "max_running": "2 per argument account",
+        "pause_after": "2 failures in 1m per argument account",
+        "max_pause": "1s",
+    },
+    "task tests.all.*": {"autoretry_for": "OSError", "max_retries": 20, "default_retry_delay": "0s"},
+    "limit tests.mixed.*": {
+        "rate_limit": "20/s per header region",
+        "max_running": "2",
+        "pause_after": "2 failures in 1m per argument account",
+    },
 }
 CASES = [(broker, app, where) for broker in BROKERS for app in ("celery", "app") for where in ("green", "process")]
 
@@ -44,6 +77,18 @@ class Services(Scene):
         """Wait until ``count`` runs have ended, and return their lines."""
         wait_until(lambda: len(self.lines(account, begins=False, **what)) >= count, timeout, f"{count} runs", self.log)
         return self.lines(account, begins=False, **what)
+
+    def pass_through(self) -> None:
+        """Wait for a task without limits, so that the worker has dealt with all that were sent before."""
+        account = uuid4().hex
+        self.send("free.other", account, 0.3)
+        self.ended(account, 1)
+
+    def survey(self) -> Survey:
+        return survey(self.client, ["celery"], nodes=False)
+
+    def set_aside(self, kind: str) -> int:
+        return sum(self.waiting(side.name) for side in self.survey().side_queues if f".{kind}." in side.task)
 
     def down(self, account: str) -> Path:
         return down_file(self.journal.path, account)
@@ -100,6 +145,234 @@ def test_max_running_in_the_decorator(scene: Services) -> None:
     scene.send("free.limited", "decorated", 0.1, count=6)
     scene.ended("decorated", 6)
     assert peak_concurrency(scene.lines("decorated")) <= 2
+
+
+def test_shared_max_running_is_one_budget(scene: Services) -> None:
+    for _ in range(4):
+        scene.send("shared.plain", "together", 0.1)
+        scene.send("shared.other", "together", 0.1)
+    scene.ended("together", 8)
+    assert peak_concurrency(scene.lines("together")) <= 2
+
+
+def test_a_shared_rate_without_a_key_has_one_burst(scene: Services) -> None:
+    scene.send("burst.plain", "burst", count=2)
+    scene.send("burst.other", "burst", count=3)
+    scene.ended("burst", 3)
+    scene.pass_through()
+    assert len(scene.starts("burst")) == 3
+
+
+def test_a_key_s_backlog_waits_on_the_broker_and_delays_no_other_key(scene: Services) -> None:
+    scene.send("rate.plain", "busy", count=2)
+    *_, last = scene.send("rate.other", kwargs={"account": "busy"}, count=198)
+    scene.send("rate.plain", "quiet")
+    scene.ended("quiet", 1)
+    wait_until(lambda: scene.set_aside("rate") == 197, state=lambda: scene.set_aside("rate"))
+    assert len(scene.ended("busy", 3)) == 3
+    found = json.loads(scene.command("task", last, "--json", "-t", "0.3"))
+    assert (found["state"], found["limit"]) == ("SCHEDULED", "tests.rate.* per argument account")
+
+
+def test_a_breaker_holds_one_key_s_tasks_until_a_probe_succeeds(scene: Services) -> None:
+    scene.down("dead").touch()
+    scene.send("pause.plain", "dead", 0.02, count=60)
+    scene.send("pause.plain", "alive", count=20)
+    scene.ended("alive", 20)
+    scene.workers[0].wait_for_line("breaker of tests.pause.plain for dead is open for 1s, after ConnectionRef", count=2)
+    scene.down("dead").unlink()
+    failed = [line for line in scene.ended("dead", 60) if line["error"]]
+    assert 5 <= len(failed) <= 4 + 10 + 3
+    scene.workers[0].wait_for_line("breaker of tests.pause.plain for dead is closed again")
+
+
+def test_all_limits_together_with_retries(scene: Services) -> None:
+    """A retry of a task that came from a side queue must go to the task's own queue."""
+    scene.down("all").touch()
+    scene.send("all.plain", "all", 0.02, count=12)
+    scene.workers[0].wait_for_line("breaker of tests.all.plain for all is open", count=2)
+    scene.down("all").unlink()
+    scene.ended("all", 12, error=None)
+    assert peak_concurrency(scene.lines("all")) <= 2
+    assert len(scene.starts("all")) <= 12 + 8
+
+
+def test_limits_with_different_keys(scene: Services) -> None:
+    began = time.time()
+    scene.send("mixed.plain", "mixed", 0.15, count=12, headers={"region": "north"})
+    scene.ended("mixed", 12)
+    assert peak_concurrency(scene.lines("mixed")) <= 2
+    assert scene.starts("mixed")[-1] - began >= 11 / 20
+
+
+def test_pause_on_narrows_the_failures(scene: Services) -> None:
+    scene.down("narrow").touch()
+    scene.send("wait.plain", "narrow", count=30)
+    scene.ended("narrow", 30)
+    assert "for narrow is open" not in scene.workers[0].output
+
+
+class Busy(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(429)
+        self.send_header("Retry-After", "40")
+        self.end_headers()
+
+    def log_message(self, *args: Any) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def busy_url() -> Iterator[str]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Busy) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+@pytest.mark.parametrize("task", ["plain", "other"])  # the second one retries
+@pytest.mark.parametrize("library", ["requests", "httpx", "urllib"])
+def test_retry_after_opens_the_breaker(scene: Services, busy_url: str, library: str, task: str) -> None:
+    pytest.importorskip(library)
+    scene.send(f"wait.{task}", library, 0, busy_url, library)
+    scene.workers[0].wait_for_line(f"breaker of tests.wait.{task} for {library} is open for 40s", 15)
+
+
+def test_doctor_shows_a_breaker_and_an_operator_closes_it(scene: Services, busy_url: str) -> None:
+    scene.send("wait.plain", "the bank", 0, busy_url, "urllib")
+    scene.workers[0].wait_for_line("for the bank is open")
+    scene.send("wait.plain", "the bank", count=5)
+    wait_until(lambda: [each.waiting for each in scene.survey().breakers if each.key == "the bank"] == [5])
+    findings = json.loads(scene.command("doctor", "--json", "-t", "0.3"))["findings"]
+    (finding,) = [each for each in findings if "for the bank is open; 5 task(s) wait" in each["text"]]
+    scene.command(*shlex.split(finding["fix"].partition("greenworker ")[2]))
+    scene.ended("the bank", 5, timeout=15, error=None)
+
+
+@pytest.mark.full
+def test_metrics_and_the_dashboard_show_a_breaker_and_a_click_closes_it(
+    tmp_path: Path, request: pytest.FixtureRequest, busy_url: str
+) -> None:
+    skip_or_fail(request, browser_support.missing())
+    token = "a-token-for-the-dashboard-0123456789"
+    limit = {"pause_after": "9 failures in 1m per argument account"}
+    with open_services(tmp_path, request, "sqlite", **{"limit tests.wait.*": limit}) as scene:
+        (worker,) = scene.start("worker", http={"listen": "127.0.0.1:0", "token": token})
+        url = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0]
+
+        def get(path: str, **headers: str) -> str:
+            with urlopen(Request(url + path, headers=headers), timeout=20) as response:
+                return response.read().decode()
+
+        with Browser(tmp_path / "browser") as browser:
+            browser.resize(1280, 800)
+            browser.open(url)
+            browser.wait_for("!document.getElementById('data').hidden")
+            browser.evaluate("document.getElementById('token-button').click()")
+            browser.call("Input.insertText", text=token)
+            browser.press("Enter")
+            scene.send("wait.plain", "acme", 0, busy_url, "urllib")
+            worker.wait_for_line("for acme is open")
+            scene.send("wait.plain", "acme", count=5)
+            browser.wait_for("/for acme is paused .* 5 tasks are waiting/.test(document.body.innerText)", 30.0)
+            if folder := os.environ.get("PICTURES"):
+                browser.picture(Path(folder) / "breaker.png", 1280, "light")
+            metrics = get("/metrics", Authorization=f"Bearer {token}")
+            assert 'greenworker_breakers_open{task="tests.wait.plain"} 1' in metrics
+            assert 'greenworker_breaker_waiting{task="tests.wait.plain"} 5' in metrics
+            assert "acme" not in get("/status")
+            browser.evaluate("document.querySelector('#faults button[aria-label^=Close]').click()")
+            worker.wait_for_line("closed by remote control")
+        scene.ended("acme", 5, error=None)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.timeout(300)
+def test_held_tasks_survive_a_kill_and_are_counted_returned_and_purged(
+    broker: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    limit = {"rate_limit": "1/h per argument account", "rate_scope": "cluster"}
+    with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
+        (worker,) = scene.start("worker", broker={"lease_timeout": "3s"})
+        scene.send("rate.plain", "held", count=21)
+        wait_until(lambda: scene.set_aside("rate") == 20 and not scene.held())
+        assert json.loads(scene.command("queues", "--json"))["queues"]["celery"]["delayed"] == 20
+        assert worker.stop() == EXIT_OK
+        assert "20 delayed task(s) returned" in scene.command("unpark")
+        assert scene.waiting() == 20
+        (worker,) = scene.start("second", broker={"lease_timeout": "3s"})
+        wait_until(lambda: scene.set_aside("rate") == 20 and not scene.held())
+        scene.pass_through()
+        worker.kill()
+        assert len(scene.starts("held")) == 1
+        scene.start("third", **{"limit tests.rate.*": {"rate_limit": "50/s per argument account"}})
+        assert len(scene.ended("held", 21)) == 21
+        scene.workers[-1].stop()
+        scene.start("fourth")
+        scene.send("rate.plain", "purged", count=6)
+        wait_until(lambda: scene.set_aside("rate") == 5)
+        scene.command("purge", "-f", "-Q", "celery")
+        assert scene.set_aside("rate") == 0
+
+
+@pytest.mark.full
+@pytest.mark.timing
+@pytest.mark.parametrize("broker", BROKERS)
+def test_three_workers_keep_each_key_s_rate(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    limit = {"rate_limit": "20/s per argument account", "rate_scope": "cluster"}
+    with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
+        scene.start("one", "two", "three")
+        scene.send_each("tests.rate.plain", [(account,) for _ in range(240) for account in "abc"])
+        for account in "abc":
+            scene.ended(account, 240)
+            starts = scene.starts(account)[20:]  # by then the children have started, or the tasks stay green
+            print(rate := (len(starts) - 1) / (starts[-1] - starts[0]))
+            assert rate == pytest.approx(20, rel=0.05)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+@pytest.mark.timeout(1_800)
+def test_ten_thousand_keys(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """Each key has a task that waits for its second start. Afterwards nothing is left of them."""
+    keys, limit = 10_000, {"rate_limit": "2/m per argument account"}
+    with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
+        (worker,) = scene.start("worker", log={"level": "WARNING"})
+        began = time.time()
+        scene.send_each("tests.rate.plain", [(str(key),) for key in range(keys) for _ in range(2)])
+        wait_until(lambda: time.sleep(1) or len(scene.journal.lines()) == 4 * keys, 900, "all runs", scene.log)
+        starts: dict[str, list[float]] = {}
+        for line in scene.journal.lines():
+            starts.setdefault(line["account"], []).extend([line["at"]] * line["begins"])
+        gaps = sorted(second - first for first, second in starts.values())
+        done_at, store = time.time(), limit_store(scene.client.settings)
+        print(f"{done_at - began:.0f} s; gaps {gaps[0]:.1f}, {gaps[keys // 2]:.1f}, {gaps[-1]:.1f} s", flush=True)
+        print(f"{worker.peak_rss_bytes >> 20} MiB", flush=True)
+        assert gaps[0] > 25
+        with closing(store):
+            wait_until(lambda: time.sleep(1) or not store.side_queues(ANY_AGE), 900, "no side queue", scene.log)
+        print(f"cleaned up after {time.time() - done_at:.0f} s")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["auto", "process"])
+def test_a_dead_host_beside_a_healthy_one(isolation: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    limit = {"pause_after": "20 failures in 1m per argument account"}
+    with open_services(tmp_path, request, "redis", **{"limit tests.pause.*": limit}) as scene:
+        scene.down("dead").touch()
+        calls = [call for number in range(300) for call in (("dead", 0.1 + number % 7 / 100), ("alive", 0.01))]
+        scene.send_each("tests.pause.plain", calls)
+        (worker,) = scene.start("worker", arguments=["-c", "10"], task={"isolation": isolation})
+        scene.ended("alive", 300)
+        worker.wait_for_line(r"\d+ task\(s\) wait for 1 circuit breaker")
+        worker.wait_for_line("is open for 20s")
+        scene.down("dead").unlink()
+        back_at = time.time()
+        failed = [line for line in scene.ended("dead", 300, timeout=60) if line["error"]]
+        alive = scene.starts("alive")
+        print(len(failed), "failed; healthy in", alive[-1] - alive[0], "s; the rest in", time.time() - back_at)
+        assert len(failed) <= 30
 
 
 @pytest.mark.full

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from greenworker.errors import LimitStoreError
 from greenworker.limits.rate_limits import RETRY_DELAY, SharedRate
-from greenworker.limits.store import HORIZON, Starts, next_starts
+from greenworker.limits.store import HORIZON, Starts, StartsClaim, next_starts
 from tests.support.clocks import FakeClock, FakeTimer
 
 STEP = 0.01  # seconds that the clock moves at a time
@@ -71,11 +71,11 @@ class Cluster:
     def call(self, job: Callable[[], None]) -> None:
         self.calls.append(job)
 
-    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
+    def reserve_all(self, claims: list[StartsClaim]) -> list[Starts]:
         if self.away:
             raise LimitStoreError("away")
-        self.free, starts = next_starts(self.free, self.clock.monotonic(), 1 / rate, wanted)
-        return starts
+        self.free, starts = next_starts(self.free, self.clock.monotonic(), 1 / claims[0].rate, claims[0].wanted)
+        return [starts]
 
     def start(self, delay: float) -> None:
         self.started.append(self.clock.monotonic() + delay)

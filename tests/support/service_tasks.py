@@ -49,7 +49,7 @@ def _bound(self: Any, account: str, seconds: float = 0.0, url: str = "", library
 
 def define(app: Any) -> Any:
     """Register two tasks for each kind of section, and three with options of their own."""
-    for kind in ("retry", "time", "running", "shared", "rate", "burst", "pause", "all", "free"):
+    for kind in ("retry", "time", "running", "shared", "rate", "burst", "pause", "wait", "mixed", "all", "free"):
         app.task(name=f"tests.{kind}.plain")(call)
         app.task(name=f"tests.{kind}.other", bind=True)(_bound)
     retries = {"autoretry_for": (KeyError,), "retry_kwargs": {"max_retries": 0, "countdown": 600}}

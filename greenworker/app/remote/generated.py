@@ -276,6 +276,15 @@ class ControlMethods:
             "time_limit", {"task_name": task_name, "soft": soft, "hard": hard}, destination, **options
         )
 
+    def close_breaker(
+        self, name: str, key: str | None = None, destination: Nodes = None, **options: Unpack[BroadcastOptions]
+    ) -> Replies:
+        """Close circuit breakers, so that their tasks run again at once.
+
+        Breakers are shared by all nodes, so only the first to act reports them as closed.
+        """
+        return self.broadcast("close_breaker", {"name": name, "key": key}, destination, **options)
+
     def cancel_consumer(self, queue: str, destination: Nodes = None, **options: Unpack[BroadcastOptions]) -> Replies:
         """Stop consuming from a queue.
 
@@ -362,7 +371,8 @@ def _flat(given: Sequence[str | Sequence[str]]) -> list[str]:
 _NAMES = """
 active reserved scheduled query_task task_history task_failures revoked slow stacks ping stats active_queues
 queue_overview registered conf report clock hub isolation concurrency deployment_facts memsample memdump objgraph hello
-revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit add_consumer cancel_consumer drop_waiting
-pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown election
+revoke revoke_by_stamped_headers terminate unrevoke rate_limit time_limit close_breaker add_consumer cancel_consumer
+drop_waiting pause resume pool_grow pool_shrink pool_restart autoscale enable_events disable_events heartbeat shutdown
+election
 """
 NAMES = frozenset(_NAMES.split())  # all built-in commands

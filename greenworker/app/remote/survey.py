@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any, Protocol
 
+from greenworker.app.remote.breakers import BreakerReport, open_breakers, reports
 from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import REPLY_TIMEOUT, Control, HasQueues
@@ -21,7 +22,8 @@ from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import BrokerCounts, ServerHealth
 from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
-from greenworker.limits.store import ANY_AGE, SideQueue
+from greenworker.limits.breaker import Breaker
+from greenworker.limits.store import SideQueue, all_side_queues
 from greenworker.settings.model import Settings
 
 GREENWORKER, CELERY = "greenworker", "celery"
@@ -78,20 +80,29 @@ class Survey:
     """The state of a deployment. ``delayed`` is the total of all queues, on the broker and in nodes.
 
     During an alarm the broker may not carry commands. ``nodes`` is then empty, and consumers may be unknown.
+    ``side_queues`` are those that hold messages.
     """
 
     broker: ServerHealth
     nodes: Mapping[str, NodeReport]
     queues: Sequence[QueueReport]
     delayed: int
+    side_queues: Sequence[SideQueue] = ()
+    breakers: Sequence[BreakerReport] = ()
 
 
 def survey(
-    app: KnowsQueues, queues: Iterable[str] = (), *, nodes: bool = True, timeout: float = DEFAULT_TIMEOUT
+    app: KnowsQueues,
+    queues: Iterable[str] = (),
+    *,
+    nodes: bool = True,
+    timeout: float = DEFAULT_TIMEOUT,
+    max_side_queues: int | None = None,
 ) -> Survey:
     """Survey the app's queues, the nodes' and ``queues``. Nodes have ``timeout`` seconds to reply.
 
     Without ``nodes``, ask only the broker. Raise BrokerError, or StateFolderError for the embedded broker.
+    With ``max_side_queues``, count only that many: those of open breakers, and the most recently used.
     """
     driver = impatient_driver(app.settings)
     health = driver.health()
@@ -108,7 +119,9 @@ def survey(
     for node in found.values():
         known.update(node.queues, node.known_queues, node.delayed)
     names = sorted(known or app.settings.worker.consumed_queues)
-    sides = [side for side in _side_queues(app.settings) if side.origin in names]
+    listed, breakers = _read_limits(app.settings)
+    sides = [side for side in listed if side.origin in names]
+    sides = sorted(sides, key=lambda side: (side.key not in breakers, side.idle))[:max_side_queues]
     counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in sides)}))
     held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
     for side in sides:
@@ -118,18 +131,20 @@ def survey(
         found,
         [_queue_report(name, counts, held[name], found, asked) for name in names],
         counts.delayed + held.total(),
+        [side for side in sides if counts.queues[side.name].depth],
+        reports(breakers, sides, counts),
     )
 
 
-def _side_queues(settings: Settings) -> list[SideQueue]:
-    """Return the first page of the queues in which tasks wait for a ``max_running`` permit."""
+def _read_limits(settings: Settings) -> tuple[list[SideQueue], dict[str, Breaker]]:
+    """Return the queues in which tasks wait for a limit, and the open circuit breakers."""
     store = limit_store(settings)
     if store is None:
-        return []
+        return [], {}
     try:
-        return store.side_queues(ANY_AGE)
+        return list(dict.fromkeys(all_side_queues(store))), open_breakers(store)
     except (LimitStoreError, StateFolderError):
-        return []  # no task has limits, so the file is missing; or the result store is down, which its users report
+        return [], {}  # no task has limits, so the file is missing; or the result store is down, which its users report
     finally:
         store.close()
 

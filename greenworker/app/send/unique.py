@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Protocol, TypeGuard
 
-from greenworker.app.limits import Limited, LimitedTask, limits_of
+from greenworker.app.limits import Limited, LimitedTask, unique_of
 from greenworker.app.project import Project
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
@@ -54,7 +54,7 @@ def add_lock(message: TaskMessage, task: LimitedTask, project: Project | None = 
 
 
 def _lock_of(message: TaskMessage, task: LimitedTask, project: Project | None) -> list[Any] | None:
-    unique = limits_of(task).unique
+    unique = unique_of(task)
     if unique is None:
         return None
     key = unique.key.of(task.name, message.args, message.kwargs, message.headers)

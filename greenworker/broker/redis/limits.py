@@ -4,6 +4,7 @@ Keys, after the prefix ``greenworker:``:
 
 * ``places:NAME``, a sorted set of permits: holder -> expiry of its lease (milliseconds)
 * ``rate:NAME``, a string: the time of the next free start (microseconds)
+* ``breaker:NAME``, a string: a circuit breaker's state; ``breakers``, a sorted set: name of an open one -> its expiry
 * ``side_queues``, a sorted set: entry of a side queue -> its mark (the time of its last change, in microseconds)
 * ``work:NAME``, a hash: the TaskLocation of a unique lock's holder, when it was reported, and from when it applies
 * ``emptied`` and ``given_up``, sorted sets: purged queue, or id of a revoked task -> time of the report (microseconds)
@@ -29,18 +30,21 @@ from greenworker.errors import BrokerError, LimitBrokerError, LimitStoreError
 from greenworker.limits.store import (
     HORIZON,
     IN_USE_AFTER,
+    MAX_BREAKERS,
     MAX_REMEMBERED,
     SIDE_QUEUE_PAGE_SIZE,
     ClaimResult,
     PermitClaim,
     SideQueue,
     Starts,
+    StartsClaim,
     TaskLocation,
 )
 
 CONNECTIONS = 4
 CALL_TIMEOUT = 5.0  # seconds to wait for a reply
 SIDE_QUEUES = f"{OWN_PREFIX}side_queues"
+BREAKERS = f"{OWN_PREFIX}breakers"
 PURGED = f"{OWN_PREFIX}emptied"
 REVOKED = f"{OWN_PREFIX}given_up"  # revocations are also in ``revoked``, but only if Redis is the broker
 RENEW_CHUNK = 1_000  # permits renewed per round trip
@@ -143,8 +147,8 @@ redis.call('PEXPIRE', KEYS[1], ARGV[2])
 """
 )
 
-# KEYS: side queues. ARGV: side queue.
-MARK_SIDE_QUEUE = Script(_CLOCK + _MARK + "mark(KEYS[1], ARGV[1])")
+# KEYS: side queues. ARGV: some of them.
+MARK_SIDE_QUEUE = Script(_CLOCK + _MARK + "for index = 1, #ARGV do mark(KEYS[1], ARGV[index]) end")
 
 # KEYS: side queues. ARGV: maximum time since their last change (us), offset, limit.
 # Returns each side queue with the time since its last change.
@@ -163,23 +167,43 @@ if redis.call('ZSCORE', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
 return redis.call('ZREM', KEYS[1], ARGV[1])
 """)
 
-# KEYS: rate. ARGV: interval and horizon (us), maximum number of starts. Same arithmetic as limits/store.next_starts.
+# KEYS: rate. ARGV: interval and horizon (us), maximum number of starts, burst. As limits/store.next_starts.
 # Returns the microseconds until the first start, and the number of starts.
 STARTS = Script(
     _CLOCK
     + """
 local interval, horizon = tonumber(ARGV[1]), tonumber(ARGV[2])
+local credit = (ARGV[4] - 1) * interval
 local free = tonumber(redis.call('GET', KEYS[1]) or 0)
-if free < now_us or free > now_us + horizon + interval then free = now_us end
-local count = math.max(0, math.min(tonumber(ARGV[3]), math.floor((now_us + horizon - free) / interval) + 1))
-if count > 0 then
-  local after = free + count * interval
+if free < now_us or free > now_us + horizon + interval + credit then free = now_us end
+local count = math.min(tonumber(ARGV[3]), math.max(0, math.floor((now_us + horizon + credit - free) / interval) + 1))
+if count ~= 0 then
+  local after = math.max(now_us, free + count * interval)
   redis.call('SET', KEYS[1], string.format('%.3f', after), 'PX', math.ceil((after - now_us) / 1000) + 1000)
 end
-return {math.floor(free - now_us), count}
+return {math.floor(free - credit - now_us), count}
 """
 )
 
+# KEYS: breaker.
+READ_BREAKER = Script("return redis.call('GET', KEYS[1]) or ''")
+
+# KEYS: breaker, open breakers. ARGV: its name, the old state, the new one, TTL (ms), whether it is open.
+SWAP_BREAKER = Script(
+    _CLOCK
+    + """
+local found = redis.call('GET', KEYS[1]) or ''
+if found ~= ARGV[2] then return found end
+if ARGV[3] == '' then redis.call('DEL', KEYS[1]) else redis.call('SET', KEYS[1], ARGV[3], 'PX', ARGV[4]) end
+redis.call('ZADD', KEYS[2], ARGV[5] == '1' and now + ARGV[4] or 0, ARGV[1])
+redis.call('ZREMRANGEBYSCORE', KEYS[2], '-inf', now)
+redis.call('PEXPIRE', KEYS[2], math.max(redis.call('PTTL', KEYS[2]), ARGV[4]))
+return ARGV[3]
+"""
+)
+
+# KEYS: open breakers. ARGV: limit.
+OPEN_BREAKERS = Script(_CLOCK + "return redis.call('ZREVRANGEBYSCORE', KEYS[1], '+inf', now, 'LIMIT', 0, ARGV[1])")
 
 # KEYS: broker. ARGV: our broker's name. Returns the name of the first broker.
 FIRST = Script("redis.call('SETNX', KEYS[1], ARGV[1]) return redis.call('GET', KEYS[1])")
@@ -269,8 +293,8 @@ class RedisLimits:
             chunk = names[start : start + RECORD_CHUNK]
             self._call([RECORD([self._our_key(key)], MAX_REMEMBERED, _milliseconds(RECORD_TTL), *chunk)])
 
-    def mark_side_queue(self, side: SideQueue) -> None:
-        self._call([MARK_SIDE_QUEUE([self._our_key(SIDE_QUEUES)], side.entry)])
+    def mark_side_queue(self, *sides: SideQueue) -> None:
+        self._call([MARK_SIDE_QUEUE([self._our_key(SIDE_QUEUES)], *(side.entry for side in sides))])
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
         own = self._our_key(SIDE_QUEUES)
@@ -282,11 +306,34 @@ class RedisLimits:
     def forget(self, side: SideQueue, mark: str) -> bool:
         return bool(self._call([FORGET([self._our_key(SIDE_QUEUES)], side.entry, mark)])[0])
 
-    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
-        [(delay, count)] = self._call(
-            [STARTS([self._our_key(f"{OWN_PREFIX}rate:{name}")], 1e6 / rate, HORIZON * 1e6, wanted)]
-        )
-        return Starts(delay / 1e6, count)
+    def reserve_all(self, claims: Sequence[StartsClaim]) -> list[Starts]:
+        calls = [
+            STARTS(
+                [self._our_key(f"{OWN_PREFIX}rate:{each.name}")],
+                1e6 / each.rate,
+                HORIZON * 1e6,
+                each.wanted,
+                each.burst,
+            )
+            for each in claims
+        ]
+        return [Starts(delay / 1e6, count) for delay, count in self._call(calls)]
+
+    def read_breakers(self, names: Sequence[str]) -> list[str]:
+        return [state.decode() for state in self._call([READ_BREAKER([self._breaker_key(name)]) for name in names])]
+
+    def swap_breaker(self, name: str, old: str, new: str, ttl: float, *, is_open: bool) -> str:
+        keys = [self._breaker_key(name), self._our_key(BREAKERS)]
+        state: bytes = self._call([SWAP_BREAKER(keys, name, old, new, _milliseconds(ttl), int(is_open))])[0]
+        return state.decode()
+
+    def open_breakers(self) -> dict[str, str]:
+        names = [name.decode() for name in self._call([OPEN_BREAKERS([self._our_key(BREAKERS)], MAX_BREAKERS)])[0]]
+        states = self.read_breakers(names) if names else []
+        return {name: state for name, state in zip(names, states, strict=True) if state}
+
+    def _breaker_key(self, name: str) -> str:
+        return self._our_key(f"{OWN_PREFIX}breaker:{name}")
 
     def close(self) -> None:
         self._pool.close()
@@ -314,7 +361,7 @@ class RedisLimits:
         return "" if first.decode() == name else hashlib.sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]
 
     def _call(self, calls: Sequence[ScriptCall]) -> Sequence[Any]:
-        """Run the scripts and return their replies. They are all idempotent, since a failed call is resent."""
+        """Run the scripts and return their replies. A failed call is resent, which at worst miscounts some starts."""
         return self._pool.call_checked(calls, CALL_TIMEOUT)
 
 

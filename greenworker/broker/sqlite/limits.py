@@ -7,6 +7,7 @@ therefore also stored as wall-clock time, from which the remainder is computed a
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
 import time
@@ -19,6 +20,7 @@ from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
 from greenworker.errors import LimitStoreError
 from greenworker.limits.store import (
     IN_USE_AFTER,
+    MAX_BREAKERS,
     MAX_REMEMBERED,
     NO_MARK,
     SIDE_QUEUE_PAGE_SIZE,
@@ -27,6 +29,7 @@ from greenworker.limits.store import (
     PermitClaim,
     SideQueue,
     Starts,
+    StartsClaim,
     TaskLocation,
     next_starts,
 )
@@ -66,6 +69,14 @@ LEASES = (
         BEGIN DELETE FROM work WHERE name = old.name AND holder = old.holder; END""",
     "CREATE TABLE IF NOT EXISTS emptied (name TEXT PRIMARY KEY, told_at REAL NOT NULL)",
     "CREATE TABLE IF NOT EXISTS given_up (name TEXT PRIMARY KEY, told_at REAL NOT NULL)",  # ids of revoked tasks
+    "CREATE INDEX IF NOT EXISTS rates_free ON rates (free_at)",
+    """CREATE TABLE IF NOT EXISTS breakers (
+        name TEXT PRIMARY KEY,
+        state TEXT NOT NULL,
+        is_open INTEGER NOT NULL,
+        ends_at REAL NOT NULL              -- Unix time
+    )""",
+    "CREATE INDEX IF NOT EXISTS breakers_end ON breakers (ends_at)",
 )
 
 
@@ -143,9 +154,10 @@ class SqliteLimits:
                 (MAX_REMEMBERED,),
             )
 
-    def mark_side_queue(self, side: SideQueue) -> None:
+    def mark_side_queue(self, *sides: SideQueue) -> None:
         with self._opened().transaction() as tx:
-            _mark(tx, side.entry)
+            for side in sides:
+                _mark(tx, side.entry)
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
         now = time.time()
@@ -161,13 +173,33 @@ class SqliteLimits:
                 tx.execute("DELETE FROM side_queues WHERE entry = ? AND mark = ?", (side.entry, mark or None)).rowcount
             )
 
-    def reserve_starts(self, name: str, rate: float, wanted: int) -> Starts:
+    def reserve_all(self, claims: Sequence[StartsClaim]) -> list[Starts]:
         with self._opened().transaction() as tx:
-            row = tx.execute("SELECT free_at FROM rates WHERE name = ?", (name,)).fetchone()
-            free_at, starts = next_starts(row and row[0], time.time(), 1 / rate, wanted)
-            if starts.count:
-                tx.execute("INSERT OR REPLACE INTO rates VALUES (?, ?)", (name, free_at))
-            return starts
+            now = time.time()
+            tx.execute("DELETE FROM rates WHERE free_at < ?", (now,))
+            return [_reserve(tx, claim, now) for claim in claims]
+
+    def read_breakers(self, names: Sequence[str]) -> list[str]:
+        rows = self._opened().read(
+            "SELECT name, state FROM breakers WHERE name IN (SELECT value FROM json_each(?)) AND ends_at > ?",
+            (json.dumps(list(names)), time.time()),
+        )
+        found = dict(rows)
+        return [found.get(name, "") for name in names]
+
+    def swap_breaker(self, name: str, old: str, new: str, ttl: float, *, is_open: bool) -> str:
+        with self._opened().transaction() as tx:
+            now = time.time()
+            tx.execute("DELETE FROM breakers WHERE ends_at <= ?", (now,))
+            (found,) = tx.execute("SELECT state FROM breakers WHERE name = ?", (name,)).fetchone() or ("",)
+            if found != old:
+                return str(found)
+            tx.execute("INSERT OR REPLACE INTO breakers VALUES (?, ?, ?, ?)", (name, new, is_open, now + ttl))
+            return new
+
+    def open_breakers(self) -> dict[str, str]:
+        query = "SELECT name, state FROM breakers WHERE is_open AND ends_at > ? ORDER BY ends_at DESC LIMIT ?"
+        return dict(self._opened().read(query, (time.time(), MAX_BREAKERS)))
 
     def close(self) -> None:
         with self._opening:
@@ -195,6 +227,14 @@ class SqliteLimits:
                     _convert_leases(tx)
                 self._database = database
             return self._database
+
+
+def _reserve(tx: sqlite3.Connection, claim: StartsClaim, now: float) -> Starts:
+    row = tx.execute("SELECT free_at FROM rates WHERE name = ?", (claim.name,)).fetchone()
+    free_at, starts = next_starts(row and row[0], now, 1 / claim.rate, claim.wanted, claim.burst)
+    if starts.count:
+        tx.execute("INSERT OR REPLACE INTO rates VALUES (?, ?)", (claim.name, free_at))
+    return starts
 
 
 def _convert_leases(tx: sqlite3.Connection) -> None:

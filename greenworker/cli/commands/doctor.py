@@ -96,6 +96,7 @@ def _check_deployment(app: App, found: Survey, facts: Facts, timeout: float) -> 
         text = f"Not checked, being Celery workers, older versions or too busy: {findings.listing(others)}"
         yield Finding(UNKNOWN, "workers", text)
     yield from findings.check_queues(found)
+    yield from findings.check_breakers(found)
     yield from findings.check_clocks(found)
     yield from findings.check_workers(facts, found.broker)
 

@@ -42,6 +42,7 @@ SUMMARY = "Show where a task is, or how it ended."
 EXIT_NOT_FOUND = 1
 UNKNOWN = "UNKNOWN"
 MAX_SCANNED = 2_000  # dead letters, and messages that are delayed on the broker
+MAX_SIDE_QUEUES = 100  # each takes a connection
 FOLLOW_INTERVAL = 0.5  # seconds between two looks, which take another second each
 FIELDS = ("name", "queue", "node", "attempt", "at", "runtime", "due", "result", "exception", "error", "traceback")
 
@@ -122,12 +123,13 @@ class TaskSearch:
             "state": UNKNOWN,
             "dead_letter": None,
             "chord": None,
+            "limit": None,
             **dict.fromkeys(FIELDS),
         }
         task |= _from_history(history)
         task |= _from_backend(self._read(lambda: app.results.get(self._id)), task["state"])
         if task["state"] in {UNKNOWN, RETRY}:
-            task |= self._parked(found)
+            task |= self._parked(found) or self._set_aside(found)
         if task["state"] not in {SUCCESS, STARTED, RECEIVED}:
             task |= self._dead_letter(found, task["state"])
         if task["state"] == WAITING:
@@ -160,6 +162,26 @@ class TaskSearch:
                     name, retries = envelope.headers.get("task"), envelope.headers.get("retries")
                     attempt = retries + 1 if isinstance(retries, int) else None
                     return {"state": SCHEDULED, "name": name, "queue": queue, "attempt": attempt, "due": due}
+        return {}
+
+    def _set_aside(self, found: Survey) -> dict[str, Any]:
+        settings, left = self._app.settings, MAX_SCANNED
+        for side in found.side_queues[:MAX_SIDE_QUEUES]:
+            with contextlib.closing(driver_for(settings).dead_queue(side.name, publisher_options(settings))) as queue:
+                for each in itertools.islice(queue.browse(), left):
+                    headers, left = each.envelope.headers, left - 1
+                    if headers.get("id") == self._id:
+                        return {
+                            "state": SCHEDULED,
+                            "name": headers.get("task"),
+                            "queue": side.origin,
+                            "limit": side.task,
+                            "due": None,
+                        }
+            if not left:
+                break
+        if not left or found.side_queues[MAX_SIDE_QUEUES:]:
+            self._warn("Not all tasks that wait for a limit were searched")
         return {}
 
     def _dead_letter(self, found: Survey, state: str) -> dict[str, Any]:
@@ -258,8 +280,10 @@ def _summary(task: Mapping[str, Any]) -> str:
     if (due := task["due"]) is not None:
         when = f"in {format_elapsed(due - now)}" if due > now else f"{format_elapsed(now - due)} ago"
         return f"{state}: due {when}, at {datetime.fromtimestamp(due).astimezone():%Y-%m-%d %H:%M:%S %Z}"
-    if task["at"] is None:
-        return f"{state}: {progress(task['workflow'])}" if task["workflow"] else str(state)
+    if task["at"] is None or task["limit"]:
+        held = task["limit"] and f"waiting on the broker for a limit of {task['limit'].removesuffix(' per task')}"
+        detail = held or (task["workflow"] and progress(task["workflow"]))
+        return f"{state}: {detail}" if detail else str(state)
     age = format_elapsed(now - task["at"])
     if state in {STARTED, RECEIVED, SCHEDULED}:
         doing = {STARTED: "running", RECEIVED: "waiting for a slot or a limit", SCHEDULED: "waiting for its ETA"}[state]

@@ -222,6 +222,16 @@ METRICS = (
         _if_known(lambda overview: overview.fleet.delayed),
     ),
     MetricRow(
+        "greenworker_breakers_open",
+        "gauge",
+        "Open or recovering circuit breakers.",
+        ("task",),
+        _backlog("breakers_open"),
+    ),
+    MetricRow(
+        "greenworker_breaker_waiting", "gauge", "Tasks that wait for them.", ("task",), _backlog("breakers_waiting")
+    ),
+    MetricRow(
         "greenworker_broker_alarm", "gauge", "1 while the broker is out of memory or disk.", ("resource",), _alarms
     ),
     MetricRow(

@@ -254,6 +254,10 @@ class Overview:
             "results_fault": reason_for(detailed, self.results_fault),
             "broker": {**self.backlog.get("broker", {}), "evicted_at": self._evicted_at},
             "delayed": self.fleet.delayed,
+            "breakers": [
+                each if detailed else {**each, "key": "", "error": ""}  # both come from messages
+                for each in self.backlog.get("breakers", {}).get("listed", ())
+            ],
             "dead": [{"queue": queue, "count": count} for queue, count in self.backlog.get("dead", {}).items()],
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }

@@ -104,6 +104,7 @@ class HttpRoutes:
             "/pause": self._pause,
             "/resume": self._resume,
             "/revoke": self._revoke,
+            "/close_breaker": self._close_breaker,
             "/dead/retry": self._retry,
             "/dead/drop": self._drop,
             "/renew": self._reload,
@@ -230,6 +231,10 @@ class HttpRoutes:
     async def _revoke(self, request: HttpRequest, trusted: bool) -> Any:
         terminate = _field(request, "terminate", bool, False)
         return await self._broadcast("revoke", task_id=_ids(request), terminate=terminate)
+
+    async def _close_breaker(self, request: HttpRequest, trusted: bool) -> Any:
+        key = _field(request, "key", str, "") or None
+        return await self._broadcast("close_breaker", name=_field(request, "name", str), key=key)
 
     async def _retry(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_retry", queue=self._queue_in(request), ids=_ids(request))

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
 KNOWN_NODE_TIMEOUT = 3.0  # the same for nodes that are asked by name, where the wait ends with the last reply
 NODES_MAX_AGE = 15.0  # seconds for which a search relies on the last list of nodes
+MAX_SIDE_QUEUES = 1_000  # counted in each poll
+MAX_BREAKERS = 50  # listed one by one
 NODE_FIELDS = ("kind", "queues", "slots", "running", "total", "uptime", "memory_bytes")
 
 
@@ -39,13 +42,19 @@ class Surveyor(Backlog):
     def backlog(self) -> dict[str, Any]:
         """Return the state of the broker and its queues, without asking any node."""
         with self._one_at_a_time():
-            return self._backlog(survey(self._app, self._queues(), nodes=False))
+            return self._backlog(survey(self._app, self._queues(), nodes=False, max_side_queues=MAX_SIDE_QUEUES))
 
     def fleet(self) -> dict[str, Any]:
         """Return the nodes, their errors, and the queues as they see them."""
         with self._one_at_a_time():
             asks = self._app.settings.cluster.control
-            found = survey(self._app, self.consumer.queues.names, nodes=asks, timeout=REPLY_TIMEOUT)
+            found = survey(
+                self._app,
+                self.consumer.queues.names,
+                nodes=asks,
+                timeout=REPLY_TIMEOUT,
+                max_side_queues=MAX_SIDE_QUEUES,
+            )
             self._last_nodes = time.monotonic(), found.nodes
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
@@ -97,7 +106,13 @@ class Surveyor(Backlog):
 
     def _backlog(self, found: Survey) -> dict[str, Any]:
         here = self._ages([queue.name for queue in found.queues])
+        waiting: Counter[str] = Counter()
+        for breaker in found.breakers:
+            waiting[breaker.name] += breaker.waiting
         return {
+            "breakers": {"listed": [asdict(breaker) for breaker in found.breakers[:MAX_BREAKERS]]},
+            "breakers_open": dict(Counter(breaker.name for breaker in found.breakers)),
+            "breakers_waiting": dict(waiting),
             "depths": {queue.name: queue.depth or 0 for queue in found.queues},
             "ages": {each.name: max(each.oldest or 0.0, here[each.name] or 0.0) or None for each in found.queues},
             "dead": {queue.name: queue.dead for queue in found.queues},

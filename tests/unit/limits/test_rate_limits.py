@@ -88,3 +88,16 @@ def test_without_a_store_a_rate_of_the_cluster_is_shared_out_among_the_live_node
     clock.advance(1.5)
     nodes = 4
     assert delays(rates) == pytest.approx([0.0, 2.0, 4.0])
+
+
+def test_tasks_of_a_budget_share_its_burst_until_one_gets_another_rate(clock: FakeClock) -> None:
+    rates = RateLimits(clock)
+    for name in ("tests.add", "tests.other"):
+        rates.configure(name, "1/s", "tests.*", 3)
+        rates.limit(name, "1/s")
+    assert rates.by_task["tests.add"] is rates.by_task["tests.other"]
+    assert delays(rates, 5) == pytest.approx([0, 0, 0, 1, 2], abs=1e-3)
+    rates.limit("tests.add", "2/s")
+    assert rates.by_task["tests.other"].rate == 1
+    rates.limit("tests.add", "1/s")
+    assert rates.by_task["tests.add"] is rates.by_task["tests.other"]

@@ -16,6 +16,7 @@ from greenworker.errors import LimitStoreError
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Request, Stage
 from greenworker.limits.client import LimitClient
+from greenworker.limits.gates import Gate
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.store import ANY_AGE, SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
 from greenworker.middleware.max_running import (
@@ -62,6 +63,11 @@ class Consumer:
         self.discarded.append(queue.name)
 
 
+def gate_of(task: str, given: str | int, function: Callable[..., Any]) -> Gate:
+    limit = parse_max_running(task, given, function)
+    return Gate(task, limit.key, count=limit.count)
+
+
 def make_places(
     calls: LimitClient,
     consumer: Consumer,
@@ -90,7 +96,7 @@ def make_places(
 def sweep(calls: LimitClient, consumer: Consumer, times: int = 1) -> None:
     """Look through the side queues of SIDE's task."""
     places = make_places(calls, consumer)
-    places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
+    places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
     places._forget_after = 0.0
     for _ in range(times):
         places.sweep()
@@ -115,7 +121,7 @@ def test_a_side_queue_is_forgotten_only_if_it_is_known_to_be_empty(
 def test_a_side_queue_stays_in_use_while_a_message_from_it_is_unacked(calls: LimitClient, acked: bool) -> None:
     """RabbitMQ calls the queue empty then, and if it were deleted, the message could not go back to it."""
     places = make_places(calls, Consumer(0))
-    places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
+    places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
     calls.store.mark_side_queue(SIDE)
     request = make_request()
     request.delivery.routing_key = SIDE.name
@@ -147,7 +153,7 @@ def test_a_sweep_leaves_the_loop_to_others(calls: LimitClient) -> None:
     for number in range(50):
         calls.store.mark_side_queue(SideQueue("celery", SIDE.task, str(number)))
     places = make_places(calls, consumer, clock=clock, call_soon=turns.append)
-    places.limit(SIDE.task, parse_max_running("shop.add", 1, lambda: None), shared=True)
+    places.limit(SIDE.task, gate_of("shop.add", 1, lambda: None))
     consumer.on_fetch = lambda: clock.advance(BACKGROUND_BUDGET / 5)
     places.sweep()
     counts = []
@@ -161,7 +167,7 @@ def test_a_sweep_leaves_the_loop_to_others(calls: LimitClient) -> None:
 def test_a_task_fails_if_its_arguments_do_not_tell_whose_place_it_needs(calls: LimitClient) -> None:
     """Such as a set, which YAML and pickle can carry. Its message would come back for ever."""
     places = make_places(calls, Consumer(0))
-    places.limit("tests.add", parse_max_running("tests.add", "1 per argument tags", lambda tags: None), shared=True)
+    places.limit("tests.add", gate_of("tests.add", "1 per argument tags", lambda tags: None))
     request = make_request()
     request.message.args = [{"a", "b"}]
     assert places.may_start(request)
@@ -177,7 +183,7 @@ def test_a_task_waits_for_the_store_of_its_limit_without_a_slot(
     clock = FakeClock()
     timer = FakeTimer(clock)
     places = make_places(calls, Consumer(0), timer=timer, resume=resumed.append)
-    places.limit("tests.add", parse_max_running("tests.add", 1, lambda: None), shared=True)
+    places.limit("tests.add", gate_of("tests.add", 1, lambda: None))
     request = make_request()
     take = calls.store.acquire
     monkeypatch.setattr(calls.store, "acquire", lambda claims: raising(LimitStoreError("away"))())
@@ -205,7 +211,7 @@ def delivery(headers: Mapping[str, Any], *, queue: str = "celery", routing_key: 
 @pytest.fixture
 def keys() -> FullKeys:
     keys = FullKeys()
-    keys.limit(TASK, KEY)
+    keys.limit(TASK, Gate(TASK, KEY))
     keys.add(FullKey(TENANT, QueueSpec(TENANT.name), 10.0))
     return keys
 

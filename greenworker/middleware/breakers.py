@@ -1,0 +1,154 @@
+"""Feeds the outcomes of runs into the circuit breakers in the limit store, and logs what these do."""
+
+from __future__ import annotations
+
+import fnmatch
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from greenworker.app.remote.breakers import count_held, open_breakers
+from greenworker.app.services import limit_store
+from greenworker.base.clock import Timer
+from greenworker.base.records import record
+from greenworker.base.units import format_duration
+from greenworker.errors import GreenworkerError
+from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
+from greenworker.execution.request import Request
+from greenworker.limits.breaker import Breaker, BreakerRule, retry_after
+from greenworker.limits.gates import Gate
+from greenworker.limits.store import LimitStore
+from greenworker.protocol.display import bounded_repr, safe_str
+from greenworker.settings.model import Settings
+
+logger = logging.getLogger(__name__)
+
+MAX_SWAPS = 10  # attempts to store a change while other workers store theirs
+MAX_TEXT = 200  # characters of a key or an error
+FIRST_SUMMARY, SUMMARY_INTERVAL = 3.0, 60.0  # seconds
+
+
+@record
+class RunReport:
+    """How a run ended that began when the breaker ``name`` was in the state ``seen``. A success has no ``error``."""
+
+    name: str
+    gate: Gate
+    seen: Breaker
+    key: str = ""
+    error: str = ""
+    retry_after: float | None = None
+
+
+def report_of(name: str, gate: Gate, seen: Breaker, request: Request, outcome: Outcome) -> RunReport | None:
+    """Judge an outcome. An exception that does not count shows that the service answers, like a success."""
+    if isinstance(outcome, Succeeded):
+        return RunReport(name, gate, seen)
+    if not isinstance(outcome, Failed | Retried | TimedOut):
+        return None
+    assert gate.breaker is not None
+    error, message = outcome.error, request.message
+    wait = retry_after(error, time.time())
+    if wait is None and not _counts(gate.breaker, outcome):
+        return RunReport(name, gate, seen)
+    value = gate.key.value(message.args, message.kwargs, message.headers)
+    key = "" if gate.key.kind == "task" else value if isinstance(value, str) else bounded_repr(value)
+    return RunReport(name, gate, seen, key[:MAX_TEXT], f"{type(error).__name__}: {safe_str(error)}"[:MAX_TEXT], wait)
+
+
+def _counts(rule: BreakerRule, outcome: Outcome) -> bool:
+    if not rule.exceptions:
+        return not (isinstance(outcome, Failed) and outcome.expected)
+    if isinstance(outcome.error, rule.exceptions):
+        return True
+    # Celery has a class of its own for this error.
+    return isinstance(outcome, TimedOut) and any(each.__name__ == "TimeLimitExceeded" for each in rule.exceptions)
+
+
+class Breakers:
+    """Changes the breakers in ``store``. Its methods block, and raise LimitStoreError."""
+
+    def __init__(self, store: LimitStore, settings: Settings, timer: Timer) -> None:
+        self.on_closed: list[Callable[[], None]] = []  # called after an operator has closed some
+        self._store = store
+        self._settings = settings
+        self._timer = timer
+        self._is_summary_due = False
+
+    def read(self, names: Sequence[str]) -> dict[str, str]:
+        """Return the stored states by name."""
+        unique = list(set(names))
+        return dict(zip(unique, self._store.read_breakers(unique), strict=True)) if unique else {}
+
+    def record(self, reports: Sequence[RunReport]) -> None:
+        """Apply the reports in order."""
+        stored = self.read([report.name for report in reports])
+        for report in reports:
+            rule = report.gate.breaker
+            assert rule is not None
+            for _ in range(MAX_SWAPS):
+                old = Breaker.of(stored[report.name])
+                new = self._after(old, rule, report)
+                if new == old:
+                    break
+                now_stored = stored[report.name] = self._store.swap_breaker(
+                    report.name, stored[report.name], new.text, new.ttl(rule), is_open=bool(new.opened_at)
+                )
+                if now_stored == new.text:
+                    self._log(old, new)
+                    break
+
+    @staticmethod
+    def _after(old: Breaker, rule: BreakerRule, report: RunReport) -> Breaker:
+        if not report.error:
+            return old.after_success(report.seen, report.gate.count)
+        new = old.after_failure(rule, report.seen, time.time(), report.retry_after)
+        return old if new is old else replace(new, budget=report.gate.budget, key=report.key, error=report.error)
+
+    def close(self, pattern: str, key: str | None) -> list[str]:
+        """Close the breakers whose budget matches ``pattern``, for one key or all. Return their titles."""
+        closed = []
+        for name, text in self._store.open_breakers().items():
+            old = Breaker.of(text)
+            if not fnmatch.fnmatchcase(old.budget, pattern) or key not in {None, old.key}:
+                continue
+            stored = text
+            for _ in range(MAX_SWAPS):
+                stored = stored and self._store.swap_breaker(name, stored, "", 0.0, is_open=False)
+            if not stored:
+                closed.append(old.title)
+                logger.warning("The circuit breaker of %s was closed by remote control", old.title)
+        for wake in self.on_closed:  # even if another worker has closed them first
+            wake()
+        return closed
+
+    def _log(self, old: Breaker, new: Breaker) -> None:
+        if old.opened_at and not new.opened_at:
+            logger.warning("The circuit breaker of %s is closed again", old.title)
+        elif new.opened_at != old.opened_at:
+            pause = format_duration(round(new.until - new.opened_at, 1))
+            logger.warning("The circuit breaker of %s is open for %s, after %s", new.title, pause, new.error)
+            if not self._is_summary_due:
+                self._summarize_in(FIRST_SUMMARY)
+
+    def _summarize_in(self, delay: float) -> None:
+        self._is_summary_due = True
+        self._timer.call_later(delay, threading.Thread(target=self._summarize, name="breakers", daemon=True).start)
+
+    def _summarize(self) -> None:
+        """Log how many tasks wait, for as long as some do."""
+        store, waiting = limit_store(self._settings), 0
+        assert store is not None
+        try:
+            found = count_held(self._settings, store, open_breakers(store))
+            if waiting := sum(each.waiting for each in found):
+                logger.warning("%d task(s) wait for %d circuit breaker(s): see greenworker doctor", waiting, len(found))
+        except GreenworkerError as exc:
+            logger.warning("Cannot count the tasks that wait for circuit breakers: %s", exc)
+        finally:
+            store.close()
+            self._is_summary_due = False
+            if waiting:
+                self._summarize_in(SUMMARY_INTERVAL)

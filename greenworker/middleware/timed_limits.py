@@ -1,0 +1,317 @@
+"""Rates per key and circuit breakers: limits whose messages wait in side queues for a point in time.
+
+They extend ``max_running``, whose rules hold here too, except that a permit is never handed over: the next message also
+needs a start of the rate and the breaker's consent. So whenever a side queue may move on, it is *wanted*, and one job
+asks the store about all wanted side queues and all new requests together.
+
+Rules:
+
+* A key with a backlog costs a worker one timer, and at most ``Gate.batch`` messages in memory.
+* A start that was reserved for a message that does not exist, or does not run, is returned to the store.
+* Outcomes reach the breakers before later requests are admitted.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import random
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+from greenworker.base.clock import TimerEntry
+from greenworker.errors import LimitStoreError
+from greenworker.execution.outcome import Outcome
+from greenworker.execution.request import Request
+from greenworker.limits.breaker import CLOSED, Breaker
+from greenworker.limits.gates import Gate
+from greenworker.limits.store import HORIZON, NO_MARK, SideQueue, StartsClaim
+from greenworker.middleware.breakers import Breakers, RunReport, report_of
+from greenworker.middleware.max_running import CHECK_DELAY, MaxRunningLimiter, Permit
+
+Item = TypeVar("Item")
+
+MAX_FETCHED = 500  # messages of all keys that are fetched and have not started
+MAX_ASKED = 100  # requests, and side queues, per job
+MIN_WAIT, MAX_WAIT = 0.1, 30.0  # seconds between two questions about a key that must wait
+EARLY = 0.002  # seconds by which a task may start before its time, since timers are not exact
+
+
+@dataclass(slots=True)
+class Question:
+    """Asks for up to ``wanted`` permits. A request has an ``answer``, and may ask whether the permit ``held`` is valid.
+
+    The other fields are filled in step by step. ``delay`` is the seconds until the first start, and ``wait`` until
+    it is worth asking again, if that depends on time.
+    """
+
+    side: SideQueue
+    gate: Gate
+    wanted: int
+    answer: Future[Permit | None] | None = None
+    held: Permit | None = None
+    breaker: Breaker = CLOSED
+    allowed: int | None = None
+    delay: float = 0.0
+    wait: float | None = None
+    permits: list[Permit] = field(default_factory=list)
+
+
+class TimedLimiter(MaxRunningLimiter):
+    """Manages the permits of timed gates. It changes its collections by single operations, and needs no lock."""
+
+    def __init__(self, *, breakers: Breakers, resume_in: Callable[[Request, float], None], **services: Any) -> None:
+        """``resume_in`` resubmits a request to the pool after some seconds."""
+        super().__init__(**services)
+        self._breakers = breakers
+        self._resume_in = resume_in
+        self._arrivals: deque[Question] = deque()
+        self._reports: deque[RunReport] = deque()
+        self._returned: deque[StartsClaim] = deque()
+        self._unmarked: dict[str, SideQueue] = {}  # by name, those with new messages
+        self._wanted: dict[str, SideQueue] = {}  # by name, the longest wanted first
+        self._timers: dict[str, tuple[TimerEntry, SideQueue]] = {}  # by name, for those that wait for a point in time
+        self._fetched: dict[str, str] = {}  # holder -> side queue, of the permits whose tasks have not started
+        self._is_job_due = False
+        breakers.on_closed.append(self._wake_all)
+
+    # --- requests -----------------------------------------------------------------------------------------------
+
+    def on_received(self, request: Request) -> None:
+        """Renew a permit only once it has a message: renewals keep its side queue from being deleted."""
+        super().on_received(request)
+        if (permit := self._permits.get(request)) is not None:
+            self._client.start_renewing(permit.claim)
+
+    def may_start(self, request: Request) -> bool:
+        """Get a permit and wait for its start. Ask the breaker again after any wait: it may have opened since."""
+        gate = self._gates.get(request.message.task)
+        held = permit = self._permits.get(request)
+        if gate is None or request.stopping is not None or not (side := held.side if held else self._side(request)):
+            return True
+        if held is None and (full := self._full.get(side)) is not None:
+            self._move(request, full)
+            return False
+        if held is None or (gate.breaker is not None and held.due - self._clock.monotonic() <= EARLY):
+            answer: Future[Permit | None] = Future()
+            self._arrivals.append(Question(side, gate, int(held is None), answer, held))
+            self._work_soon()
+            try:
+                permit = self._client.wait(answer)
+            except LimitStoreError as exc:
+                self._wait_for_store(request, exc)
+                return False
+        if permit is None:
+            if (held := self._permits.pop(request, None)) is not None:
+                self._release(held)
+            self._move(request, self._mark_full(side))
+            return False
+        self._permits[request] = permit
+        if held is None:
+            self._client.start_renewing(permit.claim)
+        if (delay := permit.due - self._clock.monotonic()) > EARLY:
+            self._resume_in(request, delay)
+            return False
+        return True
+
+    def before_run(self, request: Request) -> None:
+        permit = self._permits.get(request)
+        if permit is not None and self._fetched.pop(permit.claim.holder, ""):
+            self._want(permit.side)
+
+    def on_skipped(self, request: Request, outcome: Outcome) -> None:
+        """Return the start of a revoked or expired task, so that a backlog of them does not take its time."""
+        if (permit := self._permits.pop(request, None)) is not None:
+            self._release(permit)
+            self._check_soon(permit.side)
+
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
+        permit = self._permits.get(request)
+        if permit is not None and (gate := self._gates[request.message.task]).breaker is not None:
+            report = report_of(permit.side.key, gate, permit.breaker, request, outcome)
+            if report is not None:
+                self._reports.append(report)
+                self._work_soon()
+
+    # --- permits ------------------------------------------------------------------------------------------------
+
+    def _pass_on(self, permit: Permit) -> None:
+        self._fetched.pop(permit.claim.holder, None)
+        if permit.mark == NO_MARK:
+            super()._release(permit)
+        else:
+            self._refused(permit, permit.mark)
+
+    def _refused(self, permit: Permit, mark: str) -> None:
+        """Release the permit although messages may wait, and then ask for a new one."""
+        self._client.stop_renewing(permit.claim)
+        self._client.release(replace(permit.claim, side="")).add_done_callback(lambda _: self._want(permit.side))
+
+    def _release(self, permit: Permit, *, forget: bool = False) -> None:
+        """Release a permit that was not used, and return its start."""
+        self._fetched.pop(permit.claim.holder, None)
+        gate = self._by_name[permit.side.task]
+        if gate.rate is not None:
+            self._returned.append(self._starts_claim(permit.side, gate, -1))
+            self._cancel_timer(permit.side.name)
+        super()._release(permit, forget=forget)
+        self._work_soon()
+
+    def _return_starts(self, claims: Sequence[StartsClaim]) -> None:
+        if claims:
+            self._client.store.reserve_all(claims)
+
+    def _starts_claim(self, side: SideQueue, gate: Gate, wanted: int) -> StartsClaim:
+        assert gate.rate is not None
+        return StartsClaim(
+            side.key if gate.shared_rate else f"{side.key}@{self._family}", gate.rate, wanted, gate.burst
+        )
+
+    # --- side queues --------------------------------------------------------------------------------------------
+
+    def _check_soon(self, side: SideQueue) -> None:
+        is_first = not self._unmarked
+        self._unmarked[side.name] = side
+        if is_first:
+            self._timer.call_later(CHECK_DELAY, self._work_soon)
+
+    def _offer(self, sides: Sequence[SideQueue], *, swept: bool = False) -> bool:
+        for side in sides:
+            self._want(side, idle=side.idle)
+        return True
+
+    def _want(self, side: SideQueue, idle: float = 0.0) -> None:
+        """Have the next job ask about ``side``, unless its time has not come."""
+        if side.name not in self._timers:
+            self._wanted[side.name] = replace(side, idle=idle)
+        if self._wanted:
+            self._work_soon()
+
+    def _want_in(self, side: SideQueue, delay: float) -> None:
+        self._cancel_timer(side.name)
+        delay = min(max(MIN_WAIT * random.uniform(0.5, 1.0), delay), MAX_WAIT)  # jitter, so that workers take turns
+        self._timers[side.name] = self._timer.call_later(delay, functools.partial(self._wake, side)), side
+        self._mark_full(side).seen_at += delay
+
+    def _cancel_timer(self, name: str) -> None:
+        if (found := self._timers.pop(name, None)) is not None:
+            found[0].cancel()
+
+    def _wake(self, side: SideQueue) -> None:
+        self._cancel_timer(side.name)
+        self._want(side)
+
+    def _wake_all(self) -> None:
+        for _, side in list(self._timers.values()):
+            self._wake(side)
+
+    # --- in the thread of LimitClient ---------------------------------------------------------------------------
+
+    def _work_soon(self) -> None:
+        if not self._is_job_due:
+            self._is_job_due = True
+            self._client.call(self._work)
+
+    def _work(self) -> None:
+        self._is_job_due = False
+        arrivals = _take(self._arrivals, MAX_ASKED)  # before the reports, which then include all earlier ones
+        try:
+            self._breakers.record(_take(self._reports, len(self._reports)))
+            self._return_starts(_take(self._returned, len(self._returned)))
+            self._mark_new()
+            questions = arrivals + self._take_wanted()
+            self._ask_breakers(questions)
+            self._ask_rates(questions)
+            self._ask_permits(questions)
+            if denied := {each.side for each in arrivals if not each.permits}:
+                self._client.store.mark_side_queue(*denied)  # before their first messages, which a crash must not hide
+        except Exception as exc:  # any error must reach the waiting slots; the sweep finds the side queues again
+            for each in arrivals:
+                assert each.answer is not None
+                each.answer.set_exception(exc)
+            raise
+        else:
+            for each in questions:
+                self._conclude(each)
+        finally:
+            if self._arrivals or self._unmarked or (self._wanted and len(self._fetched) < MAX_FETCHED):
+                self._work_soon()
+
+    def _mark_new(self) -> None:
+        sides = [self._unmarked.pop(name) for name in list(itertools.islice(self._unmarked, MAX_FETCHED))]
+        if sides:
+            self._client.store.mark_side_queue(*sides)
+        self._wanted |= {side.name: replace(side, idle=0.0) for side in sides if side.name not in self._timers}
+
+    def _take_wanted(self) -> list[Question]:
+        room, questions = MAX_FETCHED - len(self._fetched), []
+        fetched = Counter(list(self._fetched.values()) if self._wanted else ())
+        for name in list(itertools.islice(self._wanted, MAX_ASKED)):
+            if room <= 0:
+                break
+            side = self._wanted.pop(name)
+            gate = self._by_name[side.task]
+            wanted = min(room, gate.batch - fetched[name])
+            if wanted > 0 and name not in self._timers and self._consumer().consumes(side.origin):
+                questions.append(Question(side, gate, wanted))
+                room -= wanted
+        return questions
+
+    def _ask_breakers(self, questions: Sequence[Question]) -> None:
+        stored = self._breakers.read([each.side.key for each in questions if each.gate.breaker is not None])
+        now = time.time()
+        for each in questions:
+            if each.gate.breaker is None:
+                continue
+            each.breaker = Breaker.of(stored[each.side.key])
+            each.allowed = each.breaker.allowed(each.gate.breaker, now)
+            if each.allowed is not None:
+                each.wanted = min(each.wanted, each.allowed)
+            if each.allowed == 0:
+                each.wait = each.breaker.until - now
+            elif each.held is not None and (each.allowed is None or each.allowed >= each.held.claim.permits):
+                each.permits = [replace(each.held, breaker=each.breaker)]
+
+    def _ask_rates(self, questions: Sequence[Question]) -> None:
+        metered = [each for each in questions if each.gate.rate is not None and each.wanted]
+        claims = [self._starts_claim(each.side, each.gate, each.wanted) for each in metered]
+        answers = self._client.store.reserve_all(claims) if claims else []
+        for each, claim, starts in zip(metered, claims, answers, strict=True):
+            if starts.count < each.wanted:
+                each.wait = starts.delay + starts.count / claim.rate - HORIZON * 0.8
+            each.wanted, each.delay = starts.count, starts.delay
+
+    def _ask_permits(self, questions: Sequence[Question]) -> None:
+        now, asking = self._clock.monotonic(), [each for each in questions for _ in range(each.wanted)]
+        claims = [self._claim(each.side, at_most=each.allowed) for each in asking]
+        answers = self._client.store.acquire(claims) if claims else []
+        for each, claim, answer in zip(asking, claims, answers, strict=True):
+            if answer.holder == claim.holder:
+                due = now + each.delay + (len(each.permits) / each.gate.rate if each.gate.rate else 0.0)
+                each.permits.append(Permit(claim, each.side, answer.mark, due, each.breaker))
+        short = [each for each in questions if each.gate.rate is not None and len(each.permits) < each.wanted]
+        self._return_starts([self._starts_claim(q.side, q.gate, len(q.permits) - q.wanted) for q in short])
+        for each in short:
+            each.wait = None  # it waits for a task to finish
+
+    def _conclude(self, question: Question) -> None:
+        side, permits = question.side, question.permits
+        if question.answer is not None:
+            question.answer.set_result(permits[0] if permits else None)
+            return
+        if question.wait is not None:
+            self._want_in(side, question.wait)
+        elif not permits:
+            self._mark_full(side)
+        for permit in permits:
+            self._fetched[permit.claim.holder] = side.name
+        if permits:
+            self._hand_over(permits, swept=True)
+
+
+def _take(items: deque[Item], count: int) -> list[Item]:
+    return [items.popleft() for _ in range(min(count, len(items)))]
