@@ -69,7 +69,7 @@ FLUSH_TIMEOUT = 2.0  # seconds for Sentry and OpenTelemetry at exit
 def make_fork_server(worker: WorkController, close: Iterable[int], serve: Callable[..., None]) -> ForkServer:
     """Create the server that forks the children of ``worker``, which close the descriptors ``close``."""
     worker.app.close()  # or the children would keep its connections open. They reopen on demand
-    return ForkServer(worker.backend, _before_fork, partial(serve, worker), close)
+    return ForkServer(worker.backend, _before_fork, partial(_run_child, serve, worker), close)
 
 
 def _before_fork() -> None:
@@ -79,6 +79,13 @@ def _before_fork() -> None:
             if connection.settings_dict["OPTIONS"].get("pool") and hasattr(connection, "close_pool"):
                 connection.close_pool()
     freeze_and_trim_memory()  # or each process would keep a copy of what only the imports needed
+
+
+def _run_child(serve: Callable[..., None], worker: WorkController, *arguments: int) -> None:
+    if uses_django():
+        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+            connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
+    serve(worker, *arguments)
 
 
 def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> None:
@@ -132,9 +139,6 @@ class ChildWorker:
         releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
-        if uses_django():
-            for connection in sys.modules["django.db"].connections.all(initialized_only=True):
-                connection._thread_ident = threading.get_ident()  # it has recorded the id of the main greenlet
         self._handoff.start_child(index)
         worker_process_init.send(hostname)
 

@@ -48,6 +48,14 @@ def test_a_worker_sends_the_entries_of_the_projects_scheduler(
     assert "ERROR" not in worker.output
 
 
+def test_embedded_beat_can_use_a_database_that_was_used_at_import(tmp_path: Path, redis_url: str) -> None:
+    files = {"project.py": load_program("beat_schedulers/django_project")}
+    with Worker(tmp_path, app="project", files=files, environ={"BROKER": redis_url}, arguments=["-B"]) as worker:
+        worker.wait_for_line("^ran code", TIMEOUT)
+        assert "DatabaseError" not in worker.output
+        assert "beat has selected 1" in worker.output
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["django", "redbeat"])
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])

@@ -2,8 +2,9 @@ import os
 import sys
 
 import django
-from celery import Celery
+from celery import Celery, signals
 from django.conf import settings
+from django.db import connection
 
 settings.configure(
     INSTALLED_APPS=["django_celery_beat"],
@@ -11,9 +12,17 @@ settings.configure(
     TIME_ZONE="UTC",
 )
 django.setup()
+connection.ensure_connection()  # Django notes which thread has done this
 app = Celery("project", broker=os.environ["BROKER"])
 app.conf.worker_redirect_stdouts = False
 app.conf.beat_schedule = {"code": {"task": "note", "schedule": 1, "args": ["code"]}}
+
+
+@signals.beat_init.connect
+def query(**_):
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1")
+        print(f"beat has selected {cursor.fetchone()[0]}\n", end="", flush=True)
 
 
 @app.task(name="note")
