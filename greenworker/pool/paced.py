@@ -6,7 +6,8 @@ Rules:
   in batches that are expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks
   and results. Tasks that mostly wait get longer batches, which hardly add to their run time (``TaskName.slack``).
 * A task is *held* while its name is at one of its limits (``pool/adaptive``), or uses the database and no connection is
-  free. Tasks of other names pass it. Within a name, the order stays.
+  free, or has a task waiting for one of the project's own pools. Tasks of other names pass it. Within a name, the order
+  stays.
 * While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy.
 * No start is put off for long, because running tasks may be waiting for those that have not started: see ``_check``.
 """
@@ -20,7 +21,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from greenworker.base.clock import Clock, Timer
 from greenworker.green.base import SlotHandle, SlotRunner
@@ -54,18 +55,18 @@ def busy_time() -> float:
 
 
 class TaskName:
-    """The state of one task name. All of it belongs to the hub's thread, except ``in_database`` and ``database``."""
+    """The state of one task name. It belongs to the hub's thread, except ``in_database`` and ``pool_waiters``."""
 
     __slots__ = (
         *("active_at", "auto", "cost", "database", "database_uses", "grown_at", "held", "in_database"),
-        *("load", "load_at", "outside", "running", "started_at", "starting", "uses_database"),
+        *("load", "load_at", "outside", "pool_waiters", "running", "started_at", "starting", "uses_database"),
     )
 
     def __init__(self, auto: AutoLimit | None) -> None:
         self.auto = auto
         self.database = DatabaseLimit()
         self.held: deque[PacedRun] = deque()
-        self.running = self.in_database = 0
+        self.running = self.in_database = self.pool_waiters = 0
         self.starting = 0  # in the batch that is being put together
         self.uses_database = 0  # a countdown of runs
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
@@ -77,6 +78,10 @@ class TaskName:
     @property
     def is_at_limit(self) -> bool:
         return self.auto is not None and self.running >= self.auto.limit
+
+    @property
+    def is_blocked(self) -> bool:
+        return self.pool_waiters > 0 or (self.auto is not None and self.running >= self.auto.limit)
 
     @property
     def slack(self) -> float:
@@ -117,6 +122,10 @@ class PacedRun(JobRun):
     database_since: float
     database_time: float
     database_uses: int
+
+    def on_pool_wait(self, change: int) -> None:
+        """Note that its task begins (1) or ends (-1) a wait for a library's connection pool, in any thread."""
+        cast(PacedPool, self._owner).on_pool_wait(self.name, change)
 
 
 class PacedPool(SlotPool):
@@ -163,7 +172,8 @@ class PacedPool(SlotPool):
     def held(self) -> int:
         """Leaves out those that wait only for a turn in the database, which comes soon."""
         is_full = self.free_connections() <= 0
-        return sum(len(name.held) for name in self._holding if name.is_at_limit or (is_full and name.uses_database))
+        names = (name for name in self._holding if name.is_blocked or (is_full and name.uses_database))
+        return sum(len(name.held) for name in names)
 
     def limits(self) -> dict[str, dict[str, Any]]:
         return {
@@ -233,6 +243,13 @@ class PacedPool(SlotPool):
             name, now = run.name, self._now()
             name.load, name.load_at = name.recent_load(now) + seconds / LOAD_PERIOD, now
 
+    def on_pool_wait(self, name: TaskName, change: int) -> None:
+        name.pool_waiters += change
+        if change < 0:
+            name.active_at = self._now()
+            if threading.get_native_id() == self._thread:
+                self._watch()
+
     def on_database_entered(self, run: object) -> None:
         """Note that a task holds a connection or waits for one. Any thread may call this."""
         if isinstance(run, PacedRun):
@@ -295,7 +312,10 @@ class PacedPool(SlotPool):
                 if (
                     (name.held and queue is not name.held)
                     or (count is not None and name.fills_loop(self._now()))
-                    or ((name.uses_database or name.auto is not None) and not self._may_start(name, connections))
+                    or (
+                        (name.uses_database or name.auto or name.pool_waiters)
+                        and not self._may_start(name, connections)
+                    )
                 ):
                     if queue is name.held:
                         break
@@ -314,7 +334,7 @@ class PacedPool(SlotPool):
             self._end_batch(expected, measure=count is None)
 
     def _may_start(self, name: TaskName, connections: int) -> bool:
-        if name.is_at_limit:
+        if name.is_blocked:
             return False
         if name.uses_database and connections > 0 and name.in_database + name.starting >= name.database.limit:
             name.database.was_reached = True
@@ -419,8 +439,8 @@ class PacedPool(SlotPool):
                 if now - name.grown_at < 2 * GROWTH_INTERVAL:  # or it has only just reached the limit
                     name.auto.on_backlog(now)
                 name.grown_at = now
-        elif name.uses_database and self.busy < self._size and not self._draining:
-            shortest = MIN_STALL if self.free_connections() > 0 else POOL_STALL
+        elif (name.uses_database or name.pool_waiters) and self.busy < self._size and not self._draining:
+            shortest = MIN_STALL if self.free_connections() > 0 and not name.pool_waiters else POOL_STALL
             if now - name.active_at >= min(max(shortest, 2 * name.database.seconds), MAX_STALL):
                 name.active_at = now
                 self._start(name.held.popleft())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from statistics import median
 from typing import Any
 
 import pytest
@@ -49,6 +50,13 @@ def test_tasks_that_wait_for_each_other_all_start(scene: Scene, worker: Worker) 
 
 def test_tasks_wait_for_a_connection_before_they_start(scene: Scene, worker: Worker) -> None:
     assert backlog(scene, "hold_connection", 60).count(True) < 15
+
+
+@pytest.mark.parametrize("library", ["sqlalchemy", "redis", "blocking redis"])
+def test_tasks_do_not_pile_up_at_the_projects_own_pool(scene: Scene, worker: Worker, library: str) -> None:
+    """Unpaced, nearly all would wait for it, with their time limits running."""
+    ids = scene.fill("hold_own_connection", library, count=300)
+    assert median(scene.outcome(each) for each in ids) < 75
 
 
 def test_few_tasks_are_in_the_database_together(scene: Scene, worker: Worker) -> None:

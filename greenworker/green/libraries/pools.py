@@ -1,7 +1,8 @@
 """Makes tasks wait for the project's own connection pools, whose limits were chosen for one task per process.
 
 Rule: a task waits for as long as the pool serves others. It fails only if the pool has served nobody for a whole
-timeout, because its holders may then be waiting for the pool themselves.
+timeout, because its holders may then be waiting for the pool themselves. While it waits, ``pool/paced`` starts no
+more tasks of its name.
 """
 
 from __future__ import annotations
@@ -10,10 +11,12 @@ import logging
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any
+
+from greenworker.base.current import current_run
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +42,8 @@ class PoolState:
         """Return whether a connection was released for the caller within ``timeout``."""
         self.waiters.append(released := threading.Event())
         try:
-            return released.wait(timeout)
+            with _reported_wait():
+                return released.wait(timeout)
         finally:
             with suppress(ValueError):  # ``notify`` has removed it
                 self.waiters.remove(released)
@@ -47,6 +51,30 @@ class PoolState:
     def notify(self) -> None:
         with suppress(IndexError):  # nobody waits
             self.waiters.popleft().set()
+
+
+@contextmanager
+def _reported_wait() -> Iterator[None]:
+    run = current_run()  # a thread may have outlived the task that started it
+    report = getattr(None if run is None or run.ended else run, "on_pool_wait", lambda change: None)
+    report(1)
+    try:
+        yield
+    finally:
+        report(-1)
+
+
+def _reporting(get: Any, is_exhausted: Callable[[Any], bool]) -> Any:
+    """Wrap a pool's method that waits for a connection. The time to open one is no such wait."""
+
+    @wraps(get)
+    def reporting(pool: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not is_exhausted(pool):
+            return get(pool, *args, **kwargs)
+        with _reported_wait():
+            return get(pool, *args, **kwargs)
+
+    return reporting
 
 
 def _waiting(get: Any, is_full: Callable[[Exception], bool], describe: Callable[[Any], str], waits: bool = True) -> Any:
@@ -89,7 +117,11 @@ def patch_sqlalchemy(_threads: object) -> None:
             "raise the engine's pool_size, max_overflow or pool_timeout"
         )
 
-    queue_pool.connect = _waiting(queue_pool.connect, lambda error: isinstance(error, timeout_error), describe)
+    def is_exhausted(pool: Any) -> bool:
+        return bool(0 <= getattr(pool, "_max_overflow", -1) <= pool.overflow() and not pool.checkedin())
+
+    connect = _reporting(queue_pool.connect, is_exhausted)
+    queue_pool.connect = _waiting(connect, lambda error: isinstance(error, timeout_error), describe)
 
 
 def patch_redis(_threads: object) -> None:
@@ -115,6 +147,7 @@ def patch_redis(_threads: object) -> None:
 
     plain.release = release
     plain.get_connection = _waiting(plain.get_connection, is_full, describe, waits=False)
-    blocking.get_connection = _waiting(blocking.get_connection, is_full, describe)
+    get = _reporting(blocking.get_connection, lambda pool: hasattr(pool, "pool") and pool.pool.empty())
+    blocking.get_connection = _waiting(get, is_full, describe)
     if hasattr(for_asyncio, "get_available_connection"):  # not in the first releases of redis-py 5
         for_asyncio.get_available_connection = _waiting(for_asyncio.get_available_connection, is_full, describe)

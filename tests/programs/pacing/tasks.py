@@ -1,8 +1,11 @@
 """Tasks for ``with_django`` that are right in prefork, and fail if a whole backlog starts at once."""
 
+import os
 import threading
 import time
 
+import redis
+import sqlalchemy
 from celery import shared_task
 from django.db import connection
 from django.db.models import Max
@@ -10,6 +13,12 @@ from shop.models import Order
 
 calls = []
 barrier = threading.Barrier(200)
+engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.QueuePool, pool_size=4, max_overflow=0)
+redis_pools = {
+    "redis": redis.ConnectionPool.from_url(os.environ["BROKER_URL"], max_connections=4),
+    "blocking redis": redis.BlockingConnectionPool.from_url(os.environ["BROKER_URL"], max_connections=4),
+}
+running = []
 
 
 @shared_task(name="tests.call_partner")
@@ -35,6 +44,18 @@ def hold_connection():
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_sleep(0.05)")
     return has_waited
+
+
+@shared_task(name="tests.hold_own_connection")
+def hold_own_connection(library):
+    """Return how many tasks had started, and not finished, when it got its connection."""
+    running.append(None)
+    own = engine.connect() if library == "sqlalchemy" else redis.Redis(connection_pool=redis_pools[library]).client()
+    with own:
+        count = len(running)
+        time.sleep(0.02)
+    running.pop()
+    return count
 
 
 @shared_task(name="tests.take_number")
