@@ -8,6 +8,7 @@ means on the hour, regardless of when beat started. Any other schedule is asked:
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import re
@@ -60,17 +61,16 @@ def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
     tasks = [_periodic_task(app, str(name), entry) for name, entry in entries.items()]
     # It is in INSTALLED_APPS. Many projects only name its scheduler on the command line of celery beat.
     if "django_celery_beat.models" in sys.modules:
-        tasks.append(_django_placeholder(app))
+        _warn_of_django_entries()
     return tasks
 
 
-def _django_placeholder(app: CeleryClient) -> PeriodicTask:
-    """Return a placeholder for the periodic tasks defined in Django's admin, so that their absence is reported."""
-    reason = (
-        "only django_celery_beat's own scheduler can read periodic tasks from Django's database. If you have any, "
-        "add --scheduler django"
+@functools.cache
+def _warn_of_django_entries() -> None:
+    logger.warning(
+        "Periodic tasks in Django's database are not sent, because only django_celery_beat's own scheduler can read "
+        "them. If you have any, add --scheduler django"
     )
-    return PeriodicTask("all of django_celery_beat", Signature("?", app=app), Unusable(reason), "INSTALLED_APPS")
 
 
 def _periodic_task(app: CeleryClient, name: str, given: Any) -> PeriodicTask:

@@ -188,11 +188,13 @@ def test_other_schedulers_are_not(celery: Celery) -> None:
     assert (task.call.task, problems) == ("redbeat.schedulers.RedBeatScheduler", [])
 
 
-def test_those_in_djangos_database_are_missed_aloud(celery: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_those_in_djangos_database_get_one_warning(
+    celery: Celery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setitem(sys.modules, "django_celery_beat.models", ModuleType("django_celery_beat.models"))
-    tasks, (problem,) = periodic_tasks(served(celery, {"GREENWORKER_WORKER_APP": "shop"}), AT)
-    assert tasks == []
-    assert "--scheduler django" in problem
+    for _ in range(2):
+        assert periodic_tasks(served(celery), AT) == ([], [])
+    assert [each.levelname for each in caplog.records if "--scheduler django" in each.message] == ["WARNING"]
 
 
 def test_a_broadcast_is_for_all_who_listen(celery: Celery) -> None:
