@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import select
 import signal
+import socket
 import sys
 import threading
 import time
@@ -26,7 +27,7 @@ def prepare(pool: str) -> Callable[[], None]:
     import ssl
 
     green_classes = threading.Thread, threading.Timer, ssl.SSLContext
-    green_event, green_lock = threading.Event, type(threading.Lock())
+    green_event, green_lock, green_socket = threading.Event, type(threading.Lock()), socket.socket
 
     def convert() -> None:
         for green, native in zip(green_classes, (threading.Thread, threading.Timer, ssl.SSLContext), strict=True):
@@ -40,6 +41,7 @@ def prepare(pool: str) -> Callable[[], None]:
         if (kombu := sys.modules.get("kombu.utils.compat")) is not None:
             vars(kombu)["_environment"] = None  # by which Celery chooses how to wait for results
         _fork_by_default()
+        _pickle_sockets(green_socket)
 
     return convert
 
@@ -132,6 +134,14 @@ def _fork_by_default() -> None:
     if default._actual_context is default._default_context:
         default._actual_context = None
     default._default_context = default.get_context("fork")
+
+
+def _pickle_sockets(green: type) -> None:
+    """Let ``multiprocessing`` send native sockets. On import, it has registered a reducer for the green class only."""
+    for package in ("multiprocessing", "billiard"):
+        pickler = getattr(sys.modules.get(f"{package}.reduction"), "ForkingPickler", None)
+        if (reducer := getattr(pickler, "_extra_reducers", {}).get(green)) is not None and pickler is not None:
+            pickler.register(socket.socket, reducer)
 
 
 def _reset_threads() -> None:

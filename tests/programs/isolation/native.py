@@ -5,7 +5,7 @@ import contextvars
 import dataclasses
 import http.server
 import logging
-import multiprocessing
+import multiprocessing.reduction
 import os
 import queue
 import signal
@@ -218,6 +218,11 @@ def processes(self):
     assert numbers.get(timeout=30) == process.pid
     process.join(30)
     assert process.exitcode == 0
+    if "eventlet" not in sys.modules:  # under which multiprocessing decides on import that it cannot send descriptors
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            numbers.put(listener)
+            with numbers.get(timeout=30) as copy:
+                assert copy.getsockname() == listener.getsockname()
     for _ in range(20):  # the signal must not be lost while the process is still starting
         if (pid := os.fork()) == 0:
             time.sleep(5)
