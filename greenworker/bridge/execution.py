@@ -346,4 +346,5 @@ ENGINE = Engine(
     task_log=CeleryTaskLog,
     handoff=CeleryHandoff,
     results=_results,
+    connection_reuse=lambda app: int(app.celery.conf.get("CELERY_DB_REUSE_MAX") or 0),
 )

@@ -131,7 +131,11 @@ def _run(
     if uses_django():  # after the fork server has started: its children use plain connections
         size = max(1, settings.worker.database_connections // (settings.worker.processes or 1))
         database = share_connections(
-            backend, size, controller.isolation.child_count, share=settings.worker.share_database_connections
+            backend,
+            size,
+            controller.isolation.child_count,
+            share=settings.worker.share_database_connections,
+            reuse_max=controller.engine.connection_reuse(controller.app),
         )
         if isinstance(controller.pool, PacedPool):
             database.report_to(controller.pool)

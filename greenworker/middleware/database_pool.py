@@ -64,6 +64,7 @@ class Session:
     opened_at: float = field(default_factory=time.monotonic)
     idle_since: float = 0.0
     last_user: object = None
+    raw_uses: int = 0  # the tasks that have passed it on after raw SQL
 
     def close(self) -> None:
         try:
@@ -360,7 +361,7 @@ class DatabasePool:
             return session
 
     def put(self, server: Hashable, session: Session) -> None:
-        """Keep an untouched session for the next task. A server has at most as many idle ones as the limit."""
+        """Keep a session for the next task. A server has at most as many idle ones as the limit."""
         now = session.idle_since = time.monotonic()
         with self._lock:
             idle = self._idle[server]

@@ -10,6 +10,8 @@ Rules:
   objects, and any SQL from a ``connection_created`` receiver all touch it. When in doubt, it is touched.
 * Nothing is reset: ``DISCARD ALL`` does not restore a new session's state, and backends remember what they have set. A
   touched session stays with its task, leaves through the public ``close``, and is closed, as in Celery.
+* ``CELERY_DB_REUSE_MAX`` says that tasks may inherit each other's sessions. Then a PostgreSQL session that only its
+  task's own SQL has touched returns to the pool when that task ends.
 * A soft time limit never replaces a touched session or ends a transaction, unless the task gets an error for it.
 * As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
 """
@@ -119,12 +121,18 @@ def session_touchers() -> dict[str, str]:
 
 
 def share_connections(
-    backend: Backend, size: int, children: Callable[[], int] = int, timeout: float = WAIT_TIMEOUT, *, share: bool = True
+    backend: Backend,
+    size: int,
+    children: Callable[[], int] = int,
+    timeout: float = WAIT_TIMEOUT,
+    *,
+    share: bool = True,
+    reuse_max: int = 0,
 ) -> DatabasePool:
     """Let all other threads share ``size`` connections to each of Django's databases, less one for each child process.
 
     The calling thread keeps plain connections: it runs the consumer, and must never wait. Unless ``share`` is true,
-    the limit applies, but every session counts as touched.
+    the limit applies, but every session counts as touched. ``reuse_max`` is CELERY_DB_REUSE_MAX.
     """
     db = sys.modules["django.db"]
     own_sizes = [_own_pool_size(database["OPTIONS"]) for database in db.connections.settings.values()]
@@ -144,6 +152,7 @@ def share_connections(
             "__class__": property(lambda _: plain),
             "shared_pool": pool,
             "touch_log": log,
+            "reuse_max": reuse_max,
             "always_touched_by": _custom_backend(plain) if share else BY_SETTING,
         }
         return type(plain.__name__, (PooledConnection, plain), members)
@@ -184,6 +193,8 @@ class Lease:
     touched_by: str | None = None  # the first cause, in words for the log
     is_pinned: bool = False  # it stays until ``close``
     was_interrupted: bool = False
+    only_task_sql: bool = True  # nothing else has touched it, so a new Django connection could take it over
+    is_passed_on: bool = False  # to the next task, although it is touched
 
 
 class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
@@ -191,6 +202,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     shared_pool: DatabasePool
     touch_log: TouchLog
+    reuse_max: int
     always_touched_by: str | None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -216,8 +228,9 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
     def connection(self, value: Any) -> None:
         self._lease.connection = value
 
-    def _touch(self, cause: str) -> None:
+    def _touch(self, cause: str, *, by_task_sql: bool = False) -> None:
         lease = self._lease
+        lease.only_task_sql = lease.only_task_sql and by_task_sql
         lease.touched_by = lease.touched_by or cause
         # A logging handler that has skipped the queue must free its permit for the next one, or all tasks would wait.
         lease.is_pinned = lease.is_pinned or not (self._permit.for_logging and in_logging_handler())
@@ -327,7 +340,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
                 self._touch(f"SQL while connecting, from {_describe(caller)}")
             return cursor
         if module not in ORM_MODULES:
-            self._touch(f"raw SQL in {_describe(caller)}")
+            self._touch(f"raw SQL in {_describe(caller)}", by_task_sql=True)
         if cursor not in self._open_cursors:  # ``chunked_cursor`` may have called ``cursor``
             self._open_cursors.add(cursor)
             # Not an execute wrapper of our own: projects test, replace and pop that list.
@@ -353,7 +366,7 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
             text = str(sql).lower()
             for name in SESSION_FUNCTIONS:
                 if name in text:
-                    self._touch(f"a query with {name!r} in it")
+                    self._touch(f"a query with {name!r} in it", by_task_sql=True)
         try:
             return execute(sql, *args, **kwargs)
         except BaseException as exc:
@@ -412,6 +425,13 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
         else:
             self._close()
 
+    def on_task_end(self) -> None:
+        """Note that the next ``close`` is the worker's. The project's own always ends a touched session."""
+        lease = self._lease
+        if lease.touched_by and lease.only_task_sql and lease.session is not None and self.vendor == "postgresql":
+            lease.session.raw_uses += 1
+            lease.is_passed_on = lease.session.raw_uses < self.reuse_max
+
     def close(self) -> None:
         self._user, self._permit.first_used_at = None, 0.0
         super().close()
@@ -436,7 +456,8 @@ class PooledConnection(DatabaseWrapper):  # type: ignore[misc]
 
     def _can_share(self) -> bool:
         lease = self._lease
-        if lease.touched_by or lease.was_interrupted or self.errors_occurred or lease.connection is None:
+        is_private = lease.touched_by and not lease.is_passed_on
+        if is_private or lease.was_interrupted or self.errors_occurred or lease.connection is None:
             return False
         is_idle = self.vendor != "postgresql" or self._status() == IDLE
         return is_idle and self.autocommit and not self.in_atomic_block and not self._open_cursors

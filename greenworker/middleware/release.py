@@ -107,6 +107,8 @@ def close_django_connections() -> None:
     """Close the current thread's connections to databases and caches."""
     db = sys.modules["django.db"]
     for connection in db.connections.all(initialized_only=True):
+        if hasattr(connection, "on_task_end"):  # it is pooled
+            connection.on_task_end()
         _close_connection(db, connection)
     importlib.import_module("django.core.cache").close_caches()
 

@@ -31,5 +31,6 @@ class Engine:
     task_log: type[TaskLog] = TaskLog
     handoff: Callable[[Any], Handoff] = Handoff
     results: Callable[[Any], ResultStore] = own_results
+    connection_reuse: Callable[[Any], int] = lambda app: 0  # tasks that may inherit each other's database session
     acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks
     cold_delay: float = 0.0  # seconds that a cold shutdown waits for running tasks

@@ -144,3 +144,12 @@ def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, s
         for raw in False, True:
             assert outcomes(scene, "hold_connection", raw, count=60) == [1] * 60
         worker.wait_for_line("The database refused a connection")
+
+
+def test_db_reuse_max_passes_a_session_on_unless_it_is_closed_or_in_a_transaction(
+    open_scene: OpenScene, server: Postgres
+) -> None:
+    scene = open_scene("redis", results="redis")
+    endings = ["return", "return", "return", "return", "close", "begin", "return"]
+    with make_worker(scene, server, DB_REUSE_MAX="3"):
+        assert [scene.run("tests.count_in_session", then) for then in endings] == [1, 2, 3, 1, 2, 1, 1]

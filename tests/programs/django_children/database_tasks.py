@@ -59,6 +59,20 @@ def read_shared_connection(driver):
     return [number for (number,) in cursor.fetchall()]
 
 
+@shared_task(name="tests.count_in_session")
+def count_in_session(then="return"):
+    """Return how many tasks have used this session."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT coalesce(nullif(current_setting('shop.uses', true), ''), '0')::int + 1")
+        (uses,) = cursor.fetchone()
+        cursor.execute("SELECT set_config('shop.uses', %s, false)", [str(uses)])
+        if then == "begin":
+            cursor.execute("BEGIN")
+    if then == "close":
+        connection.close()
+    return uses
+
+
 @shared_task(name="tests.order_for_tenant")
 def order_for_tenant(schema, number):
     connection.set_schema(schema)
