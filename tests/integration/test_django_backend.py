@@ -99,9 +99,11 @@ def test_priorities(site: Site, broker: str, request: pytest.FixtureRequest) -> 
 @pytest.mark.parametrize("isolation", ["green", "process"])
 def test_retries_come_from_the_ini_file(site: Site, isolation: str) -> None:
     policy = {"autoretry_for": "OSError", "max_retries": 2, "default_retry_delay": "0s", "time_limit": "2s"}
-    limit = {"max_running": "1 per argument failures"}
-    with site.worker("--isolation", isolation, **{"task shop.*": policy, "limit shop.tasks.flaky": limit}):
+    limit = {"max_running": "1 per argument failures", "rate_limit": "2/s per argument failures", "shared": "yes"}
+    limit |= {"pause_after": "2 failures in 1m per argument failures", "max_pause": "1s"}
+    with site.worker("--isolation", isolation, **{"task shop.*": policy, "limit shop.tasks.flaky": limit}) as worker:
         site.expect("Retries")
+        worker.wait_for_line("breaker of shop.tasks.flaky for 3 is open")
 
 
 @pytest.mark.full

@@ -28,10 +28,11 @@ from tests.support import browser as browser_support
 from tests.support.browser import Browser
 from tests.support.limits import Line, peak_concurrency
 from tests.support.polling import wait_until
+from tests.support.released import RELEASES, released
 from tests.support.scene import BROKERS, Scene
 from tests.support.service_tasks import down_file
 from tests.support.tiers import quick_only
-from tests.support.worker import run, write_ini
+from tests.support.worker import REPOSITORY, run, write_ini
 
 MODULE = "tests.support.service_tasks"
 SECTIONS: dict[str, dict[str, object]] = {
@@ -314,6 +315,34 @@ def test_held_tasks_survive_a_kill_and_are_counted_returned_and_purged(
         wait_until(lambda: scene.set_aside("rate") == 5)
         scene.command("purge", "-f", "-Q", "celery")
         assert scene.set_aside("rate") == 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["sqlite", "redis"])
+def test_an_older_worker_shares_the_store(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """The older one creates the store, and both keep one ``max_running`` while the newer one has a rate too."""
+    running = {"limit tests.running.*": {"max_running": "2 per argument account", "running_scope": "cluster"}}
+    with open_services(tmp_path, request, broker, "app", **running) as scene:
+        path = os.pathsep.join(map(str, (released(RELEASES[-1], tmp_path), REPOSITORY)))
+        scene.start("old", environ={"PYTHONPATH": path})
+        limit = {"rate_limit": "10/s per argument account", "pause_after": "5 failures in 1m"}
+        scene.start("new", **{"limit tests.rate.*": limit})
+        for _ in range(30):
+            scene.send("running.plain", "both", 0.05)
+            scene.send("rate.plain", "newer", count=2)
+        scene.ended("both", 30)
+        assert len(scene.ended("newer", 60)) == 60
+        assert peak_concurrency(scene.lines("both")) <= 2
+        assert "Traceback" not in scene.log()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", ["-P threads", "-P solo", "-P eventlet", "--processes 2"])
+def test_other_pools(flags: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    with open_services(tmp_path, request, "redis", **SECTIONS) as scene:
+        scene.start("worker", arguments=flags.split())
+        test_all_limits_together_with_retries(scene)
+        test_limits_with_different_keys(scene)
 
 
 @pytest.mark.full
