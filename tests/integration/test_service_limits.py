@@ -385,6 +385,25 @@ def test_ten_thousand_keys(broker: str, tmp_path: Path, request: pytest.FixtureR
 
 
 @pytest.mark.full
+@pytest.mark.timeout(900)
+def test_a_hundred_thousand_tasks_of_one_key(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    limit = {"rate_limit": "100/m per argument account"}
+    with open_services(tmp_path, request, "redis", **{"limit tests.rate.*": limit}) as scene:
+        scene.fill("tests.rate.plain", "busy", count=100_000)
+        scene.send("rate.plain", "quiet")
+        (worker,) = scene.start("worker", log={"level": "WARNING"})
+        began, before = time.time(), worker.rss_bytes
+        scene.ended("quiet", 1, timeout=800)
+        read_in, sent_at = time.time() - began, time.time()
+        scene.send("rate.plain", "later")
+        (line,) = scene.ended("later", 1)
+        growth = worker.peak_rss_bytes - before
+        print(f"read in {read_in:.0f} s, {growth >> 20} MiB more; another key waited {line['at'] - sent_at:.2f} s")
+        assert scene.set_aside("rate") > 98_000
+        assert growth < 100 << 20
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("isolation", ["auto", "process"])
 def test_a_dead_host_beside_a_healthy_one(isolation: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     limit = {"pause_after": "20 failures in 1m per argument account"}

@@ -37,6 +37,7 @@ from greenworker.protocol.results import (
     ResultMeta,
 )
 from greenworker.settings.command_line import WORDS
+from greenworker.settings.urls import broker_of
 
 SUMMARY = "Show where a task is, or how it ended."
 EXIT_NOT_FOUND = 1
@@ -166,6 +167,8 @@ class TaskSearch:
 
     def _set_aside(self, found: Survey) -> dict[str, Any]:
         settings, left = self._app.settings, MAX_SCANNED
+        if broker_of(settings.broker.url[0]).driver == "kombu":  # its queues cannot be browsed
+            return {}
         for side in found.side_queues[:MAX_SIDE_QUEUES]:
             with contextlib.closing(driver_for(settings).dead_queue(side.name, publisher_options(settings))) as queue:
                 for each in itertools.islice(queue.browse(), left):
