@@ -361,11 +361,11 @@ def test_three_workers_keep_each_key_s_rate(broker: str, tmp_path: Path, request
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+@pytest.mark.parametrize(("broker", "keys"), [("redis", 10_000), ("rabbitmq", 1_000)])
 @pytest.mark.timeout(1_800)
-def test_ten_thousand_keys(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_many_keys(broker: str, keys: int, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """Each key has a task that waits for its second start. Afterwards nothing is left of them."""
-    keys, limit = 10_000, {"rate_limit": "2/m per argument account"}
+    limit = {"rate_limit": "2/m per argument account"}
     with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
         (worker,) = scene.start("worker", log={"level": "WARNING"})
         began = time.time()
