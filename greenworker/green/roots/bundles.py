@@ -6,7 +6,6 @@ Rule: whatever is not plainly a list of certificates is refused, and left to Ope
 from __future__ import annotations
 
 import binascii
-import hashlib
 import re
 
 CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----\r?\n([A-Za-z0-9+/=\r\n]+)-----END CERTIFICATE-----", re.M)
@@ -30,6 +29,8 @@ def split_bundle(content: bytes) -> dict[str, list[bytes]]:
 
 def _subject_hash(der: bytes) -> str:
     """Return what ``openssl x509 -subject_hash`` prints."""
+    import hashlib  # it takes memory, and most workers never get here
+
     (_, certificate), *trailing = _elements(der)
     if trailing:  # OpenSSL ignores that in a bundle, but takes it for trust attributes in a directory
         raise ValueError("expected nothing after the end of a certificate")
