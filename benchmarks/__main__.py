@@ -36,7 +36,8 @@ def main() -> int:
                 return 0 if guard.check(brokers, console) else 1
             for name in arguments.cells or CELLS:
                 contenders = choose(name, arguments.against, arguments.commits)
-                measured = measure(name, contenders, arguments.rounds, brokers, console)
+                rounds = 1 if CELLS[name].once and not arguments.report else arguments.rounds
+                measured = measure(name, contenders, rounds, brokers, console)
                 show(name, measured, console)
                 if arguments.report:
                     record.write({**record.read(), name: measured})
@@ -68,7 +69,7 @@ def read_arguments() -> argparse.Namespace:
         type=int,
         default=5,
         metavar="N",
-        help="how often each contender is measured; once is enough in some cells (default: 5)",
+        help="how often each contender is measured; once in some cells, except for --report (default: 5)",
     )
     parser.add_argument("--report", action="store_true", help="keep the figures, and write docs/performance.md anew")
     parser.add_argument("--check", action="store_true", help="what CI does: fail if greenworker has become slow")
@@ -79,6 +80,8 @@ def read_arguments() -> argparse.Namespace:
         parser.error(f"no such cell: {', '.join(sorted(unknown))}; there are {', '.join(CELLS)}")
     if arguments.rounds < 1:
         parser.error(f"--rounds: expected 1 or more, got {arguments.rounds}")
+    if arguments.report and arguments.rounds < page.MIN_ROUNDS:
+        parser.error(f"--report: expected {page.MIN_ROUNDS} rounds or more, got {arguments.rounds}")
     if arguments.check and (arguments.cells or arguments.against or arguments.report):
         parser.error("--check measures what it needs: leave out cells, --against and --report")
     if arguments.against is None:

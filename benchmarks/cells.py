@@ -61,7 +61,7 @@ class Goal:
 class Cell:
     """``measure`` is called for each of the ``contenders``, in every round. Its figures are columns of a table.
 
-    ``once``: one round is enough, for it takes long, and what it measures hardly varies.
+    ``once``: one round is enough except to publish it, for it takes long, and what it measures hardly varies.
     ``events``: workers run with the flags that turn task events on.
     ``tls``: its figures depend on the version of OpenSSL.
     ``conda``: workers run on conda-forge's Python, which has a current OpenSSL.

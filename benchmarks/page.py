@@ -19,7 +19,7 @@ PAGE = "docs/performance.md"
 PLOT = "docs/performance.svg"
 DRAWN = "amqp-noop"
 PEERS = ("celery", "dramatiq")
-MIN_ROUNDS, ROUGH = 3, "†"  # and the mark of a row with fewer
+MIN_ROUNDS = 3  # of a published row
 
 WIDTH, MARGIN, LABELS, BAR = 760, 20, 210, 14
 HEADINGS = {TASKS: "tasks a second (more is better)", CPU: "CPU time of a task in µs (less is better)"}
@@ -67,9 +67,10 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 
 ## Method
 
-`scripts/bench NAME` repeats a row, with all contenders and the spread. `scripts/bench --report` regenerates this page.
+`scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
+`scripts/bench --help` lists more benchmarks than are published here.
 
-- Figures are medians of at least {least} alternating rounds. Rows marked {mark} have fewer, and are only rough.
+- Figures are medians of at least {least} alternating rounds.
 - Ratios carry over to other machines better than values.
 - Outside the Django project, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
@@ -107,7 +108,7 @@ def write() -> None:
 
 
 def _page(cells: Mapping[str, Measured]) -> str:
-    measured = {name: cells[name] for name in CELLS if name in cells}
+    measured = {name: cells[name] for name in CELLS if name in cells and _has_enough_rounds(cells[name])}
     django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
     overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
     others = {name: cell for name, cell in measured.items() if name not in django and name not in overload}
@@ -117,16 +118,19 @@ def _page(cells: Mapping[str, Measured]) -> str:
         drawn=CELLS[DRAWN].title,
         table="\n".join(_rows(others)),
         least=MIN_ROUNDS,
-        mark=ROUGH,
         places=_places(measured),
     )
 
 
+def _has_enough_rounds(cell: Measured) -> bool:
+    return all(len(each.figures) >= MIN_ROUNDS for each in cell.contenders.values() if each.figures)
+
+
 def _title(name: str, cell: Measured) -> str:
-    """A row's title, with the version of OpenSSL where that matters, and marked if it has too few rounds."""
+    """A row's title, with the version of OpenSSL where that matters."""
     ran = [each for each in cell.contenders.values() if each.figures]
     versions = f" (OpenSSL {', '.join(sorted({each.openssl for each in ran}))})" if CELLS[name].tls else ""
-    return CELLS[name].title + versions + (f" {ROUGH}" if any(len(each.figures) < MIN_ROUNDS for each in ran) else "")
+    return CELLS[name].title + versions
 
 
 def _django_rows(measured: Mapping[str, Measured]) -> Iterator[str]:

@@ -17,8 +17,7 @@ SHOWN_SLOTS = 1_000  # in the commands that are shown
 
 
 def measure(name: str, contenders: Sequence[str], rounds: int, brokers: Brokers, console: Console) -> Measured:
-    """Measure the cell ``name``, once or ``rounds`` times. A contender that fails is out, and its reason is kept."""
-    rounds = 1 if CELLS[name].once else rounds
+    """Measure the cell ``name`` ``rounds`` times. A contender that fails is out, and its reason is kept."""
     measured = Measured.here()
     for number in range(rounds):
         for who in contenders if number % 2 == 0 else reversed(contenders):  # so that no place in a round is better

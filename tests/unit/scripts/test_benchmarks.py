@@ -77,7 +77,7 @@ def test_a_session_measures_and_ends_all_its_processes(tmp_path: Path) -> None:
 
 def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path) -> None:
     path = tmp_path / "performance.json"
-    celery = {"celery": [900, 1_100, 1_000], "celery (shared backend)": [2_000]}
+    celery = {"celery": [900, 1_100, 1_000], "celery (shared backend)": [2_000] * 3}
     record.write(
         {
             "amqp-noop": measured({OURS: [10_000, 12_000, 11_000], **celery}, failing="dramatiq"),
@@ -99,10 +99,8 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
     assert {OURS, "11,000"} <= {text.text for text in drawn}
 
 
-@pytest.mark.parametrize(("rounds", "mark"), [(2, " †"), (3, "")])
-def test_a_row_names_openssl_and_the_memory_of_each_pool_and_is_marked_below_three_rounds(
-    rounds: int, mark: str
-) -> None:
+@pytest.mark.parametrize("rounds", [2, 3])
+def test_a_row_names_openssl_and_the_memory_of_each_pool_and_needs_three_rounds(rounds: int) -> None:
     ours, prefork, threads, gevent = CELLS["django-https"].contenders
     contenders = {
         who: Rounds("1.0", who, [{TASKS: rate, mixed.PSS: megabytes}] * count, openssl="3.0.19")
@@ -115,9 +113,8 @@ def test_a_row_names_openssl_and_the_memory_of_each_pool_and_is_marked_below_thr
     }
     cell = Measured("2026-01-01", "a machine", "", contenders)
     text = page.files({**record.read(), "django-https": cell})[page.PAGE]()
-    assert (
-        f" (OpenSSL 3.0.19){mark} | 90 (150 MB) |  | 20 (900 MB) | 30 (80 MB) | failed | 3.0 | `django-https` |" in text
-    )
+    row = " (OpenSSL 3.0.19) | 90 (150 MB) |  | 20 (900 MB) | 30 (80 MB) | failed | 3.0 | `django-https` |"
+    assert (row in text) == (rounds == 3)
 
 
 def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
@@ -195,4 +192,6 @@ def measured(rates: dict[str, list[float]], failing: str) -> Measured:
 
 
 def curve(lines: dict[str, dict[str, float]]) -> Measured:
-    return Measured("2026-01-01", "a machine", "", {name: Rounds("1.0", name, [line]) for name, line in lines.items()})
+    return Measured(
+        "2026-01-01", "a machine", "", {name: Rounds("1.0", name, [line] * 3) for name, line in lines.items()}
+    )
