@@ -114,6 +114,14 @@ class AutoLimit:
         if self.limit == self._maximum:
             self.cause, self.reason = "maximum", "the most for one name, which leaves slots for the others"
 
+    def on_programs(self, running: int, computing: float) -> bool:
+        """Note that ``computing`` of the tasks wait for CPU-bound subprocesses. Return whether those fill the cores."""
+        if computing < self._floor:
+            return False
+        self.limit = self._last_limit = max(self._floor, min(self.limit, running - int(computing - self._floor)))
+        self.cause, self.reason = "subprocesses", "the programs that its tasks have started keep all cores busy"
+        return True
+
     def _end_window(self) -> None:
         usual = self._usual + WINDOW_WEIGHT * (self._failures / self._runs - self._usual)
         self._usual, self._runs, self._failures = min(usual, self._max_usual), 0, 0

@@ -46,6 +46,7 @@ MIN_RUNNING = 2  # of a computing name, while the loop is never idle
 ACK_FACTOR = 4  # a batch is worth this many waits for its acks
 BUSY_CHECKS, MAX_DOUBLINGS = 10, 10  # checks without an idle loop after which each starts twice as many tasks
 DATABASE_MEMORY = 20  # runs without the database after which a name no longer counts as using it
+PEAK_DIVISOR = 16  # a batch exceeds a name's highest concurrency so far by one task, plus that part
 NAME_SHARE = 0.95  # of the slots, for one name
 
 
@@ -59,7 +60,7 @@ class TaskName:
 
     __slots__ = (
         *("active_at", "auto", "cost", "database", "database_uses", "grown_at", "held", "in_database"),
-        *("load", "load_at", "outside", "pool_waiters", "running", "started_at", "starting", "uses_database"),
+        *("load", "load_at", "outside", "peak", "pool_waiters", "running", "started_at", "starting", "uses_database"),
     )
 
     def __init__(self, auto: AutoLimit | None) -> None:
@@ -68,6 +69,7 @@ class TaskName:
         self.held: deque[PacedRun] = deque()
         self.running = self.in_database = self.pool_waiters = 0
         self.starting = 0  # in the batch that is being put together
+        self.peak = 0  # the most that have run at once
         self.uses_database = 0  # a countdown of runs
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
         self.outside, self.database_uses = 0.0, 1.0  # averages of a run: seconds outside the database, and visits to it
@@ -131,8 +133,8 @@ class PacedRun(JobRun):
 class PacedPool(SlotPool):
     """A SlotPool that paces the jobs whose subjects are requests. Other jobs start as soon as a slot is free.
 
-    ``pending_acks`` and ``free_connections`` are set by the owners of those figures, which also call the ``on_``
-    methods.
+    ``pending_acks``, ``free_connections`` and ``count_computing`` are set by the owners of those figures, which also
+    call the ``on_`` methods.
     """
 
     def __init__(
@@ -150,6 +152,7 @@ class PacedPool(SlotPool):
         super().__init__(runner, size, capabilities, reuse=reuse)
         self.pending_acks: Callable[[], int] = lambda: 0
         self.free_connections: Callable[[], int] = lambda: self._size
+        self.count_computing: Callable[[list[Any]], float] = lambda requests: 0  # those with CPU-bound subprocesses
         self._timer = timer
         self._now = clock.monotonic
         self._auto_floor = auto_floor
@@ -336,6 +339,8 @@ class PacedPool(SlotPool):
     def _may_start(self, name: TaskName, connections: int) -> bool:
         if name.is_blocked:
             return False
+        if name.auto is not None and name.running > name.peak + name.peak // PEAK_DIVISOR:
+            return False  # a server that refuses the first of a large batch would refuse the rest too
         if name.uses_database and connections > 0 and name.in_database + name.starting >= name.database.limit:
             name.database.was_reached = True
             return False
@@ -351,7 +356,7 @@ class PacedPool(SlotPool):
     def _end_batch(self, expected: float, *, measure: bool) -> None:
         self._expected, self._batch_at = expected, self._now()
         for name in self._batch:
-            name.starting = 0
+            name.starting, name.peak = 0, max(name.peak, name.running)
             name.started_at = name.active_at = self._batch_at
             if name in self._holding:
                 del self._holding[name]
@@ -436,7 +441,10 @@ class PacedPool(SlotPool):
     def _check_name(self, name: TaskName, now: float) -> None:
         if name.auto is not None and name.is_at_limit:
             if now - name.grown_at >= GROWTH_INTERVAL:
-                if now - name.grown_at < 2 * GROWTH_INTERVAL:  # or it has only just reached the limit
+                runs = (slot.run for slot in self._slots)
+                requests = [run.request for run in runs if type(run) is PacedRun and run.name is name and run.request]
+                is_cpu_bound = name.auto.on_programs(name.running, self.count_computing(requests))
+                if not is_cpu_bound and now - name.grown_at < 2 * GROWTH_INTERVAL:  # or it has just reached the limit
                     name.auto.on_backlog(now)
                 name.grown_at = now
         elif (name.uses_database or name.pool_waiters) and self.busy < self._size and not self._draining:
@@ -444,3 +452,4 @@ class PacedPool(SlotPool):
             if now - name.active_at >= min(max(shortest, 2 * name.database.seconds), MAX_STALL):
                 name.active_at = now
                 self._start(name.held.popleft())
+                name.peak = max(name.peak, name.running)

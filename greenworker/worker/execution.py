@@ -38,7 +38,7 @@ from greenworker.execution.request import SUBMIT, Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
 from greenworker.execution.shared_state import SharedState
-from greenworker.execution.subprocesses import track_subprocesses
+from greenworker.execution.subprocesses import count_computing, track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.isolation.profiles import SHARED_STATE
 from greenworker.limits.rate_limits import RateLimits
@@ -128,6 +128,7 @@ class Execution:
         )
         if isinstance(worker.pool, PacedPool):
             worker.pool.pending_acks, self._early_acks.on_acked = self._early_acks.pending, worker.pool.on_acked
+            worker.pool.count_computing = count_computing
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self._settler, self._replacer)
         dispatcher = self._make_dispatcher(executor, rates)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from greenworker.base.resources import cpu_count
 from tests.integration.test_web_projects import django_environ, server
 from tests.support.postgres import Postgres
 from tests.support.programs import load_program
@@ -57,6 +58,14 @@ def test_tasks_do_not_pile_up_at_the_projects_own_pool(scene: Scene, worker: Wor
     """Unpaced, nearly all would wait for it, with their time limits running."""
     ids = scene.fill("hold_own_connection", library, count=300)
     assert median(scene.outcome(each) for each in ids) < 75
+
+
+def test_cpu_bound_subprocesses_run_about_one_per_core_and_waiting_ones_do_not(scene: Scene, worker: Worker) -> None:
+    cores = cpu_count()
+    ids = scene.fill("run_program", "(for ((i = 0; i < 60000; i++)); do :; done); true", count=20 * cores)
+    assert median(scene.outcome(each) for each in ids) <= 3 * cores
+    ids = scene.fill("run_program", "sleep 1.5", count=20 * cores)
+    assert max(scene.outcome(each) for each in ids) > 6 * cores
 
 
 def test_few_tasks_are_in_the_database_together(scene: Scene, worker: Worker) -> None:

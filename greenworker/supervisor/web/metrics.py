@@ -171,7 +171,7 @@ METRICS = (
     MetricRow(
         "greenworker_task_concurrency_info",
         "gauge",
-        "Always 1. What has set that limit: backlog, maximum, failures, probe or unrelated_failures.",
+        "Always 1. What has set that limit: backlog, maximum, failures, probe, unrelated_failures or subprocesses.",
         ("task", "cause"),
         lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
     ),

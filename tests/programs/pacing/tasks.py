@@ -1,6 +1,7 @@
 """Tasks for ``with_django`` that are right in prefork, and fail if a whole backlog starts at once."""
 
 import os
+import subprocess
 import threading
 import time
 
@@ -54,6 +55,16 @@ def hold_own_connection(library):
     with own:
         count = len(running)
         time.sleep(0.02)
+    running.pop()
+    return count
+
+
+@shared_task(name="tests.run_program")
+def run_program(script):
+    """Return how many were running when it ended."""
+    running.append(None)
+    subprocess.run(["bash", "-c", script], check=True)
+    count = len(running)
     running.pop()
     return count
 
