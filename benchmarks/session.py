@@ -66,12 +66,13 @@ class Session:
 
     def pids(self) -> list[int]:
         """Its living processes. By session, for some contenders give their children process groups of their own; and
-        those that greenworker's supervisor has started, each of which has its own session.
+        all their descendants, since greenworker's workers and fork server have sessions of their own.
         """
         numbers = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
         pids = [pid for pid in numbers if self._has(pid)]
-        children = " ".join(_read(pid, f"task/{pid}/children") for pid in pids)
-        return list(dict.fromkeys([*pids, *map(int, children.split())]))
+        for pid in pids:  # which grows meanwhile
+            pids += [child for child in map(int, _read(pid, f"task/{pid}/children").split()) if child not in pids]
+        return pids
 
     def _has(self, pid: int) -> bool:
         try:

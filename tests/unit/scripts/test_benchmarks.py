@@ -75,6 +75,12 @@ def test_a_session_measures_and_ends_all_its_processes(tmp_path: Path) -> None:
     wait_until(lambda: not session.pids(), what="all to have ended")
 
 
+def test_a_session_includes_grandchildren_in_another_session(tmp_path: Path) -> None:
+    command = ["bash", "-c", "setsid bash -c 'sleep 5; true'; true"]
+    with Session(command, {"PATH": "/usr/bin:/bin"}, tmp_path / "output") as session:
+        session.expect("all three to count", lambda: len(session.pids()) == 3)
+
+
 def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path) -> None:
     path = tmp_path / "performance.json"
     celery = {"celery": [900, 1_100, 1_000], "celery (shared backend)": [2_000] * 3}
