@@ -304,9 +304,9 @@ class ChildScheduler(Middleware):
         if len(self._loads) >= self._limits.children() // divisor or time.monotonic() < self._retry_at:
             return False
         cpus = self._limits.cpus
-        # The runs of a spread name are so short that a CPU would be idle for a tenth of the time, between two of them.
-        spare = 1.0 if profile.spread and not profile.moved else 0.5
-        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + spare
+        if cpus is not None and profile.spread and not profile.moved:
+            return len(self._loads) <= cpus  # one more than there are CPUs fills the gaps between its short runs
+        return cpus is None or sum(self._loads.values()) + profile.load <= cpus + 0.5
 
     def _take_child(self, request: Request, profile: Profile) -> bool:
         try:

@@ -78,6 +78,7 @@ class Spreader:
         self._measure = measure
         self.review_at, self._measured = now + INTERVAL, measure()
         self._spread: dict[str, SpreadName] = {}
+        self._warm: set[str] = set()  # names whose first runs, which import and connect, are over
         self._retry_at: dict[str, float] = {}
         self._advise_at: float | None = now + ADVICE_DELAY  # None once it is done
 
@@ -113,8 +114,9 @@ class Spreader:
         if could_use_cores:
             loop_cpu = sum(runs.cpu for runs in sampled.values())
             for name, runs in sampled.items():
-                if runs.cpu >= MIN_LOOP_SHARE * loop_cpu:
+                if name in self._warm and runs.cpu >= MIN_LOOP_SHARE * loop_cpu:
                     self._consider(self._profiles[name], runs, now, elapsed)
+        self._warm.update(name for name, runs in sampled.items() if runs.count)
         self._advise(now, could_use_cores and not self._spread)
 
     def _consider(self, profile: Profile, runs: RunTotals, now: float, elapsed: float) -> None:
@@ -131,7 +133,8 @@ class Spreader:
         is_faster = runs.count > spread.green_rate * (now - spread.since)
         is_undecided = has_backlog and not spread.was_busy
         spread.since, spread.runs, spread.was_busy = now, RunTotals(), has_backlog
-        if (is_faster or is_undecided) and runs.cpu >= MIN_CPU_SHARE * runs.seconds and not profile.moved:
+        computes = runs.cpu >= max(MIN_CPU_SHARE * runs.seconds, MIN_CPU * runs.count)
+        if (is_faster or is_undecided) and computes and not profile.moved:
             return
         del self._spread[name]
         profile.spread = False

@@ -198,12 +198,16 @@ class DatabaseLimit:
         self._retry_at = 0.0
         self._period: tuple[float, float] | None = None  # when it began, and the event loop's busy time then
         self._count, self._total = 0, 0.0
+        self._warmup = MIN_IN_DATABASE  # uses that do not count, because they also connect and import
 
     def add(self, began: float, now: float, busy_time: Callable[[], float], slack: float = 0.0) -> None:
         """Count one use of the database: a query, a transaction, or the rest of a task that has run raw SQL.
 
         ``slack`` is a time there that is too short to matter to these tasks.
         """
+        if self._warmup:
+            self._warmup -= 1
+            return
         if self._period is None:
             self._period = began, busy_time()
         since, busy = self._period

@@ -18,7 +18,7 @@ class Machine:
         self.report, self.other = Profile("report", "auto"), Profile("other", "auto")
         self.spreader = Spreader({"report": self.report, "other": self.other}, 0.0, lambda: (self.busy, self.idle))
 
-    def green(self, seconds=INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0) -> bool:
+    def green(self, seconds=2 * INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0) -> bool:
         """Run ``report`` in the loop, of whose time it has ``share``. Return whether it is spread then."""
         for _ in range(int(seconds / INTERVAL)):
             self.spreader.add_sample("report", INTERVAL * busy * share)
@@ -66,6 +66,12 @@ def test_a_name_that_gains_nothing_comes_back_and_is_tried_again_later(runs: dic
     assert not machine.in_children(**runs)
     assert not machine.green(RETRY_DELAY - 1)
     assert machine.green(1)
+
+
+def test_a_slow_first_run_spreads_nothing() -> None:
+    machine = Machine()
+    assert not machine.green(INTERVAL, cpu=INTERVAL, wall=INTERVAL)
+    assert not machine.green(10, cpu=0.001, wall=0.002)
 
 
 def test_children_are_not_judged_while_they_start_or_lack_work() -> None:

@@ -154,3 +154,9 @@ def test_a_saturated_event_loop_gets_no_more_tasks() -> None:
 
 def test_tasks_may_wait_for_each_other_within_their_slack() -> None:
     assert max(database_limits(lambda tasks: 0.002 * tasks, busy_share=0.95, slack=0.025)) == 8
+
+
+def test_slow_first_uses_do_not_hide_a_lock() -> None:
+    startup = iter([0.3, 0.3])
+    limits = database_limits(lambda tasks: 0.05 * tasks + next(startup, 0.0))
+    assert limits.count(MIN_IN_DATABASE) > 0.9 * len(limits)
