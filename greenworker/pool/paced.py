@@ -107,7 +107,7 @@ class TaskName:
         return (
             running >= MIN_RUNNING
             and self.recent_load(now) >= COMPUTING_SHARE * running
-            and (now - self.started_at < running)
+            and (now - self.started_at < min(running, 2 * MAX_STALL))
         )
 
 

@@ -177,8 +177,8 @@ def test_cpu_bound_neighbours_do_not_use_up_the_timeout(
     with worker_of(scene, kind, broker={"publish_timeout": "2s"}):
         scene.send("shop.parent", str(gate), 3, count=60)
         wait_for(scene, "waiting", 60)
-        scene.send("shop.compute", str(end), count=20)
-        wait_for(scene, "computing", 20)
+        scene.send("shop.compute", str(end), 20)
+        wait_for(scene, "computing", 1)
         gate.touch()
         wait_until(lambda: len(scene.ids("done") + errors(scene)) == 60, 45, "the end of all callers")
         end.touch()

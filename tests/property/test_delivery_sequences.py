@@ -28,6 +28,7 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.outcome import Outcome, Rejected, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
+from greenworker.limits.gates import Gate
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import SideQueue
@@ -257,7 +258,7 @@ class Sequence:
             family="node",
         )
         limit = parse_max_running(LATE, "1 per header tenant", lambda: None)
-        places.limit(LATE, limit, shared=True)
+        places.limit(LATE, Gate(LATE, limit.key, count=limit.count))
         places._mark_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
         return places
 

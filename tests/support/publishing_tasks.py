@@ -5,6 +5,7 @@ Tasks with a ``gate`` wait for that file before they publish, so that a test can
 
 import json
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -62,14 +63,22 @@ def define(app):
         raise KeyError
 
     @app.task(name="shop.compute", bind=True)
-    def compute(self, gate):
-        """Block the event loop for 20 ms at a time until the gate opens."""
+    def compute(self, gate, count):
+        """Let ``count`` threads block the event loop for 20 ms at a time. As many tasks would be started slowly."""
+
+        def spin():
+            while not Path(gate).exists():
+                end = time.monotonic() + 0.02
+                while time.monotonic() < end:
+                    pass
+                time.sleep(0.001)
+
+        threads = [threading.Thread(target=spin) for _ in range(count)]
+        for thread in threads:
+            thread.start()
         record(self, "computing")
-        while not Path(gate).exists():
-            end = time.monotonic() + 0.02
-            while time.monotonic() < end:
-                pass
-            time.sleep(0.001)
+        for thread in threads:
+            thread.join()
 
 
 define(celery)
