@@ -83,7 +83,7 @@ class ChildScheduler(Middleware):
         backend: Backend,
         timer: Timer,
         restart: Callable[[], None],
-        on_cpu_sample: Callable[[object, float], None],
+        on_cpu_sample: Callable[[object, float], int],
     ) -> None:
         """``restart`` restarts the worker, which is the only way to get a new fork server.
 
@@ -240,9 +240,9 @@ class ChildScheduler(Middleware):
     def _on_sample(self, request: object, seconds: float) -> None:
         """Called in the middle of a greenlet switch, too."""
         if isinstance(request, Request) and request.child is None:
-            self._on_cpu_sample(request.run, seconds)
+            running = self._on_cpu_sample(request.run, seconds)
             if self._spreader is not None and request.name in self._profiles:
-                self._spreader.add_sample(request.name, seconds)
+                self._spreader.add_sample(request.name, seconds, running)
 
     def _on_fork(self, cause: str) -> None:
         if (request := current_request()) is not None:

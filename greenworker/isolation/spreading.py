@@ -34,7 +34,8 @@ SATURATED = 0.8  # the share of its time in which the loop runs or waits for a C
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 MIN_LOOP_SHARE = 0.25
 MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
-MIN_CPU_SHARE = 0.4  # the same the other way round, in a child
+MAX_RUNNING = 6  # the same while a name's concurrency grows, when few of the runs that use the CPU have ended
+MIN_CPU_SHARE = 0.4  # a run's CPU time over its time, in a child
 
 
 @dataclass(slots=True)
@@ -44,6 +45,7 @@ class RunTotals:
     count: int = 0
     seconds: float = 0.0
     cpu: float = 0.0
+    running: int = 0  # the most at once
 
 
 @dataclass(slots=True)
@@ -82,9 +84,10 @@ class Spreader:
         self._retry_at: dict[str, float] = {}
         self._advise_at: float | None = now + ADVICE_DELAY  # None once it is done
 
-    def add_sample(self, name: str, seconds: float) -> None:
+    def add_sample(self, name: str, seconds: float, running: int) -> None:
         """Record that the loop has spent about ``seconds`` of CPU time on a name. Does not log, lock or wait."""
-        self.sampled.setdefault(name, RunTotals()).cpu += seconds
+        runs = self.sampled.setdefault(name, RunTotals())
+        runs.cpu, runs.running = runs.cpu + seconds, max(runs.running, running)
 
     def add_green_run(self, name: str, seconds: float) -> None:
         if (runs := self.sampled.get(name)) is not None:
@@ -122,7 +125,7 @@ class Spreader:
     def _consider(self, profile: Profile, runs: RunTotals, now: float, elapsed: float) -> None:
         if profile.moved or profile.spread or now < self._retry_at.get(profile.name, 0.0) or not runs.count:
             return
-        if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu:
+        if runs.cpu >= MIN_CPU * runs.count and runs.seconds <= MAX_STRETCH * runs.cpu and runs.running <= MAX_RUNNING:
             period = JUDGE_INTERVAL * max(1.0, 2 * runs.seconds / runs.count)
             self._spread[profile.name] = SpreadName(runs.count / elapsed, period, now, RunTotals())
             profile.spread, profile.load = True, 1.0

@@ -115,8 +115,11 @@ class Pool(Protocol):
     def limits(self) -> dict[str, dict[str, Any]]:
         """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
 
-    def on_cpu_sample(self, run: object, seconds: float) -> None:
-        """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait."""
+    def on_cpu_sample(self, run: object, seconds: float) -> int:
+        """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
+
+        Return how many tasks of its name are running, or 0 if the pool does not count them.
+        """
 
     def start(self) -> None: ...
 

@@ -241,10 +241,12 @@ class PacedPool(SlotPool):
             self._batch_time = min(max(BATCH_TIME, ACK_FACTOR * waited), MAX_BATCH_TIME)
         self._watch()
 
-    def on_cpu_sample(self, run: object, seconds: float) -> None:
-        if isinstance(run, PacedRun):
-            name, now = run.name, self._now()
-            name.load, name.load_at = name.recent_load(now) + seconds / LOAD_PERIOD, now
+    def on_cpu_sample(self, run: object, seconds: float) -> int:
+        if not isinstance(run, PacedRun):
+            return 0
+        name, now = run.name, self._now()
+        name.load, name.load_at = name.recent_load(now) + seconds / LOAD_PERIOD, now
+        return name.running
 
     def on_pool_wait(self, name: TaskName, change: int) -> None:
         name.pool_waiters += change

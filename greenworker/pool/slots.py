@@ -130,8 +130,8 @@ class SlotPool:
     def limits(self) -> dict[str, dict[str, Any]]:
         return {}
 
-    def on_cpu_sample(self, run: object, seconds: float) -> None:
-        """See Pool. This one has no use for it."""
+    def on_cpu_sample(self, run: object, seconds: float) -> int:
+        return 0
 
     def start(self) -> None:
         self._open = True

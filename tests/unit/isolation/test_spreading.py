@@ -18,11 +18,11 @@ class Machine:
         self.report, self.other = Profile("report", "auto"), Profile("other", "auto")
         self.spreader = Spreader({"report": self.report, "other": self.other}, 0.0, lambda: (self.busy, self.idle))
 
-    def green(self, seconds=2 * INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0) -> bool:
+    def green(self, seconds=2 * INTERVAL, *, cpu=0.01, wall=0.02, busy=1.0, idle=0.8, share=1.0, running=2) -> bool:
         """Run ``report`` in the loop, of whose time it has ``share``. Return whether it is spread then."""
         for _ in range(int(seconds / INTERVAL)):
-            self.spreader.add_sample("report", INTERVAL * busy * share)
-            self.spreader.add_sample("other", INTERVAL * busy * (1 - share))
+            self.spreader.add_sample("report", INTERVAL * busy * share, running)
+            self.spreader.add_sample("other", INTERVAL * busy * (1 - share), 2)
             for _ in range(int(INTERVAL * busy * share / cpu)):
                 self.spreader.add_green_run("report", wall)
             self._advance(INTERVAL, busy, idle, has_backlog=False)
@@ -49,8 +49,15 @@ def test_a_name_is_spread_for_the_length_of_each_backlog() -> None:
 
 @pytest.mark.parametrize(
     "load",
-    [{"busy": 0.6}, {"idle": 0.1}, {"wall": 0.2}, {"cpu": 0.001, "wall": 0.002}, {"share": 0.1}],
-    ids=["the loop has time", "no core is idle", "it waits", "it is too short", "another name fills the loop"],
+    [{"busy": 0.6}, {"idle": 0.1}, {"wall": 0.2}, {"cpu": 0.001, "wall": 0.002}, {"share": 0.1}, {"running": 16}],
+    ids=[
+        "the loop has time",
+        "no core is idle",
+        "it waits",
+        "it is too short",
+        "another name fills the loop",
+        "it grows",
+    ],
 )
 def test_a_name_stays_green(load: dict[str, float]) -> None:
     assert not Machine().green(10, **load)
