@@ -17,7 +17,7 @@ from tests.support.worker import REPOSITORY
 
 PAGE = "docs/performance.md"
 PLOT = "docs/performance.svg"
-DRAWN = "amqp-noop"
+DRAWN = "django-https"
 PEERS = ("celery", "dramatiq")
 MIN_ROUNDS = 3  # of a published row
 
@@ -46,14 +46,14 @@ columns are Celery's pools. Tasks per second, and the memory of all processes (P
 
 {django}
 
+![{drawn}](performance.svg)
+
 The web server takes 200 ms, and shares the cores with the worker, PostgreSQL and Redis. Celery's concurrency stays
 below PostgreSQL's limit of 100 connections. Over HTTPS, the CA bundle is certifi's plus the server's own CA. Celery
 parses it for each call, and greenworker [does not](connections.md#http-clients); a project that shares one client
 avoids that cost in Celery too. OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at it.
 {overload}
-## Overhead, latency and memory
-
-![{drawn}](performance.svg)
+## Overhead
 
 One process with a concurrency of 1,000, unless the row says otherwise. Lower is better.
 
@@ -72,11 +72,10 @@ to 75 ms, YAML several seconds. Redis adds 10 ms, and compression 10 (gzip) to 7
 
 - Figures are medians of at least {least} alternating rounds.
 - Ratios carry over to other machines better than values.
-- Outside the Django project, each worker gets the fastest flags in its documentation, and its best configuration is
+- Outside the Django projects, each worker gets the fastest flags in its documentation, and its best configuration is
   shown. greenworker acks late; some of the others ack early, which is less work.
-- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop`, `mixed` and the
-  Django project.
-- A *floor* is a program that only receives messages, and so shows the broker's limit.
+- CPU time is the worker's, without the broker. They run on separate cores, except in `child-noop` and the
+  Django projects.
 
 Measured on {places}.
 """
@@ -84,8 +83,8 @@ OVERLOAD = """
 ## Tasks written for prefork
 
 Another Django project drains a backlog of tasks that may fail or slow down when too many run at once. Both workers run
-without flags, so with early acks, and Celery with one child per core. The figures
-include the time that greenworker needs to adapt.
+without flags, so with early acks, and Celery with one child per core. The figures include the time
+that greenworker needs to adapt.
 
 {table}
 """
@@ -207,7 +206,7 @@ def _bars(cell: Measured) -> str:
     medians = cell.medians()
     parts = []
     for row, name in enumerate(medians):
-        parts.append(_text(MARGIN, _baseline(row), name, "text title" if name == OURS else "text"))
+        parts.append(_text(MARGIN, _baseline(row), name, "text title" if name.startswith(OURS) else "text"))
     width = (WIDTH - 2 * MARGIN - LABELS) / 2
     for column, (figure, heading) in enumerate(HEADINGS.items()):
         left = MARGIN + LABELS + column * width
@@ -215,7 +214,7 @@ def _bars(cell: Measured) -> str:
         scale = (width - 80) / max(each[figure] for each in medians.values())
         for row, (name, figures) in enumerate(medians.items()):
             length = max(figures[figure] * scale, 1.0)
-            style = "ours" if name == OURS else "other"
+            style = "ours" if name.startswith(OURS) else "other"
             top = _baseline(row) - BAR + 3
             parts.append(f'<rect class="{style}" x="{left:.1f}" y="{top}" width="{length:.1f}" height="{BAR}" rx="2"/>')
             parts.append(_text(left + length + 6, _baseline(row), number(figures[figure]), "text"))

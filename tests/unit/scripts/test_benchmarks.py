@@ -87,6 +87,7 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
     record.write(
         {
             "amqp-noop": measured({OURS: [10_000, 12_000, 11_000], **celery}, failing="dramatiq"),
+            page.DRAWN: curve({CELLS[page.DRAWN].contenders[0]: {TASKS: 11_000, CPU: 90, mixed.PSS: 1}}),
             "memory": curve({OURS: {"1,000": 9.0, "10,000": 8.9}, "celery": {"1,000": 24.0, "10,000": 23.8}}),
             "mixed": curve(
                 {
@@ -102,7 +103,7 @@ def test_figures_come_back_from_their_file_and_stand_on_the_page(tmp_path: Path)
     assert "| at 10,000 | 8.9 | 23.8 |  | `memory` |" in texts[page.PAGE]
     assert "\n|  | MB (PSS) | 111 | 888 |  | `mixed` |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
-    assert {OURS, "11,000"} <= {text.text for text in drawn}
+    assert {CELLS[page.DRAWN].contenders[0], "11,000"} <= {text.text for text in drawn}
 
 
 @pytest.mark.parametrize("rounds", [2, 3])
