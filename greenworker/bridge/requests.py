@@ -54,7 +54,7 @@ class CeleryTask(Task):
         return function
 
     def use_retry_policy(self, options: Mapping[str, Any]) -> None:
-        """See Task. Celery reads the options once, when it wraps the body, so have it wrap the body anew."""
+        """See Task. Celery reads the options once, when it wraps the body, so have it wrap the body again."""
         super().use_retry_policy(options)
         task = self.celery
         body = vars(task).get("_orig_run", task.run)

@@ -315,7 +315,7 @@ class CelerySchedule(PolledSchedule):
         return bool(due), wait if isinstance(wait, (int, float)) else DEFAULT_MAX_INTERVAL
 
     def after(self, moment: datetime, zone: tzinfo) -> datetime | None:
-        """See Schedule.after. Only Celery's own classes can tell in advance."""
+        """See Schedule.after. Only Celery's own classes can predict it."""
         if type(self.celery).__module__ != celery_schedules.__name__:
             return None
         remaining: timedelta = self.celery.remaining_estimate(self._localize(moment))

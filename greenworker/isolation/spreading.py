@@ -34,7 +34,7 @@ SATURATED = 0.8  # the share of its time in which the loop runs or waits for a C
 IDLE_CORES = 0.3  # the database and the broker may take the rest of a second core
 MIN_LOOP_SHARE = 0.25
 MAX_STRETCH = 10  # a run's time over its CPU time. In a saturated loop, it also waits for the other runs
-MAX_RUNNING = 6  # the same while a name's concurrency grows, when few of the runs that use the CPU have ended
+MAX_RUNNING = 6  # tasks of a name at once; with more, they mostly wait, even if too few have ended to show it
 MIN_CPU_SHARE = 0.4  # a run's CPU time over its time, in a child
 
 
