@@ -11,7 +11,7 @@ from tests.support.scene import OpenScene
 from tests.support.worker import REPOSITORY
 
 MESSAGES = 12
-MOST_FILES = 15
+MAX_FILES = 15
 ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",
@@ -34,7 +34,7 @@ def test_a_plain_message_enters_few_files(open_scene: OpenScene, tmp_path: Path)
     first, *others = (set(line.split()) for line in noted.read_text().splitlines())
     assert not first, "it is not traced yet"
     path = {file for file in set.intersection(*others) if not file.startswith("green/")} - ARRANGING
-    assert len(path) <= MOST_FILES, sorted(path)
+    assert len(path) <= MAX_FILES, sorted(path)
     table = (
         (REPOSITORY / "docs/architecture.md").read_text().partition("| Module | What it does |")[2].partition("\n\n")[0]
     )
