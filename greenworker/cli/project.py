@@ -65,11 +65,11 @@ def _adopt(found: Any, name: str, extra: ExtraArguments | None) -> App:
 
 
 def _wrap_celery(celery: Any, name: str, extra: ExtraArguments | None) -> App:
-    from greenworker.bridge.versions import importing_bridge  # imported lazily: it imports Celery
+    from greenworker.celery_compat.versions import importing_celery_compat  # imported lazily: it imports Celery
 
-    with importing_bridge(celery):
-        from greenworker.bridge.app import CeleryApp
-        from greenworker.bridge.options import parse_user_options
+    with importing_celery_compat(celery):
+        from greenworker.celery_compat.app import CeleryApp
+        from greenworker.celery_compat.options import parse_user_options
 
     # First, because the project may configure itself from its options.
     options = {} if extra is None else parse_user_options(celery, extra)
@@ -95,7 +95,7 @@ def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
     """Return the app's settings that an INI file can express (those with an origin), and remarks on the others."""
     if _celery(app) is None:
         return app.settings, ()
-    from greenworker.bridge.config import ini  # imports Celery
+    from greenworker.celery_compat.config import ini  # imports Celery
 
     return ini.for_ini(cast(Any, app))
 
@@ -110,7 +110,7 @@ def start_notes(app: App, settings: Settings) -> Iterable[str]:
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge.config import report  # imports Celery
+    from greenworker.celery_compat.config import report  # imports Celery
 
     return report.startup_notes(settings, celery)
 
@@ -120,7 +120,7 @@ def project_lines(app: App, settings: Settings) -> Iterable[str]:
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.bridge.config import report  # imports Celery
+    from greenworker.celery_compat.config import report  # imports Celery
 
     return report.project_lines(settings, celery)
 
@@ -130,7 +130,7 @@ def project_steps(app: App) -> Mapping[str, Iterable[Any]]:
     celery = _celery(app)
     if celery is None:
         return {}
-    from greenworker.bridge import extensions  # imports Celery
+    from greenworker.celery_compat import extensions  # imports Celery
 
     return {name: extensions.project_steps(steps, lambda parent: parent) for name, steps in celery.steps.items()}
 
@@ -139,9 +139,9 @@ def chord_progress(app: App, group: str) -> tuple[int, int] | None:
     """Return the missing and total parts of a Celery project's chord, if its backend tells."""
     if _celery(app) is None:
         return None
-    from greenworker.bridge.results import chords
+    from greenworker.celery_compat.results.chord_progress import chord_progress as read_progress
 
-    return chords.chord_progress(_celery(app), group)
+    return read_progress(_celery(app), group)
 
 
 def _celery(app: App) -> Any:

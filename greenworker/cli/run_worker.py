@@ -15,8 +15,8 @@ from functools import partial
 import greenworker
 from greenworker.app.app import App
 from greenworker.app.remote.purge import Purge
-from greenworker.bridge.import_hook import replace_build_tracer
 from greenworker.broker.delivery import QueueSpec
+from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging

@@ -59,7 +59,7 @@ RETURNED_NONE = Succeeded(None)  # most tasks return None, so this outcome is sh
 # The worker's own files between a slot and a task's body, which tracebacks and stacks leave out. Three are named by
 # path, because they import Celery or asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
 _PACKAGE = Path(__file__).parents[1]
-BODY_CALLER_FILES = frozenset({__file__, str(_PACKAGE / "bridge/tasks.py")})
+BODY_CALLER_FILES = frozenset({__file__, str(_PACKAGE / "celery_compat/tasks.py")})
 _AROUND_COROUTINES = frozenset({str(_PACKAGE / "execution/asyncio_loop.py"), str(_PACKAGE / "green/aio/runners.py")})
 _OWN_FILES = BODY_CALLER_FILES | _AROUND_COROUTINES | {coroutines.__file__}
 

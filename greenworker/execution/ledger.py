@@ -72,7 +72,7 @@ class Ledger:
         self._moving: dict[Delivery, int] = {}
         self._redeliveries: dict[int, list[Delivery]] = {}
         self._dead_lettering: set[Delivery] = set()  # undecoded deliveries that are being dead-lettered
-        self.batches: set[object] = set()  # jobs that a strategy has submitted itself (bridge/batches)
+        self.batches: set[object] = set()  # jobs that a strategy has submitted itself (celery_compat/batches)
         # Requests that finished while disconnected, each with the callback that sends its retry or links on redelivery.
         self._awaited: OrderedDict[Identity, tuple[Request, Callable[[], None]]] = OrderedDict()
         self._drained: threading.Event | None = None  # set by remove(), while wait_empty() waits

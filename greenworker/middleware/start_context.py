@@ -39,8 +39,8 @@ IMMUTABLE = (
     *(datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo),
     gettext.NullTranslations,  # Django's active language, which all of its threads share
 )
-# Prefixes of context variables that belong to one thread. Flask's context owns a database session (bridge/app gives
-# each task its own), and asgiref's variables back its Local, which is handled as a thread-local.
+# Prefixes of context variables that belong to one thread. Flask's context owns a database session (celery_compat/app
+# gives each task its own), and asgiref's variables back its Local, which is handled as a thread-local.
 PER_THREAD_VARIABLES = ("flask.", "asgiref.")
 # Packages whose thread-locals describe the thread itself
 PER_THREAD_PACKAGES = sys.stdlib_module_names | {"greenworker", "gevent", "eventlet", "celery", "kombu", "asgiref"}

@@ -126,7 +126,7 @@ class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
 
 def _celery_is_instrumented() -> bool:
     """Return whether this process serves a Celery project whose sends and runs already get spans."""
-    return "greenworker.bridge.app" in sys.modules and "opentelemetry.instrumentation.celery" in sys.modules
+    return "greenworker.celery_compat.app" in sys.modules and "opentelemetry.instrumentation.celery" in sys.modules
 
 
 def _remember(spans: OrderedDict[str, Span], task_id: str, span: Span) -> None:

@@ -15,7 +15,6 @@ from kombu import Exchange, Queue, binding
 from kombu.common import Broadcast
 
 from greenworker.base.clock import SystemClock
-from greenworker.bridge.app import CeleryApp
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
@@ -23,6 +22,7 @@ from greenworker.broker.drivers import make_driver, make_source
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.replacer import Replacer
 from greenworker.broker.source import Source, SourceOptions
+from greenworker.celery_compat.app import CeleryApp
 from greenworker.execution.ledger import Ledger
 from greenworker.green.backends import get_backend
 from greenworker.settings import load_settings

@@ -17,7 +17,7 @@ import pytest
 
 import greenworker
 from greenworker.beat.timetable import periodic_tasks
-from greenworker.bridge.app import CeleryApp
+from greenworker.celery_compat.app import CeleryApp
 from greenworker.cli.workflow_tree import WorkflowReader, draw
 from greenworker.settings import load_settings
 from tests.support.celery_worker import CeleryWorker

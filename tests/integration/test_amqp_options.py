@@ -12,9 +12,9 @@ import pytest
 from celery import Celery
 
 from greenworker.app.services import connect
-from greenworker.bridge.config.settings import with_project
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.connection import ConnectionOptions
+from greenworker.celery_compat.config.settings import with_project
 from greenworker.errors import BrokerError
 from greenworker.settings import load_settings
 from tests.conftest import skip_or_fail

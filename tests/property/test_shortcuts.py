@@ -14,7 +14,7 @@ from celery.utils.saferepr import saferepr
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from greenworker.bridge.shortcuts import QuickSettings, install_shortcuts, quick_repr
+from greenworker.celery_compat.speedups import QuickSettings, install_shortcuts, quick_repr
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text("ab '\"\\\né\x00\u2028", max_size=6)
 VALUES = SCALARS | st.binary(max_size=2) | st.just(Decimal(1)) | st.lists(SCALARS, max_size=2)

@@ -18,7 +18,10 @@ from typing import Any
 
 VARIABLE = "TEST_CONFIGURATION"
 FAST, TRACER = "fast path", "Celery's tracer"
-TRACERS = {("greenworker.bridge.plain", "_run"): FAST, ("celery.app.trace", "trace_task"): TRACER}  # by their frames
+TRACERS = {
+    ("greenworker.celery_compat.fast_path", "_run"): FAST,
+    ("celery.app.trace", "trace_task"): TRACER,
+}  # by their frames
 BLOCK = 0.15  # seconds of CPU, for which isolation = auto moves a new task name
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from greenworker.bridge.execution import CeleryExecutor
-from greenworker.bridge.tasks import make_interruptible
 from greenworker.broker.publisher import Publisher
+from greenworker.celery_compat.execution import CeleryExecutor
+from greenworker.celery_compat.tasks import make_interruptible
 from greenworker.execution import executor
 from greenworker.execution.asyncio_loop import EventLoop
 from greenworker.execution.coroutines import CoroutineRunner

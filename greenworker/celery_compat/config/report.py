@@ -1,0 +1,158 @@
+"""Explains how a Celery project's settings are used, at worker startup and in check-config."""
+
+from __future__ import annotations
+
+import difflib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from celery.app.defaults import DEFAULTS
+
+from greenworker.app.services import broadcast_connections
+from greenworker.celery_compat.config.conf import configured_names, explicit_settings
+from greenworker.celery_compat.config.settings import (
+    CELERY_DEFAULT,
+    READ_BY_CELERY,
+    TARGETS,
+    WITHOUT_EFFECT,
+    pool_name,
+)
+from greenworker.celery_compat.versions import reason_for_fallback
+from greenworker.settings.model import Settings
+from greenworker.settings.named import PROCESS
+from greenworker.settings.printing import shown_values
+from greenworker.settings.urls import broker_of
+
+PROCESS_POOLS = frozenset({"prefork", "processes"})
+# greenworker settings that only apply to native apps
+NATIVE_ONLY = (
+    ("task", "max_retries"),
+    ("task", "default_retry_delay"),
+    ("task", "always_eager"),
+    ("task", "eager_propagates"),
+)
+TYPO_SIMILARITY = 0.92  # difflib ratio above which an unknown name is most likely a misspelled Celery setting
+
+
+def without_effect(name: str) -> str:
+    """Return the reason why a Celery setting has no effect, or "" if it has one."""
+    return next((reason for pattern, reason in WITHOUT_EFFECT.items() if fnmatchcase(name, pattern)), "")
+
+
+def is_read_by_celery(name: str) -> bool:
+    """Return whether Celery's own code still reads this setting."""
+    return not without_effect(name) and any(fnmatchcase(name, pattern) for pattern in READ_BY_CELERY)
+
+
+def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
+    """Yield the notes that an operator should see when a worker starts with these merged settings."""
+    if reason := reason_for_fallback():
+        yield (
+            f"{reason}, so tasks use Celery's own tracer and result backend. That is slower, and results neither share "
+            "connections nor wait out an outage of the backend. Upgrade greenworker, or use a tested version of Celery"
+        )
+    if settings.origin("task", "acks_late") == CELERY_DEFAULT and _some_ack_early(celery):
+        yield (
+            "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
+            "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
+        )
+    if _has_default_slots(settings):
+        yield (
+            f"Up to {settings.worker.concurrency} tasks run at once, because no concurrency is set; Celery would run "
+            f"{os.cpu_count() or 2}, one per CPU. Tasks that compete for the same rows or files will collide more "
+            "often. Choose a number with -c or worker_concurrency, limit single tasks with max_running, or use "
+            "--isolation process"
+        )
+    per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
+    if per_child and settings.task.isolation != PROCESS:
+        yield (
+            f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
+            "For all tasks, use --isolation process, or [worker] max_tasks and max_memory with [worker] processes"
+        )
+    if "broker_pool_limit" in customized_names(celery) and broker_of(settings.broker.url[0]).driver == "amqp":
+        yield from _connection_note(settings, celery.conf.broker_pool_limit)
+    project = explicit_settings(celery)
+    pool = pool_name(project.get("worker_pool") or settings.worker.pool)
+    if pool not in PROCESS_POOLS | {settings.worker.pool}:
+        yield (
+            f"worker_pool = {pool} of the project has no effect, because the pool is chosen before the project is "
+            f"imported. The current pool is {settings.worker.pool}; use -P {pool} to change it"
+        )
+    native_only = [
+        f"[{section}] {key}" for section, key in NATIVE_ONLY if settings.origin(section, key).is_set_by_operator
+    ]
+    if native_only:
+        yield f"No effect on a Celery project, which uses its own task options and settings: {', '.join(native_only)}"
+    ineffective = [name for name in customized_names(celery) if without_effect(name) and name != "worker_pool"]
+    if ineffective:
+        yield f"No effect here: {', '.join(ineffective)} (greenworker check-config --import explains why)"
+
+
+def _connection_note(settings: Settings, limit: Any) -> Iterator[str]:
+    """Tell a project that saves connections to RabbitMQ how many it needs."""
+    if str(limit or 1) != "1":
+        return
+    publishing, broadcasts = settings.broker.publish_connections, broadcast_connections(settings)
+    listening = int(settings.cluster.control)
+    yield (
+        f"broker_pool_limit = {limit}: each worker process holds up to {1 + publishing + listening + broadcasts} "
+        f"connections to RabbitMQ (1 to consume, {publishing} to publish tasks, {listening + broadcasts} for remote "
+        "control and events), and briefly more when it connects. Beat and each child process that sends tasks add one"
+    )
+
+
+def _has_default_slots(settings: Settings) -> bool:
+    """Return whether tasks run concurrently, without pacing, and nobody chose how many."""
+    worker = settings.worker
+    if settings.task.isolation == PROCESS:
+        return False
+    return settings.origin("worker", "concurrency").is_default and worker.autoscale is None and worker.pool == "threads"
+
+
+def _some_ack_early(celery: Any) -> bool:
+    return any(not task.acks_late for name, task in celery.tasks.items() if not name.startswith("celery."))
+
+
+def customized_names(celery: Any) -> Sequence[str]:
+    """Return the Celery names of the settings that the project changes from their defaults."""
+    project = explicit_settings(celery)
+    return [name for name, default in sorted(DEFAULTS.items()) if project.get(name, default) != default]
+
+
+def project_lines(settings: Settings, celery: Any) -> Iterator[str]:
+    """Yield report lines that show how each project setting is used in these merged settings."""
+    names = customized_names(celery)
+    values = shown_values(settings, with_defaults=True)
+    taken = [(name, _describe(settings, *TARGETS[name], values)) for name in names if name in TARGETS]
+    yield from _table("taken from the project", taken)
+    used = [name for name in names if name not in TARGETS and is_read_by_celery(name)]
+    if used:
+        yield f"used by Celery's own code: {', '.join(used)}"
+    yield from _table("without effect", [(name, without_effect(name)) for name in names if without_effect(name)])
+    for name, suggestion in likely_typos(celery):
+        yield f"unknown to Celery: {name}; did you mean {suggestion}?"
+
+
+def _describe(settings: Settings, section: str, key: str, values: Mapping[str, str]) -> str:
+    """Describe the effective value of a setting. ``values`` maps ``section.key`` to the displayed value."""
+    origin = settings.origin(section, key)
+    if origin.is_set_by_operator:
+        return f"[{section}] {key}: overridden ({origin})"
+    return f"[{section}] {key} = {values.get(f'{section}.{key}', '')}".rstrip()
+
+
+def _table(title: str, rows: Sequence[tuple[str, str]]) -> Iterator[str]:
+    if not rows:
+        return
+    width = max(len(name) for name, _ in rows)
+    yield f"{title}:"
+    yield from (f"  {name:<{width}}  {text}" for name, text in rows)
+
+
+def likely_typos(celery: Any) -> Iterator[tuple[str, str]]:
+    """Yield (name, suggestion) for near misses of Celery's names. Other unknown names are the project's own."""
+    for name in sorted(set(configured_names(celery)) - {*DEFAULTS}):
+        for suggestion in difflib.get_close_matches(name, DEFAULTS, 1, TYPO_SIMILARITY):
+            yield name, suggestion

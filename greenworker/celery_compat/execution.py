@@ -1,0 +1,350 @@
+"""Runs a Celery project's tasks: Celery's tracer wraps the body, and greenworker's limits and settlement wrap both.
+
+Plain tasks bypass the tracer (``fast_path``). For all others, the tracer sends the task signals, calls the hooks,
+stores the result and sends linked tasks. Celery's Request (``requests``) does the same for outcomes that the tracer
+does not see: time limits, revokes, and tasks that exit the process. The classes here are only adapters between those
+two and greenworker.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, cast
+
+from billiard.common import human_status
+from billiard.einfo import ExceptionInfo
+from celery import VERSION, signals
+from celery import exceptions as celery_errors
+from celery.app import trace
+from celery.app.task import Context
+
+from greenworker.app.context import CURRENT
+from greenworker.broker.delivery import Delivery
+from greenworker.celery_compat.client import CeleryClient
+from greenworker.celery_compat.fast_path import PlainTracer, count_accepted
+from greenworker.celery_compat.handoff import CeleryHandoff
+from greenworker.celery_compat.requests import CeleryRequest
+from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
+from greenworker.celery_compat.results.batched import document_writer
+from greenworker.celery_compat.results.store import CeleryResults
+from greenworker.celery_compat.running_tasks import patch_active_requests
+from greenworker.celery_compat.tasks import make_interruptible
+from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
+from greenworker.execution.chords import Chords
+from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped
+from greenworker.execution.interruption import TimedCalls
+from greenworker.execution.links import Link, LinkBuilder, abandoned_by, later_tasks
+from greenworker.execution.middleware import HookLists
+from greenworker.execution.outcome import (
+    Failed,
+    Ignored,
+    Outcome,
+    Rejected,
+    Requeued,
+    Retried,
+    Revoked,
+    Succeeded,
+    TimedOut,
+)
+from greenworker.execution.request import Request
+from greenworker.execution.settlement import UNSENDABLE, Operation, Settler
+from greenworker.middleware.reporting import TaskLog
+from greenworker.pool.base import Run
+from greenworker.protocol.dead_letters import UNKNOWN
+from greenworker.protocol.message import TaskMessage, embed
+from greenworker.protocol.results import FAILURE, REVOKED
+from greenworker.results.record import Record
+from greenworker.results.store import BufferedResults
+from greenworker.service.logs import log_routine_line
+from greenworker.worker.engine import Engine
+
+logger = logging.getLogger(__name__)
+
+REFUSED_FIELDS = ("id", "root_id", "group", "group_index", "reply_to", "correlation_id")
+ON_TIMEOUT_SENDS_SIGNAL = (5, 7)  # the first Celery version whose Request.on_timeout sends task_failure
+
+
+class CeleryExecutor(TaskExecutor):
+    """An executor that runs the task body through Celery's tracer or the fast path."""
+
+    soft_limit_error = celery_errors.SoftTimeLimitExceeded
+
+    def __init__(self, **services: Any) -> None:
+        super().__init__(**services)
+        patch_active_requests(self._ledger)
+
+    def execute(self, request: Request, run: Run, hooks: HookLists) -> Outcome:
+        request.hostname = self._hostname
+        CURRENT.set(request)
+        for before in hooks.before_run:
+            before(request)
+        outcome = self._trace(cast(CeleryRequest, request), run)
+        for after in hooks.after_run:
+            after(request, outcome)
+        return outcome
+
+    def _trace(self, request: CeleryRequest, run: Run) -> Outcome:
+        tracer = self._tracer(request.task.celery)
+        if type(tracer) is PlainTracer:  # otherwise it is Celery's, or is wrapped
+            return self._run_plain(tracer, request, run)
+        celery = request.celery
+        celery.on_accepted(os.getpid(), time.monotonic())
+        request.start_limits = self._start_limits
+        try:
+            value, info, runtime, text = tracer(request.id, celery.args, celery.kwargs, request.tracer_request())
+        except BaseException as exc:
+            return stopped(request, run) or _escaped_outcome(request, exc)
+        request.trace.reported = True
+        if info is None:
+            celery.on_success((False, text, runtime))
+            return Succeeded(value)
+        if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
+            celery.on_success((True, value, runtime))
+        return _outcome(request, info.retval, value.traceback)
+
+    def _run_plain(self, tracer: PlainTracer, request: CeleryRequest, run: Run) -> Outcome:
+        request.start_limits = self._start_limits
+        count_accepted(request)
+        try:
+            value, info, runtime, _ = tracer.run(request)
+        except BaseException as exc:
+            return stopped(request, run) or _escaped_outcome(request, exc)
+        request.trace.reported = True
+        if info is None:
+            return RETURNED_NONE if value is None else Succeeded(value)
+        if not isinstance(info.retval, MemoryError):  # Celery's Request would exit the worker
+            request.celery.on_success((True, value, runtime))
+        return _outcome(request, info.retval, value.traceback)
+
+    def _tracer(self, task: Any) -> Any:
+        """Return the tracer of ``task``. It is built on the first run, when any instrumentation is already in place."""
+        if task.__trace__ is None:
+            make_interruptible(task, functools.partial(TimedCalls, self._timer, limits=self._limits), self._coroutines)
+            task.__trace__ = trace.build_tracer(task.name, task, task.app.loader, self._hostname, app=task.app)
+        return task.__trace__
+
+
+def _escaped_outcome(request: CeleryRequest, exc: BaseException) -> Outcome:
+    """Return the outcome for an exception that escaped Celery's tracer.
+
+    That happens for SystemExit and the like, which would kill a prefork child, and when the result cannot be stored. If
+    it still cannot be stored, this raises and the message is requeued.
+    """
+    if isinstance(exc, MemoryError) or not isinstance(exc, Exception):
+        status = human_status(_exit_code(exc)) if isinstance(exc, SystemExit) else type(exc).__name__
+        exc = celery_errors.WorkerLostError(f"Worker exited prematurely: {status}.")
+    einfo = _exception_info(exc)
+    request.trace.reported = True
+    request.celery.on_failure(einfo)
+    return _outcome(request, exc, einfo.traceback)
+
+
+def _exit_code(exc: SystemExit) -> int:
+    """Return the exit code that the process would have had."""
+    return exc.code if isinstance(exc.code, int) else int(exc.code is not None)
+
+
+def _exception_info(exc: BaseException) -> ExceptionInfo:
+    """Wrap ``exc`` for Celery's Request. It is raised first, because ExceptionInfo needs a traceback."""
+    try:
+        raise exc
+    except type(exc):
+        return ExceptionInfo()
+
+
+def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
+    """Return the outcome for an exception, taking into account whether Celery's Request rejected the message."""
+    if isinstance(exc, celery_errors.Reject) and (exc.requeue or request.acks_late):  # otherwise it is a plain failure
+        return Rejected(str(exc.reason), exc.requeue)
+    if request.trace.requeue is not None:
+        return Rejected(str(exc), request.trace.requeue)
+    if isinstance(exc, celery_errors.Retry):
+        retry = Retry(str(exc), exc.exc, exc.when)
+        retry.sent = True  # Task.retry has sent it
+        return Retried(retry, traceback)
+    if isinstance(exc, celery_errors.Ignore):
+        return Ignored()
+    return Failed(exc, traceback, expected=isinstance(exc, tuple(request.celery.task.throws or ())))
+
+
+class CelerySettler(Settler):
+    """A settler that first reports an outcome to Celery's Request, unless that already knows it."""
+
+    def settle(self, request: Request, outcome: Outcome) -> None:
+        request = cast(CeleryRequest, request)
+        if not request.trace.reported:
+            outcome = _report_to_celery(request, outcome)
+        super().settle(request, outcome)
+
+    def prepare_result(self, request: Request, outcome: Outcome, links: Sequence[Link]) -> Operation | None:
+        """Return the write of a plain task's record, if it has one. Celery's code has stored every other result."""
+        state = cast(CeleryRequest, request).trace
+        record, state.record = state.record, None
+        return None if record is None else partial(self._write, record)
+
+    def _write(self, record: Record, stored: Callable[[], None]) -> None:
+        record.stored = stored
+        cast(CeleryResults, self.results).write(record)
+
+    def successors(self, request: Request) -> Sequence[Link]:
+        """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
+        state = cast(CeleryRequest, request).trace
+        successors, state.successors = state.successors, ()
+        return successors
+
+    def open_chords(self) -> tuple[Chords, BufferedResults] | None:
+        writer = cast(CeleryResults, self.results).writer
+        return None if writer is None or writer.chords is None else (writer.chords, writer.store)
+
+    def parts(self, request: Request, outcome: Outcome) -> list[TaskMessage]:
+        """See Settler.parts. Celery's code misses some failures, so all are counted, even if for the second time."""
+        if self._chords is None or (type(outcome) is Succeeded and not cast(CeleryRequest, request).trace.uncounted):
+            return []
+        return super().parts(request, outcome)
+
+    def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
+        """Count the parts that Celery's code has missed in ``refuse``."""
+        self.count_now(later_tasks(message.chain or ()), FAILURE, exc)
+
+    def refuse(
+        self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
+    ) -> None:
+        """See Settler.refuse."""
+        context = Context({name: getattr(message, name) for name in REFUSED_FIELDS}, delivery_info={}, **embed(message))
+        if message.errbacks:  # otherwise leave them out of an extended result, as Celery does
+            context.update(task=message.task, args=message.args, kwargs=message.kwargs)
+        backend = cast(Any, self.app).celery.backend
+        failure = celery_errors.NotRegistered(message.task) if isinstance(exc, NotRegistered) else exc
+        try:
+            backend.mark_as_failure(message.id, failure, request=context)
+        except celery_errors.Reject:
+            raise
+        except Exception:  # its links may be as malformed as the rest, and it must still be dead-lettered
+            logger.exception("Task %s[%s]: its failure was not passed on to its links", message.task, message.id)
+        super().refuse(message, delivery, exc, kind, reason)
+
+
+def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
+    """Let Celery's Request store ``outcome``, fail the task's chord and call its links.
+
+    Return the outcome that applies to the message, because the task's options may require a requeue.
+    """
+    request.trace.reported = True
+    celery = request.celery
+    match outcome:
+        case TimedOut(limit):
+            _report_timeout(celery, limit)
+            if request.trace.requeue is not None:
+                return Rejected(f"its time limit of {limit:g} s was exceeded", request.trace.requeue)
+        case Revoked(reason):
+            terminated = reason == "terminated"
+            celery._announce_revoked(reason, terminated, signal.SIGTERM if terminated else None, reason == "expired")
+            if terminated or abandoned_by(request.message, outcome):
+                _revoke_workflow(request, reason, call_errbacks=terminated)
+        case Requeued() if request.delivery.settled is not None:
+            OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
+            lost = "The worker stopped while the task was running, and its message had been acked early"
+            with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
+                celery.on_failure(_exception_info(celery_errors.WorkerLostError(lost)))
+        case Failed(error):
+            is_lost = isinstance(error, WorkerLostError)
+            celery.on_failure(_exception_info(celery_errors.WorkerLostError(*error.args) if is_lost else error))
+            if request.trace.requeue is not None:
+                return Rejected(str(error), request.trace.requeue)
+        case Rejected(crashes=crashes) if crashes:
+            # Avoid Celery's WorkerLostError, for which the task's options could requeue it forever.
+            celery.on_failure(_exception_info(outcome.error))
+    return outcome
+
+
+def _revoke_workflow(request: CeleryRequest, reason: str, *, call_errbacks: bool) -> None:
+    """Pass a revoke on to the rest of the task's chain. Celery does that only for failures."""
+    if not (request.message.chain or request.message.errbacks):
+        return
+    context = Context(request.tracer_request(), chord=None)  # the task itself is counted already
+    exc, stores = celery_errors.TaskRevokedError(reason), request.celery.store_errors
+    request.task.celery.backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks, REVOKED)
+
+
+def _report_timeout(celery: Any, limit: float) -> None:
+    """Report a hard time limit to Celery's Request with the same two calls that its pool makes.
+
+    ``return_ok`` stops the second call from storing the failure and calling the errbacks again.
+    """
+    exc = celery_errors.TimeLimitExceeded(limit)
+    einfo = _exception_info(exc)
+    celery.on_timeout(False, limit)
+    celery.on_failure(einfo, return_ok=True)
+    if VERSION < ON_TIMEOUT_SENDS_SIGNAL:
+        signals.task_failure.send(
+            sender=celery.task,
+            task_id=celery.id,
+            exception=exc,
+            args=celery.args,
+            kwargs=celery.kwargs,
+            traceback=einfo.traceback,
+            einfo=einfo,
+        )
+
+
+class CeleryLinks(LinkBuilder):
+    """Builds no links, because Celery's code sends them. Only a task's retry or replacement is sent through here."""
+
+    def of(self, request: Request, outcome: Outcome) -> list[Link]:
+        return []
+
+    def fail_unsendable(self, request: Request, link: Link) -> None:
+        """Fail the task and its chord. This uses a thread, because the replacer must not block on the backend."""
+        celery = cast(CeleryRequest, request).celery
+        threading.Thread(
+            target=celery.on_failure, args=(_exception_info(EncodeError(UNSENDABLE)),), name="unsendable", daemon=True
+        ).start()
+
+
+class CeleryTaskLog(TaskLog):
+    """Omits what Celery's code has already logged, which is every outcome except requeued and revoked."""
+
+    received_logger = logging.getLogger("celery.worker.strategy")  # projects configure their logging by this name
+
+    @property
+    def observes_success(self) -> bool:
+        return False
+
+    def on_received(self, request: Request) -> None:
+        if cast(CeleryRequest, request).announced:
+            return
+        message, log = request.message, self.received_logger
+        name = message.shadow or message.task
+        fields = {"id": message.id, "name": name, "args": message.argsrepr, "kwargs": message.kwargsrepr}
+        fields["eta"] = cast(Any, message.eta)
+        if not log_routine_line(log, self._level, trace.LOG_RECEIVED % fields, message.task, message.id):
+            extra = {"data": fields, "task_id": message.id, "task_name": message.task}
+            log.log(self._level, trace.LOG_RECEIVED, fields, extra=extra)
+
+    def on_outcome(self, request: Request, outcome: Outcome) -> None:
+        if isinstance(outcome, Requeued | Revoked):
+            super().on_outcome(request, outcome)
+
+
+def _results(app: CeleryClient) -> CeleryResults:
+    app.results_writer = document_writer(app, app.celery)
+    return CeleryResults(app.celery, app.results_writer)
+
+
+ENGINE = Engine(
+    executor=CeleryExecutor,
+    settler=CelerySettler,
+    links=CeleryLinks,
+    task_log=CeleryTaskLog,
+    handoff=CeleryHandoff,
+    results=_results,
+    connection_reuse=lambda app: int(app.celery.conf.get("CELERY_DB_REUSE_MAX") or 0),
+)

@@ -1,0 +1,184 @@
+"""Divides a Celery task between the worker and a child process, at the same point as Celery's prefork pool.
+
+The child runs the tracer: it sends the task's signals, calls its hooks, stores its result and sends its links. The
+worker keeps Celery's Request, so the child records the calls to its own copy and the worker repeats them. A retry, a
+replacement and a result that can be batched also go back to the worker, which settles them like a green task's.
+"""
+
+from __future__ import annotations
+
+import multiprocessing.util
+import pickle
+import threading
+from dataclasses import replace
+from os import getpid
+from time import monotonic
+from typing import Any, NamedTuple, cast
+
+import billiard
+from billiard.einfo import ExceptionInfo
+from celery.app.defaults import DEFAULTS
+from celery.worker.request import Request as BaseRequest
+from kombu.entity import Queue
+
+from greenworker.base.gc_threshold import restore_gc_threshold
+from greenworker.celery_compat.client import CeleryClient
+from greenworker.celery_compat.fast_path import count_accepted
+from greenworker.celery_compat.requests import CeleryRequest, CeleryTask, TraceState
+from greenworker.celery_compat.results.batched import document_writer
+from greenworker.celery_compat.results.store import CeleryResults, share_backend
+from greenworker.celery_compat.versions import reason_for_fallback
+from greenworker.errors import WorkerLostError
+from greenworker.execution.links import Link
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
+from greenworker.execution.request import Request
+from greenworker.isolation.channel import Packed, RemoteValue
+from greenworker.isolation.handoff import Handoff, handoff_failure
+from greenworker.protocol.display import bounded_repr
+
+IN_MESSAGE = frozenset({"args", "kwargs", "callbacks", "errbacks", "chain", "chord"})  # the child decodes these itself
+
+
+class Failure(NamedTuple):
+    """The parts of an ExceptionInfo that go to the worker."""
+
+    error: BaseException
+    traceback: str
+
+
+class TraceReport(NamedTuple):
+    """What running a task has left in the child's CeleryRequest, and in Celery's Request."""
+
+    trace: TraceState  # its successors lack their QueueSpecs, which are the worker's to make
+    queues: list[tuple[str, Any] | None]  # for each successor: its queue's name, and the kombu Queue if there is one
+    calls: list[tuple[str, tuple[Any, ...]]]
+    text: str | None  # the repr of the return value
+
+
+class RecordingRequest(BaseRequest):  # type: ignore[misc]
+    """Celery's Request in a child. It records the calls that prefork makes in the parent process."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.calls: list[tuple[str, tuple[Any, ...]]] = []
+
+    def on_accepted(self, pid: int, time_accepted: float) -> None:
+        """Do nothing: the worker has called its own."""
+
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        self.calls.append(("on_timeout", (soft, timeout)))
+
+    def on_success(self, failed__retval__runtime: tuple[Any, Any, Any], **kwargs: Any) -> None:
+        failed, value, runtime = failed__retval__runtime
+        self.calls.append(("on_success", (failed, _failure(value) if failed else value, runtime)))
+
+    def on_failure(self, exc_info: Any, **kwargs: Any) -> None:
+        self.calls.append(("on_failure", (_failure(exc_info),)))
+
+
+def _failure(info: Any) -> Failure:
+    error = info.exception
+    return Failure(error.exc if type(error).__name__ == "ExceptionWithTraceback" else error, info.traceback)
+
+
+def _exception_info(failure: Failure) -> ExceptionInfo:
+    try:
+        raise failure.error
+    except BaseException:  # ExceptionInfo needs a traceback
+        info = ExceptionInfo()
+    info.traceback = failure.traceback
+    return info
+
+
+class CeleryHandoff(Handoff):
+    """The Handoff of a Celery project."""
+
+    app: CeleryClient
+    start_advice = " (raise worker_proc_alive_timeout)"
+    closes_connections = True  # Celery's Django fixup does, which keeps them for CELERY_DB_REUSE_MAX tasks
+
+    def start_timeout(self) -> float:
+        """See Handoff. Celery's default of 4 s does not apply: here children start while others use the CPUs."""
+        timeout = self.app.celery.conf.worker_proc_alive_timeout
+        return super().start_timeout() if timeout in (None, DEFAULTS["worker_proc_alive_timeout"]) else float(timeout)
+
+    def export(self, request: Request, pid: int) -> Any:
+        request = cast(CeleryRequest, request)
+        if not _has_own_request(request):
+            count_accepted(request)
+            request.runs_plainly = True  # which lists it in celery.worker.state
+            return None
+        request.celery.on_accepted(pid, monotonic())
+        return {key: value for key, value in request.celery.request_dict.items() if key not in IN_MESSAGE}
+
+    def conclude(self, request: Request, outcome: Outcome, state: TraceReport | None) -> Outcome:
+        request = cast(CeleryRequest, request)
+        request.runs_plainly = False
+        if state is None:
+            return outcome
+        trace = request.trace = state.trace
+        trace.successors = tuple(map(self._with_queue, trace.successors, state.queues))
+        for name, args in state.calls:
+            args = tuple(_exception_info(each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
+            if name != "on_success":
+                getattr(request.celery, name)(*args)
+            elif args[0] or _has_own_request(request):
+                request.celery.on_success(args)
+        if trace.requeue is not None and not isinstance(outcome, Rejected):
+            return Rejected(str(outcome.error), trace.requeue)
+        return outcome if state.text is None else Succeeded(RemoteValue(state.text))
+
+    def _with_queue(self, link: Link, queue: tuple[str, Any] | None) -> Link:
+        if queue is None:
+            return link
+        name, entity = queue
+        spec = self.app.declared_queue_spec(entity) if isinstance(entity, Queue) else self.app.queue_spec(name)
+        return replace(link, outgoing=replace(link.outgoing, queue=spec))
+
+    def crashed(self, request: Request, reason: str) -> Outcome:
+        """See Handoff. The settler reports this to Celery's Request, which applies ``reject_on_worker_lost``."""
+        return Failed(WorkerLostError(reason), "")
+
+    def start_child(self, index: int) -> None:
+        app, celery = self.app, self.app.celery
+        restore_gc_threshold()
+        for process in billiard.current_process(), multiprocessing.current_process():
+            vars(process).update(_name=f"ForkPoolWorker-{index + 1}", _identity=(index + 1,), index=index)
+        # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.
+        getattr(multiprocessing.util, "_run_after_forkers", getpid)()
+        vars(celery).pop("oid", None)  # names the reply queue of rpc://, which processes cannot share
+        if reason_for_fallback():
+            celery._local = threading.local()  # holds Celery's own backend and reply queue of each thread
+        else:
+            share_backend(celery, app.settings.results.connections)
+        app.use_results(CeleryResults(celery))
+        app.results_writer = document_writer(app, celery)  # never started: it only builds records
+        if app.results_writer is not None:
+            app.results_writer.chords = None  # a part is counted here, because its return value stays here
+        for task in app.tasks.values():
+            cast(CeleryTask, task).request_class = RecordingRequest
+
+    def restore(self, request: Request, state: Any) -> None:
+        if state is not None:
+            cast(CeleryRequest, request).celery.request_dict.update(state)
+
+    def report(self, request: Request, outcome: Outcome) -> tuple[Outcome, TraceReport | None]:
+        request, text = cast(CeleryRequest, request), None
+        if isinstance(outcome, Succeeded) and outcome.value is not None:
+            outcome, text = Succeeded(None), bounded_repr(outcome.value)
+        trace = request.trace
+        queues: list[tuple[str, Any] | None] = []
+        if links := trace.successors:
+            specs = [link.outgoing.queue for link in links]
+            queues = [None if spec is None else (spec.name, Packed(spec.kombu_queue)) for spec in specs]
+            trace.successors = tuple(replace(link, outgoing=replace(link.outgoing, queue=None)) for link in links)
+            try:
+                pickle.dumps(trace.successors)
+            except Exception as exc:  # the task may have put anything into their headers
+                return handoff_failure(request, exc), None
+        return outcome, TraceReport(trace, queues, request.celery.calls if request.has_celery_request else [], text)
+
+
+def _has_own_request(request: CeleryRequest) -> bool:
+    """Return whether the project's code has seen Celery's Request, or would notice that it was not called."""
+    return request.has_celery_request or request.task.request_class is not BaseRequest

@@ -1,0 +1,171 @@
+"""Routes messages from a Celery project's tasks through greenworker's publisher, so that they survive a broker outage.
+
+Every way of sending in Celery, including canvas, publishes through the producer from ``app.producer_or_acquire``. In a
+worker, that is a ProducerProxy. Celery's client still builds the messages and sends its publish signals.
+
+* A task message is published immediately, batched with others. The call returns once the broker has confirmed it.
+* A message with the running task's id (a retry or replacement) is published by the settler after the run's state is
+  stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
+  limit could lose the retry during an outage.
+* So is the next step of a late-acked plain task's chain, which then shares a batch with the task's ack.
+* Events go into the worker's event buffer, which never blocks a task.
+* Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events
+  if greenworker's publisher cannot serve the project (``ProducerFactory.use_publisher``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
+from typing import Any
+
+from kombu.entity import Queue
+from kombu.exceptions import OperationalError
+
+from greenworker.app.context import CURRENT
+from greenworker.app.send import outages
+from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_task
+from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, own_request
+from greenworker.errors import BrokerError
+from greenworker.execution.links import Link
+from greenworker.protocol import events
+from greenworker.settings.urls import broker_of
+
+_WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
+
+
+def install_producers(app: CeleryClient) -> None:
+    """Replace the project's producers with ProducerProxy objects."""
+    producers = ProducerFactory(app)
+    app.celery.producer_or_acquire = producers.producer_or_acquire
+    app.celery.events.default_dispatcher = producers.default_dispatcher
+
+
+class ProducerFactory:
+    """Creates a project's producer proxies. ``acquire`` is Celery's original ``producer_or_acquire``.
+
+    ``use_publisher`` is False if greenworker's publisher would reach a different broker than the project's producers.
+    It is also False with a kombu transport, because messages may have properties that only that transport understands.
+    """
+
+    def __init__(self, app: CeleryClient) -> None:
+        self.app = app
+        self.acquire = app.celery.producer_or_acquire
+        self._url = _url_of(app.celery.connection_for_read())
+        self._writing = app.celery.connection_for_write()  # never opened
+        self.use_publisher = (
+            self._url == _url_of(self._writing) and broker_of(app.settings.broker.url[0]).driver != "kombu"
+        )
+
+    def producer_or_acquire(self, producer: Any = None) -> AbstractContextManager[Any]:
+        """See ``celery.Celery.producer_or_acquire``. A plain producer for the project's broker is also proxied."""
+        if producer is None or (
+            type(producer) is self.app.celery.amqp.Producer and _url_of(producer.connection) == self._url
+        ):
+            return ProducerProxy(self, producer)
+        return nullcontext(producer)
+
+    @contextmanager
+    def default_dispatcher(
+        self, hostname: str | None = None, enabled: bool = True, buffer_while_offline: bool = False
+    ) -> Iterator[Any]:
+        """See ``celery.app.events.Events.default_dispatcher``, which ``Task.send_event`` uses."""
+        make = self.app.celery.events.Dispatcher
+        enabled = enabled and self._writing.transport.driver_type not in make.DISABLED_TRANSPORTS
+        with ProducerProxy(self) as sender, make(None, hostname, False, None, buffer_while_offline) as dispatcher:
+            dispatcher.producer, dispatcher.enabled = sender, enabled
+            yield dispatcher
+
+
+def _url_of(connection: Any) -> str | None:
+    return None if connection is None else str(connection.as_uri(include_password=True))
+
+
+class ProducerProxy:
+    """A stand-in for a kombu.Producer, valid for one ``with`` block.
+
+    It wraps ``producer``, or lazily acquires one from the project's pool if it needs a real one.
+    """
+
+    def __init__(self, producers: ProducerFactory, producer: Any = None) -> None:
+        self._producers = producers
+        self._app = producers.app
+        self._acquired: Any = None  # the context manager from ``acquire``
+        self._producer = producer
+
+    def __enter__(self) -> ProducerProxy:
+        return self
+
+    def __exit__(self, *exc_info: Any) -> None:
+        if self._acquired is not None:
+            self._acquired.__exit__(*exc_info)
+            self._acquired = self._producer = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self._producer is None:
+            self._acquired = self._producers.acquire()
+            self._producer = self._acquired.__enter__()
+        return getattr(self._producer, name)
+
+    @property
+    def connection(self) -> Any:
+        """A lazy proxy for the real producer's connection."""
+        return LazyConnection(self)
+
+    def publish(self, body: Any, **options: Any) -> Any:
+        """See kombu.Producer.publish. Raise kombu's OperationalError if the broker does not confirm a task."""
+        if self._producers.use_publisher:
+            if CURRENT.get() is not None and _is_event(body, options):
+                self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})
+                return None
+            declare = options.get("declare") or ()
+            if is_task(body, options) and len(declare) <= 1 and all(isinstance(each, Queue) for each in declare):
+                self._publish_task(body, options)
+                return None
+        return self._publish_with_kombu(body, options)
+
+    def _publish_task(self, body: Any, options: Mapping[str, Any]) -> None:
+        outgoing = outgoing_task(self._app, body, **options)
+        if outgoing.exchange:  # as in Celery, an exchange without a bound queue is not an error
+            outgoing = replace(outgoing, mandatory=False)
+        task_id: Any = options.get("correlation_id")
+        request = own_request(task_id) or BEFORE_NEXT_STEP.get()
+        if request is not None:
+            name = outgoing.envelope.headers.get("task", request.message.task)
+            request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
+            return
+        try:
+            outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
+        except BrokerError as exc:
+            raise OperationalError(str(exc)) from exc
+
+    def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
+        timeout = self._app.outage_timeout
+        if own_request(options.get("correlation_id")) is not None:
+            timeout = math.inf  # Celery would drop the task on failure; a time limit or shutdown interrupts the wait
+        if timeout is not None:
+            options = {**options, "retry": True}  # kombu does not reconnect without it
+
+        def publish() -> Any:
+            with self.__getattr__("connection")._reraise_as_library_errors():  # as Celery's send_task does
+                return self.__getattr__("publish")(body, **options)
+
+        return outages.retry(publish, lambda exc: isinstance(exc, OperationalError), timeout)
+
+
+def _is_event(body: Any, options: Mapping[str, Any]) -> bool:
+    return options.get("exchange") == events.EXCHANGE and isinstance(body, dict) and "type" in body
+
+
+class LazyConnection:
+    """A proxy for the real producer's connection, which acquires that producer on first use."""
+
+    _reraise_as_library_errors = staticmethod(nullcontext)  # ProducerProxy only raises library errors anyway
+
+    def __init__(self, sender: ProducerProxy) -> None:
+        self._sender = sender
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sender.__getattr__("connection"), name)

@@ -1,0 +1,168 @@
+"""Shares one Celery result backend among all tasks of a worker, and adapts it to greenworker's ResultStore.
+
+Celery creates a backend per thread, and therefore per green thread, which takes longer than most tasks do.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from celery.app import backends
+from celery.exceptions import TimeoutError
+
+from greenworker.celery_compat.results.async_backends import SharedRedis, SharedRpc
+from greenworker.celery_compat.results.backends import NoBackend, SharedBackend, SharedCache, SharedDatabase
+from greenworker.celery_compat.results.batched import DocumentWriter
+from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
+from greenworker.protocol.results import PENDING, ResultMeta
+from greenworker.results.record import Record
+from greenworker.settings.secrets import mask_url
+
+CONNECTIONS = 10  # the default of [results] connections
+
+_MIXINS: Mapping[str, Any] = {  # keyed by name, because importing a backend requires its driver
+    "celery.backends.base.DisabledBackend": NoBackend,
+    "celery.backends.cache.CacheBackend": SharedCache,
+    "celery.backends.database.DatabaseBackend": SharedDatabase,
+    "celery.backends.redis.RedisBackend": SharedRedis,
+    "celery.backends.rpc.RPCBackend": SharedRpc,
+}
+
+
+def share_backend(celery: Any, connections: int = CONNECTIONS) -> Any:
+    """Make all threads and green threads share one backend instance of the app ``celery``, and return it.
+
+    The project's settings limit its connections (``redis_max_connections``, or ``pool_size`` in
+    ``database_engine_options``); otherwise ``connections`` does. Raise SettingsError if the backend cannot be created.
+    """
+    with _creating_backend(celery) as wanted:
+        kind, url = backends.by_url(wanted, celery.loader)
+        backend = _shared_class(kind)(app=celery, url=url, connections=connections)
+    # Celery looks up the per-thread backend and reply queue in these two attributes.
+    celery._local = SimpleNamespace(oid=celery.oid)
+    celery._backend_cache = backend
+    return backend
+
+
+def check_own_backend(celery: Any) -> Any:
+    """Return Celery's own backend for this thread. Raise SettingsError if it cannot be created."""
+    with _creating_backend(celery):
+        return celery.backend
+
+
+@contextmanager
+def _creating_backend(celery: Any) -> Iterator[Any]:
+    """Yield the URL or class of the project's backend, and turn an error in the block into a SettingsError."""
+    wanted = celery.backend_cls or celery.conf.result_backend
+    try:
+        yield wanted
+    except Exception as exc:  # each driver has its own exceptions for an unusable URL
+        reason = " ".join(str(exc).split())
+        raise SettingsError(
+            [
+                f"result_backend of the Celery project: {mask_url(str(wanted))} cannot be used: {reason.rstrip('.')}. "
+                "Install the missing package or configure another backend"
+            ]
+        ) from exc
+
+
+def _shared_class(kind: Any) -> Any:
+    """Return a subclass of the backend class ``kind`` with the mixin that makes it shareable."""
+    names = [f"{base.__module__}.{base.__name__}" for base in kind.__mro__]
+    mixin = next((_MIXINS[name] for name in names if name in _MIXINS), SharedBackend)
+    return type(kind.__name__, (mixin, kind), {"kind": kind})
+
+
+class CeleryResults:
+    """A ResultStore (results/store.py) on top of Celery's backend.
+
+    ``store`` stores nothing, because Celery's tracer and Request have already done so. In a worker, the results of
+    plain tasks go to ``writer``, if there is one.
+    """
+
+    enabled = False
+    groups = None
+
+    def __init__(self, celery: Any, writer: DocumentWriter | None = None) -> None:
+        self.writer = writer
+        self._celery = celery
+
+    @property
+    def full(self) -> bool:
+        return self.writer is not None and self.writer.store.full
+
+    @property
+    def waiting(self) -> int:
+        return 0 if self.writer is None else self.writer.store.waiting
+
+    @property
+    def fault(self) -> str:
+        outage = vars(self._celery.backend).get("outage")  # it exists once a result was stored
+        if self.writer is None:
+            return outage.fault if outage else ""
+        # Plain tasks bypass Celery's backend, so nothing may ever end an outage that it has seen.
+        return self.writer.store.fault or (outage.fault if outage and outage.failing_for else "")
+
+    @property
+    def failing_for(self) -> float:
+        outage = vars(self._celery.backend).get("outage")
+        return max(self.writer.store.failing_for if self.writer else 0.0, outage.failing_for if outage else 0.0)
+
+    def start(self) -> None:
+        """Start the writer, and probe the backend in the background so that an outage is logged immediately."""
+        if self.writer is not None:
+            self.writer.store.writer.start()
+        if isinstance(self._celery.backend, SharedBackend):
+            threading.Thread(target=self._celery.backend.probe, name="results-probe", daemon=True).start()
+
+    def reply_to(self) -> str | None:
+        """See ResultStore.reply_to."""
+        backend = self._celery.backend
+        if not isinstance(backend, SharedRpc):
+            return None
+        backend.on_task_call(None, "")
+        return str(self._celery.thread_oid)
+
+    def store(self, meta: ResultMeta, stored: Callable[[], None] | None = None) -> None:
+        if stored is not None:
+            stored()
+
+    def write(self, record: Record) -> None:
+        """Queue a record that ``writer`` has built."""
+        assert self.writer is not None
+        self.writer.store.writer.put(record)
+
+    def get(self, task_id: str) -> ResultMeta | None:
+        found = _read(task_id, self._celery.backend.get_task_meta)
+        return None if found.status == PENDING else found
+
+    def wait(self, task_id: str, timeout: float) -> ResultMeta:
+        return _read(task_id, partial(self._celery.backend.wait_for, timeout=timeout))
+
+    def forget(self, task_id: str) -> None:
+        self._celery.backend.forget(task_id)
+
+    def flush(self, timeout: float) -> bool:
+        return self.writer is None or self.writer.store.flush(timeout)
+
+    def stop(self) -> None:
+        """Stop the writer and the listener. The backend's other connections close when the process exits."""
+        if self.writer is not None:
+            self.writer.store.writer.stop()
+        if isinstance(self._celery.backend, SharedBackend):
+            self._celery.backend.close()
+
+
+def _read(task_id: str, read: Callable[[str], Any]) -> ResultMeta:
+    try:
+        found = read(task_id)
+    except TimeoutError as exc:
+        raise ResultTimeoutError(f"timed out waiting for the result of task {task_id}") from exc
+    except Exception as exc:  # backends let their drivers' exceptions through
+        raise ResultsError(f"result of task {task_id}: {type(exc).__name__}: {exc}") from exc
+    return ResultMeta(task_id, found["status"], found["result"], traceback=found.get("traceback"))

@@ -1,0 +1,362 @@
+"""The settings of Celery projects: what becomes of each, who counts over whom, and what is wrong with them."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import sys
+from collections.abc import Mapping
+from datetime import timedelta
+from fnmatch import fnmatchcase
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.app.defaults import DEFAULTS
+
+from greenworker.celery_compat.config.report import is_read_by_celery, project_lines, startup_notes, without_effect
+from greenworker.celery_compat.config.settings import (
+    COMBINED,
+    MAPPED,
+    READ_BY_CELERY,
+    REFUSED,
+    WITHOUT_EFFECT,
+    apply_overrides,
+    with_project,
+)
+from greenworker.errors import SettingsError
+from greenworker.settings import Settings, load_settings
+from greenworker.settings.kinds import SlotRange
+from greenworker.settings.named import LimitSettings
+
+URL_VARIABLES = ("BROKER_URL", "RESULT_BACKEND", "CELERY_BROKER_URL", "CELERY_RESULT_BACKEND")
+
+
+@pytest.fixture(autouse=True)
+def _no_urls_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also takes away again what is put there."""
+    for name in (*URL_VARIABLES, "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL"):
+        monkeypatch.setenv(name, "")
+        monkeypatch.delenv(name)
+
+
+def project(**settings: Any) -> Celery:
+    app = Celery("proj", set_as_current=False)
+    app.conf.update(settings)
+    for name in [name for name in app.tasks if not name.startswith("celery.")]:
+        del app.tasks[name]  # Celery's apps share their tasks, also with those of other tests
+    return app
+
+
+def work() -> None:
+    """The body of the tasks here, which is never run."""
+
+
+def merged(
+    app: Celery, ini: str = "", environ: Mapping[str, str] | None = None, folder: Path | None = None
+) -> Settings:
+    """The settings of a worker for ``app``, which is told what the operator says in ``ini`` and ``environ``."""
+    files = []
+    if folder is not None:
+        files = [folder / "shop.ini"]
+        files[0].write_text(ini)
+    operators = load_settings(config_files=files, environ={"HOME": "/home/someone", **(environ or {})})
+    apply_overrides(operators, app)
+    return with_project(operators, app)
+
+
+# --- the tables
+
+
+def test_the_tables_have_each_setting_of_celerys_once() -> None:
+    taken = [taken.name for taken in MAPPED]
+    for name in DEFAULTS:
+        places = [name in [*taken, *COMBINED], name in REFUSED, bool(without_effect(name))]
+        assert sum(places) + (not any(places) and is_read_by_celery(name)) == 1, name
+
+
+def test_the_tables_have_nothing_that_celery_does_not_know() -> None:
+    for pattern in (*(taken.name for taken in MAPPED), *COMBINED, *REFUSED, *WITHOUT_EFFECT, *READ_BY_CELERY):
+        assert any(fnmatchcase(name, pattern) for name in DEFAULTS), pattern
+
+
+# --- merging
+
+
+def test_without_settings_broker_queue_and_acks_are_celerys_and_slots_are_not() -> None:
+    settings = merged(project())
+    assert settings.broker.url == ("amqp://guest:guest@localhost:5672//",)
+    assert settings.worker.queues == ("celery",)
+    assert (settings.task.acks_late, settings.task.serializer, settings.results.url) == (False, "json", None)
+    assert (settings.worker.concurrency, settings.worker.pool) == (1_000, "gevent")
+    assert str(settings.origin("task", "acks_late")) == str(settings.origin("broker", "url")) == "Celery's default"
+    assert settings.origin("worker", "concurrency").is_default
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "section", "key", "value"),
+    [
+        ("worker_concurrency", 8, "worker", "concurrency", 8),
+        ("worker_concurrency", "8", "worker", "concurrency", 8),
+        ("worker_concurrency", "auto", "worker", "concurrency", 1_000),
+        ("worker_concurrency", 0, "worker", "concurrency", 1_000),
+        ("worker_prefetch_multiplier", 0, "worker", "prefetch_multiplier", 2.0),
+        ("worker_prefetch_multiplier", 1, "worker", "prefetch_multiplier", 1.0),
+        ("worker_disable_prefetch", True, "worker", "disable_prefetch", True),
+        ("worker_eta_task_limit", None, "worker", "deferred_limit", 1_000),
+        ("worker_eta_task_limit", 50, "worker", "deferred_limit", 50),
+        ("worker_send_task_events", True, "events", "tasks", True),
+        ("worker_enable_remote_control", False, "cluster", "control", False),
+        ("worker_log_color", None, "log", "color", "auto"),
+        ("worker_log_color", False, "log", "color", "no"),
+        ("worker_disable_rate_limits", True, "limits", "*", LimitSettings(rate_limit="0/s")),
+        ("task_time_limit", 30, "task", "time_limit", 30.0),
+        ("task_soft_time_limit", timedelta(minutes=1), "task", "soft_time_limit", 60.0),
+        ("task_time_limit", 0, "task", "time_limit", None),
+        ("task_acks_late", "true", "task", "acks_late", True),
+        ("task_compression", "bzip2", "task", "compression", "bz2"),
+        ("task_compression", "lzma", "task", "compression", None),
+        ("task_default_queue", "shop", "worker", "queues", ("shop",)),
+        ("accept_content", ["application/json", "pickle"], "broker", "accept", ("json", "pickle")),
+        ("broker_heartbeat", None, "broker", "heartbeat", 0.0),
+        ("broker_connection_timeout", 2.5, "broker", "connect_timeout", 2.5),
+        ("broker_transport_options", {"visibility_timeout": 7200}, "broker", "visibility_timeout", 7200.0),
+        ("broker_url", "redis://:p@h:1/2", "broker", "url", ("redis://:p@h:1/2",)),
+        (
+            "broker_url",
+            ["amqp://a", "amqp://b"],
+            "broker",
+            "url",
+            tuple(f"amqp://guest:guest@{h}:5672//" for h in "ab"),
+        ),
+        ("broker_host", "h", "broker", "url", ("amqp://guest:guest@h:5672//",)),
+        ("timezone", "Europe/Berlin", "beat", "timezone", "Europe/Berlin"),
+        ("result_backend", "db+postgresql://u:p@h/d", "results", "url", "db+postgresql://u:p@h/d"),
+        ("result_backend", "django-db", "results", "url", "django-db://"),
+        ("result_backend", "rediss://h?ssl_cert_reqs=none", "results", "url", "celery+rediss://h?ssl_cert_reqs=none"),
+    ],
+)
+def test_what_a_setting_becomes(name: str, given: object, section: str, key: str, value: object) -> None:
+    values = getattr(merged(project(**{name: given})), section)
+    assert (values[key] if isinstance(values, Mapping) else getattr(values, key)) == value
+
+
+def test_a_serializer_of_the_projects_own_is_taken() -> None:
+    from kombu.serialization import register, unregister
+
+    register("shopson", str, eval, "application/x-shopson")
+    try:
+        settings = merged(project(task_serializer="shopson", accept_content=["shopson"]))
+        assert (settings.task.serializer, settings.broker.accept) == ("shopson", ("shopson",))
+    finally:
+        unregister("shopson")
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        ({"worker_concurrency": 7, "task_acks_late": True}, None),
+        ({"CELERYD_CONCURRENCY": 7, "CELERY_ACKS_LATE": True}, None),
+        ({"CELERY_WORKER_CONCURRENCY": 7, "CELERY_TASK_ACKS_LATE": True}, "CELERY"),
+    ],
+    ids=["new names", "old names", "namespace"],
+)
+def test_every_spelling_is_read_and_the_operator_counts_over_each(
+    config: tuple[dict[str, Any], str | None],
+) -> None:
+    values, namespace = config
+
+    def app() -> Celery:
+        made = Celery("proj", set_as_current=False)
+        made.config_from_object(SimpleNamespace(**values), namespace=namespace)
+        return made
+
+    settings = merged(app())
+    assert (settings.worker.concurrency, settings.task.acks_late) == (7, True)
+    assert str(settings.origin("worker", "concurrency")) == "worker_concurrency of the Celery project"
+    told = app()
+    environ = {"GREENWORKER_TASK_ACKS_LATE": "no", "GREENWORKER_WORKER_CONCURRENCY": "50"}
+    settings = merged(told, environ=environ)
+    assert (settings.worker.concurrency, settings.task.acks_late) == (50, False)
+    assert (told.conf.worker_concurrency, told.conf.task_acks_late) == (50, False)
+
+
+def test_the_operators_servers_are_told_to_celery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CELERY_BROKER_URL", "amqp://of-the-environment")
+    app = project(broker_read_url="amqp://read", broker_use_ssl=True, result_backend="rpc://")
+    ini = "[broker]\nurl = redis://:p@h/3\n[results]\nurl = redis://r/4\nexpires = 5m\n"
+    settings = merged(app, ini, folder=tmp_path)
+    assert (settings.broker.url, settings.results.url) == (("redis://:p@h/3",), "redis://r/4")
+    for connection in (app.connection_for_read(), app.connection_for_write()):
+        assert (connection.as_uri(include_password=True), connection.ssl) == ("redis://:p@h:6379/3", False)
+    assert (app.backend.as_uri(), app.conf.result_expires) == ("redis://r:6379/4", 300.0)
+
+
+def test_a_url_from_a_file_is_not_put_into_the_environment(tmp_path: Path) -> None:
+    merged(project(), "[broker]\nurl = redis://:hunter2@h/3\n", folder=tmp_path)
+    assert "hunter2" not in str(os.environ)
+
+
+def test_the_operators_certificates_are_used_with_the_projects_broker(tmp_path: Path) -> None:
+    ca = tmp_path / "ca.pem"
+    ca.touch()
+    app = project(broker_url="rediss://h/1", broker_use_ssl={"ssl_cert_reqs": ssl.CERT_NONE})
+    broker = merged(app, f"[broker]\ntls_ca = {ca}\ntls_verify = yes\n", folder=tmp_path).broker
+    assert (broker.url, broker.tls_ca, broker.tls_verify) == (("rediss://h:6379/1",), str(ca), True)
+    assert app.connection_for_write().ssl == {"ssl_ca_certs": str(ca), "ssl_cert_reqs": ssl.CERT_REQUIRED}
+
+
+def test_the_operator_counts_for_tasks_that_were_looked_at_during_the_import() -> None:
+    app = project()
+    tasks = [
+        app.task(name="proj.plain", shared=False)(work),
+        app.task(name="proj.early", shared=False, acks_late=False)(work),
+        app.task(name="proj.later", shared=False)(work),
+    ]
+    assert [task.name for task in tasks[:2]] == ["proj.plain", "proj.early"]
+    merged(app, environ={"GREENWORKER_TASK_ACKS_LATE": "yes"})
+    assert [task.acks_late for task in tasks] == [True, False, True]
+
+
+def test_a_sentinel_of_the_operators_and_one_of_the_projects(tmp_path: Path) -> None:
+    app = project()
+    merged(app, "[broker]\nurl = sentinel://:p@a:1;b:2/3?master_name=main\n", folder=tmp_path)
+    connection = app.connection_for_read()
+    assert connection.alt == ["sentinel://:p@a:1/3", "sentinel://:p@b:2/3"]
+    assert connection.transport_options["master_name"] == "main"
+    own = project(
+        broker_url="sentinel://:p@a:1/3;sentinel://:p@b:2/3", broker_transport_options={"master_name": "main"}
+    )
+    assert merged(own).broker.url == ("sentinel://:p@a:1;b:2/3?master_name=main",)
+
+
+def test_celerys_own_variables_count_over_the_project(monkeypatch: pytest.MonkeyPatch) -> None:
+    """BROKER_URL is what ``celery worker`` takes for its option -b."""
+    monkeypatch.setenv("BROKER_URL", "redis://command/1")
+    monkeypatch.setenv("RESULT_BACKEND", "redis://command/2")
+    settings = merged(project(broker_url="amqp://h", result_backend="rpc://"))
+    assert (settings.broker.url, settings.results.url) == (("redis://command:6379/1",), "redis://command/2")
+
+
+# --- TLS
+
+
+def test_tls_as_rabbitmq_and_redis_have_it(tmp_path: Path) -> None:
+    ca = tmp_path / "ca.pem"
+    ca.touch()
+    rabbitmq = merged(project(broker_url="amqp://h", broker_use_ssl={"ca_certs": str(ca)})).broker
+    assert (rabbitmq.url, rabbitmq.tls_ca, rabbitmq.tls_verify) == (("amqps://guest:guest@h:5671//",), str(ca), True)
+    options = {"ssl_ca_certs": str(ca), "ssl_cert_reqs": ssl.CERT_NONE}
+    redis = merged(project(broker_url="redis://h/1", broker_use_ssl=options)).broker
+    assert (redis.url, redis.tls_ca, redis.tls_verify) == (("rediss://h:6379/1",), str(ca), False)
+    unchecked = merged(project(broker_url="rediss://h/1")).broker
+    assert (unchecked.url, unchecked.tls_verify) == (("rediss://h:6379/1",), False), "as kombu, which warns of it"
+    asked = merged(project(broker_url="rediss://h/1?ssl_cert_reqs=required")).broker
+    assert asked.tls_verify
+
+
+def test_a_missing_certificate_is_told_at_once() -> None:
+    with pytest.raises(SettingsError, match=r"broker_use_ssl .* ca_certs: there is no file '/no/ca.pem'"):
+        merged(project(broker_url="amqp://h", broker_use_ssl={"ca_certs": "/no/ca.pem"}))
+
+
+# --- mistakes
+
+
+def test_each_mistake_names_the_setting_what_was_expected_and_what_to_do() -> None:
+    wrong = {
+        "worker_concurrency": "many",
+        "task_time_limit": [1],
+        "accept_content": ["jsn"],
+        "worker_consumer": "shop.consumer:Own",
+        "worker_pool": "shop.pool:Own",
+    }
+    with pytest.raises(SettingsError) as caught:
+        merged(project(**wrong))
+    assert {problem.partition(" ")[0] for problem in caught.value.problems} == set(wrong)
+    text = "worker_concurrency of the Celery project: expected an integer from 1 to 1000000; got 'many'. Fix"
+    assert any(problem.startswith(text) for problem in caught.value.problems)
+
+
+def test_a_wrong_setting_does_not_matter_where_the_operator_counts() -> None:
+    environ = {"GREENWORKER_WORKER_CONCURRENCY": "50"}
+    assert merged(project(worker_concurrency="many"), environ=environ).worker.concurrency == 50
+
+
+def test_an_unusable_broker_is_named_without_its_password() -> None:
+    with pytest.raises(SettingsError, match=r"broker_url .* got ampq://u:\*\*\*@h ") as caught:
+        merged(project(broker_url="ampq://u:hunter2@h"))
+    assert "hunter2" not in str(caught.value)
+
+
+def test_a_package_that_the_broker_needs_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "kombu.transport.confluentkafka", None)  # as if there were none
+    with pytest.raises(
+        SettingsError, match=r"broker_url .* needs a Python package .* kombu\.transport\.confluentkafka"
+    ):
+        merged(project(broker_url="confluentkafka://broker"))
+
+
+def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match=r"\[results\] url: expected a store that Celery has a backend for"):
+        merged(project(), "[results]\nurl = sqlite:////srv/results.db\n", folder=tmp_path)
+
+
+# --- what people are told
+
+
+def test_the_start_tells_what_nobody_chose() -> None:
+    app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
+    app.task(name="proj.add", shared=False)(work)
+    early, pool, idle = startup_notes(merged(app), app)
+    assert merged(app).worker.has_auto_concurrency
+    assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
+    _, many, *_ = startup_notes(merged(app, environ={"GREENWORKER_WORKER_POOL": "threads"}), app)
+    assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
+    assert many.startswith("Up to 1000 tasks run at once") and "max_running" in many
+    assert "-P eventlet" in pool
+    assert idle.startswith("No effect here: worker_state_db (")
+    [vain] = startup_notes(
+        merged(project(task_acks_late=True, worker_concurrency=4), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}),
+        project(),
+    )
+    assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
+
+
+def test_the_start_is_silent_where_all_was_chosen() -> None:
+    app = project(worker_pool="prefork", task_acks_late=True, worker_concurrency=4)
+    app.task(name="proj.add", shared=False)(work)
+    assert list(startup_notes(merged(app), app)) == []
+    early = project(worker_concurrency=1000)
+    early.task(name="proj.add", shared=False, acks_late=True)(work)
+    assert list(startup_notes(merged(early), early)) == []
+    chosen = project(worker_concurrency=4, task_acks_late=False)
+    chosen.task(name="proj.add", shared=False)(work)
+    environ = {"GREENWORKER_WORKER_CONCURRENCY": "4"}
+    assert list(startup_notes(merged(chosen, environ=environ), chosen)) == []
+
+
+def test_the_list_says_what_becomes_of_each_setting() -> None:
+    app = project(
+        broker_url="amqp://u:hunter2@h",
+        worker_concurrency=4,
+        task_time_limit=30,
+        task_routes={"a": "b"},
+        worker_state_db="x.db",
+        task_acks_lat=True,
+        shop_currency="EUR",
+    )
+    text = "\n".join(project_lines(merged(app, environ={"GREENWORKER_WORKER_CONCURRENCY": "50"}), app))
+    assert "broker_url          [broker] url = amqp://u:***@h:5672//" in text
+    assert "task_time_limit     [task] time_limit = 30s" in text
+    assert "[worker] concurrency: overridden (environment: GREENWORKER_WORKER_CONCURRENCY)" in text
+    assert "used by Celery's own code: task_routes" in text
+    assert "worker_state_db  revokes are always persisted" in text
+    assert "unknown to Celery: task_acks_lat; did you mean task_acks_late?" in text
+    assert "shop_currency" not in text
+
+
+def test_autoscale_is_not_the_projects() -> None:
+    assert merged(project(), environ={"GREENWORKER_WORKER_AUTOSCALE": "9,3"}).worker.autoscale == SlotRange(9, 3)

@@ -1,0 +1,175 @@
+"""The shared result backend of a Celery project: who waits for it, who gives up, and how results are read."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+from collections.abc import Callable
+from contextvars import copy_context
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.app.task import Context
+from celery.backends.cache import CacheBackend
+from celery.exceptions import Reject
+
+from greenworker.celery_compat.results import backends
+from greenworker.celery_compat.results.backends import MAX_FAILURES, OUTAGE_TIMEOUT, ClientPool, Outage
+from greenworker.celery_compat.results.store import CeleryResults, share_backend
+from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
+
+LATER = 0.05  # seconds until a result comes for which somebody waits
+
+
+def away() -> None:
+    raise ConnectionError("nobody answers")
+
+
+def impatiently(call: Callable[[], Any]) -> Any:
+    """Call it where nobody waits for a backend that is away."""
+    context = copy_context()
+    context.run(OUTAGE_TIMEOUT.set, 0.0)
+    return context.run(call)
+
+
+def test_a_message_goes_back_when_the_backend_is_away_for_too_long(caplog: pytest.LogCaptureFixture) -> None:
+    outage = Outage("redis://results")
+    for _ in range(3):
+        with pytest.raises(Reject) as raised:
+            impatiently(lambda: outage.retry(away))
+        assert raised.value.requeue
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+
+
+@pytest.fixture
+def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Try again soon."""
+    monkeypatch.setattr(backends, "RETRY_INTERVAL", 0.1)
+
+
+@pytest.mark.usefixtures("quickly")
+def test_all_go_on_when_one_has_reached_the_backend() -> None:
+    outage, back, tries, stored = Outage("redis://results"), threading.Event(), [], []
+    outage.begin(ConnectionError())
+
+    def store() -> None:
+        tries.append(back.is_set())
+        if not back.is_set():
+            back.set()
+            away()
+        stored.append(1)
+
+    threads = [threading.Thread(target=outage.retry, args=(store,)) for _ in range(20)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(10.0)
+    assert len(stored) == 20
+    assert tries.count(False) == 1  # the others did not try before
+
+
+@pytest.mark.usefixtures("quickly")
+def test_a_result_that_the_backend_never_takes_keeps_nobody_waiting() -> None:
+    outage, tries = Outage("redis://results"), []
+
+    def too_large() -> None:
+        tries.append(1)
+        outage.retry(lambda: None)  # others are served
+        away()
+
+    with pytest.raises(ConnectionError):
+        outage.retry(too_large)
+    assert len(tries) == MAX_FAILURES
+
+
+def test_errors_of_the_result_are_raised_at_once() -> None:
+    with pytest.raises(TypeError):
+        Outage("redis://results").retry(lambda: len(5))  # type: ignore[arg-type]
+
+
+def test_each_call_has_a_client_of_its_own() -> None:
+    class Client:
+        made = 0
+
+        def __init__(self) -> None:
+            Client.made += 1
+            self.busy = threading.Lock()
+
+        def get(self, together: threading.Barrier) -> bool:
+            with self.busy:
+                return together.wait(5.0) >= 0
+
+        def fail(self) -> None:
+            raise OSError
+
+    clients, together = ClientPool(Client, 3), threading.Barrier(3)
+    threads = [threading.Thread(target=clients.get, args=(together,)) for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(10.0)
+    assert (Client.made, together.broken) == (3, False)
+    with pytest.raises(OSError):
+        clients.fail()
+    assert clients.get(threading.Barrier(1))
+    assert Client.made == 4  # an answer may still come to the one that failed, so it is not used again
+
+
+def test_results_are_pickled_with_the_projects_own_backend() -> None:
+    celery = Celery(backend="cache+memory://")
+    share_backend(celery)
+    assert type(pickle.loads(pickle.dumps(celery.AsyncResult("1").backend))) is CacheBackend
+
+
+@pytest.mark.parametrize("url", ["nothing://here", "db+nothing://here/db"])
+def test_a_backend_that_can_never_be_used_is_refused(url: str) -> None:
+    with pytest.raises(SettingsError, match=f"result_backend .* {url.split(':', maxsplit=1)[0][:2]}.* cannot be used"):
+        share_backend(Celery(backend=url))
+
+
+@pytest.mark.parametrize("backend", ["redis", "cache+memory://", "file", "db+sqlite", "rpc://"])
+def test_results_are_waited_for(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    url = {
+        "redis": lambda: request.getfixturevalue("redis_url"),
+        "file": lambda: f"file://{tmp_path}",
+        "db+sqlite": lambda: f"db+sqlite:///{tmp_path}/results.db",
+    }.get(backend, lambda: backend)()
+    broker = request.getfixturevalue("rabbitmq_url") if backend == "rpc://" else None
+    celery = Celery(broker=broker, backend=url)
+    share_backend(celery)
+    store = CeleryResults(celery)
+    context = Context(id="1", reply_to=store.reply_to(), correlation_id="1")
+    assert store.get("1") is None
+    with pytest.raises(ResultTimeoutError):
+        store.wait("1", 0.0)
+    done = threading.Timer(LATER, celery.backend.mark_as_done, ("1", [1, 2]), {"request": context})
+    done.start()
+    found = store.wait("1", 10.0)
+    assert (found.task_id, found.status, found.result) == ("1", "SUCCESS", [1, 2])
+    done.join(10.0)
+    store.forget("1")
+    assert store.get("1") is None
+    store.stop()
+
+
+@pytest.mark.parametrize("before", ["STARTED", "half-way", "FAILURE", "SUCCESS"])
+def test_redis_keeps_a_success_and_no_other_state(before: str, redis_url: str) -> None:
+    celery = Celery(backend=redis_url)
+    celery.conf.result_expires = 60
+    share_backend(celery)
+    backend = celery.backend
+    backend.store_result("1", "first", before)
+    backend.store_result("1", "second", "RESUMED")
+    expected = ("SUCCESS", "first") if before == "SUCCESS" else ("RESUMED", "second")
+    meta = backend.get_task_meta("1", cache=False)
+    assert (meta["status"], meta["result"]) == expected
+    assert 0 < backend.client.ttl(backend.get_key_for_task("1")) <= 60
+
+
+def test_a_project_without_results_has_none_to_read() -> None:
+    celery = Celery()
+    share_backend(celery)
+    with pytest.raises(ResultsError, match="has no result_backend"):
+        CeleryResults(celery).get("1")
