@@ -1,4 +1,4 @@
-"""Remote control of a worker that has all its hands full."""
+"""Remote control of a worker whose slots are all busy."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
 
 SLOTS = 1_000
 NODE = "busy@lab"
-LONG = 20.0  # seconds; nothing that is answered may take so long
+LONG = 20.0  # seconds; the timeout for every reply
 
 
 @contextmanager
 def busy_worker(broker: str, open_scene: OpenScene, seconds: float = 2.0) -> Iterator[Control]:
-    """A client of a worker whose slots stay busy for 30 times ``seconds``, with tasks that mostly wait."""
+    """Yield a control client for a worker whose slots stay busy with I/O-bound tasks for 30 times ``seconds``."""
     scene = open_scene(broker, app=LIGHT, worker={"concurrency": SLOTS}, log={"tasks": "DEBUG"})
     with scene.worker(arguments=["-n", NODE]) as worker, scene.client.control.connected() as control:
         scene.send("fetch", seconds, count=30 * SLOTS)
@@ -34,7 +34,7 @@ def busy_worker(broker: str, open_scene: OpenScene, seconds: float = 2.0) -> Ite
 
 @pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
-def test_ping_while_every_slot_is_busy(broker: str, open_scene: OpenScene) -> None:
+def test_ping_is_fast_while_all_slots_are_busy(broker: str, open_scene: OpenScene) -> None:
     with busy_worker(broker, open_scene) as control:
         took = []
         for _ in range(300):
@@ -47,7 +47,7 @@ def test_ping_while_every_slot_is_busy(broker: str, open_scene: OpenScene) -> No
 
 
 @pytest.mark.parametrize("broker", BROKERS)
-def test_a_thousand_queues_come_and_go(broker: str, open_scene: OpenScene) -> None:
+def test_busy_worker_adds_and_cancels_consumer_repeatedly(broker: str, open_scene: OpenScene) -> None:
     with busy_worker(broker, open_scene, seconds=10.0) as control:
         for _ in range(500):
             added = control.add_consumer("mail", destination=[NODE], reply=True, timeout=LONG)

@@ -1,4 +1,4 @@
-"""The dashboard in a browser: what it shows of its tasks and queues, and what it can do to them."""
+"""The dashboard in a browser: its views of tasks and queues, and the actions on them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def text_of(name: str) -> str:
 
 
 def click(browser: Browser, text: str, within: str = "body") -> None:
-    """Click the button that has this text or label, when it is there."""
+    """Wait for the button with this text or label, and click it."""
     buttons = f"[...document.querySelectorAll('{within} button')]"
     found = f"{buttons}.find(each => [each.textContent, each.ariaLabel].includes({text!r}) && each.offsetParent)"
     browser.wait_for(f"Boolean({found})")
@@ -74,7 +74,7 @@ def wait_for_list(browser: Browser, text: str) -> None:
     browser.wait_for(f"!{asking} && ({text_of('tasks-view')}.includes({text!r}) || {refresh})", 40.0)
 
 
-def test_without_the_token_it_shows_numbers_and_names_alone(browser: Browser) -> None:
+def test_error_details_are_hidden_without_token(browser: Browser) -> None:
     go(browser, "errors")
     browser.wait_for(f"{text_of('failures')}.includes('ShopError') && {text_of('task-names')}.includes('tests.fail')")
     go(browser, "tasks")
@@ -85,7 +85,7 @@ def test_without_the_token_it_shows_numbers_and_names_alone(browser: Browser) ->
     assert browser.evaluate(names) == ["tests.add", "tests.fail"]
 
 
-def test_the_token_is_typed_in_and_leaves_no_trace_in_the_address(browser: Browser) -> None:
+def test_entered_token_is_not_kept_in_url_cookies_or_local_storage(browser: Browser) -> None:
     click(browser, "Enter token")
     browser.call("Input.insertText", text=TOKEN)  # the field has the focus
     browser.press("Enter")
@@ -93,7 +93,7 @@ def test_the_token_is_typed_in_and_leaves_no_trace_in_the_address(browser: Brows
     assert TOKEN not in browser.evaluate("location.href + document.cookie + JSON.stringify(localStorage)")
 
 
-def test_texts_of_messages_stay_texts(browser: Browser) -> None:
+def test_markup_in_error_messages_is_escaped(browser: Browser) -> None:
     go(browser, "errors")
     browser.wait_for(f"{text_of('failures')}.includes({MARKUP!r})".replace("\\'", "'").replace('"', "`"))
     assert browser.evaluate("document.images.length") == 0
@@ -112,14 +112,14 @@ def test_texts_of_messages_stay_texts(browser: Browser) -> None:
     assert browser.evaluate("document.images.length") == 0 and "taken" not in browser.evaluate("document.title")
 
 
-def test_it_says_that_nobody_knows_an_id(browser: Browser) -> None:
+def test_search_reports_unknown_task_id(browser: Browser) -> None:
     browser.evaluate("document.getElementById('search-text').select()")
     browser.call("Input.insertText", text="no-such-id")
     browser.press("Enter")
     wait_for_list(browser, "No node remembers no-such-id")
 
 
-def test_one_click_shows_where_a_task_is_and_another_ends_it(scene: Scene, browser: Browser) -> None:
+def test_running_task_can_be_inspected_and_terminated(scene: Scene, browser: Browser) -> None:
     (slow,) = scene.send("work", 60.0)
     go(browser, "worker")
     click(browser, f"Stack of tests.work, {slow}")
@@ -130,7 +130,7 @@ def test_one_click_shows_where_a_task_is_and_another_ends_it(scene: Scene, brows
     browser.wait_for(f"{text_of('running-note')} === '0'")
 
 
-def test_queues_are_paused_and_dead_letters_deleted(scene: Scene, browser: Browser) -> None:
+def test_queue_can_be_paused_and_dead_letters_deleted(scene: Scene, browser: Browser) -> None:
     go(browser, "overview")
     click(browser, "Pause celery")
     browser.wait_for(f"{text_of('faults')}.includes('celery has been paused')")
@@ -145,7 +145,7 @@ def test_queues_are_paused_and_dead_letters_deleted(scene: Scene, browser: Brows
     browser.wait_for("document.getElementById('letters').hidden")
 
 
-def test_it_says_first_which_task_blocks_a_process(scene: Scene, browser: Browser) -> None:
+def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Browser) -> None:
     gate = scene.folder / "gate"
     os.mkfifo(gate)
     go(browser, "overview")
@@ -160,14 +160,14 @@ def test_it_says_first_which_task_blocks_a_process(scene: Scene, browser: Browse
     browser.wait_for(f"!{text_of('faults')}.includes('Blocked')")
 
 
-def test_whatever_keys_can_reach_has_a_name(browser: Browser) -> None:
+def test_focusable_elements_have_accessible_names(browser: Browser) -> None:
     elements = browser.call("Accessibility.getFullAXTree")["nodes"]
     reached = [each for each in elements if any(found["name"] == "focusable" for found in each.get("properties", ()))]
     nameless = [each for each in reached if not each["name"]["value"] and each["role"]["value"] != "RootWebArea"]
     assert len(reached) > 20 and not nameless
 
 
-def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser: Browser) -> None:
+def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_polling(browser: Browser) -> None:
     real = browser.evaluate("fetch('status').then(answer => answer.json())")
     (process,), task, queue = real["processes"], real["tasks"][0], real["queues"][0]
     much = {
@@ -196,7 +196,7 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
         "running": {"total": 10_000, "running": running, "silent": []},
         "history": {"interval": 5, "points": points},
     }
-    # In place of the server. The page's own timers run 10 times as fast.
+    # Stub the server, and run the page's timers 10 times as fast.
     script = f"""
         const answers = {json.dumps(answers)}, wait = window.setTimeout;
         let asked = 0;
@@ -231,7 +231,7 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
     assert "a.b 15 14 1,200 runs failed" in " ".join(browser.evaluate(text_of("concurrency-box")).split())
 
     browser.evaluate("Object.defineProperty(document, 'hidden', {value: true})")
-    browser.evaluate("new Promise(done => wait(done, 100))")  # until what was asked is answered
+    browser.evaluate("new Promise(done => wait(done, 100))")  # let pending requests finish
     asked = browser.evaluate("asked")
     browser.evaluate("new Promise(done => wait(done, 500))")
     assert browser.evaluate("asked") == asked, "it asks nothing while nobody sees it"
@@ -241,17 +241,17 @@ def test_it_bears_very_much_says_the_worst_first_and_rests_while_hidden(browser:
     browser.wait_for("!document.getElementById('data').hidden")
 
 
-def test_it_fits_a_phone(browser: Browser) -> None:
+def test_views_fit_phone_width(browser: Browser) -> None:
     browser.resize(360, 740)
     for view in "tasks", "errors", "delayed", "dead", "nodes", "worker", "overview":
         go(browser, view)
         assert browser.evaluate("document.documentElement.scrollWidth") == 360, view
-    if folder := os.environ.get("PICTURES"):  # for those who change the page
+    if folder := os.environ.get("PICTURES"):  # screenshots for reviewing changes to the dashboard
         for width, scheme in itertools.product((360, 1440), ("light", "dark")):
             browser.picture(Path(folder) / f"dashboard-{width}-{scheme}.png", width, scheme)
 
 
-def test_it_says_since_when_there_is_no_answer(browser: Browser, worker: Worker) -> None:
+def test_unreachable_worker_is_reported(browser: Browser, worker: Worker) -> None:
     assert [error for error in browser.errors if not re.search("status of (409|503|504)", error)] == []  # late replies
     worker.kill()
     browser.wait_for(f"{text_of('headline')}.startsWith('No response since')")

@@ -1,4 +1,4 @@
-"""The dashboard of a Celery project, in a fleet that still has one of Celery's workers."""
+"""The dashboard of a Celery project, in a fleet that still includes a Celery worker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one worker's HTTP port tells about the other nodes, the queues, the broker and the result backend."""
+"""What one worker's HTTP API reports about other nodes, the queues, the broker and the result backend."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DEADLINE = 60.0  # several polls
 
 
 class Site:
-    """A worker's HTTP port, seen with the token."""
+    """A client for a worker's HTTP API, which sends the token by default."""
 
     def __init__(self, worker: Worker) -> None:
         found = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
@@ -36,7 +36,7 @@ class Site:
         return self._client.get(path, params=query or None, headers=headers)
 
     def wait(self, path: str, condition: Callable[[Any], object]) -> Any:
-        """Return the first answer that meets ``condition``, while polling as an open dashboard does."""
+        """Poll like an open dashboard, and return the first response that meets ``condition``."""
         answers: list[Any] = [None]
 
         def is_met() -> bool:
@@ -54,7 +54,7 @@ class Site:
 
 @pytest.fixture(scope="module", params=quick_only(BROKERS, "redis"))
 def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[Scene, Site, dict[str, str]]]:
-    """A worker with the HTTP port, another one without it in which things go wrong, and a queue without a worker."""
+    """A worker that serves HTTP, a second worker on which tasks fail, and a queue without a consumer."""
     scene = open_module_scene(request.param, **{"route tests.add": {"queue": "forgotten"}})
     sections = {"task tests.size": {"isolation": "process"}, "worker": {"concurrency": "auto"}}
     with scene.worker(http=HTTP, **sections) as worker, scene.worker("far", worker={"queues": "far"}):
@@ -70,7 +70,7 @@ def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
         (scene.folder / "gate").touch()
 
 
-def test_it_shows_the_nodes_and_errors_of_the_whole_fleet(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+def test_fleet_lists_nodes_and_errors_of_all_workers(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
     _, site, ids = fleet
     found = site.wait("/fleet", lambda found: sum(group["count"] for group in found["errors"]) == 31)
     assert {each["name"]: each["queues"] for each in found["nodes"]}[node("far")] == ["far"]
@@ -84,7 +84,7 @@ def test_it_shows_the_nodes_and_errors_of_the_whole_fleet(fleet: tuple[Scene, Si
     assert "secret" not in site.get("/fleet", False).text
 
 
-def test_it_finds_tasks_on_other_nodes(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+def test_search_finds_tasks_on_other_nodes(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
     _, site, ids = fleet
     (task,) = site.wait(f"/tasks?search={ids['failed']}", lambda found: found["tasks"])["tasks"]
     assert (task["state"], task["node"]) == ("FAILURE", node("far")) and "secret" in task["error"]
@@ -94,7 +94,7 @@ def test_it_finds_tasks_on_other_nodes(fleet: tuple[Scene, Site, dict[str, str]]
     wait_until(lambda: "in held" in site.get("/stack", id=ids["running"], node=node("far")).text, DEADLINE)
 
 
-def test_it_counts_queues_without_a_worker_and_delayed_tasks(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+def test_metrics_count_unconsumed_queues_and_delayed_tasks(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
     scene, site, ids = fleet
     site.wait_for_metrics(
         'queue_messages{queue="forgotten"} 5.0',
@@ -108,14 +108,14 @@ def test_it_counts_queues_without_a_worker_and_delayed_tasks(fleet: tuple[Scene,
         site.wait("/delayed", lambda found: [task["id"] for task in found["tasks"]] == [ids["delayed"], ids["parked"]])
 
 
-def test_it_counts_child_processes(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+def test_metrics_count_child_processes(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
     scene, site, _ = fleet
     scene.send("size", "text")
     site.wait_for_metrics('task_isolated{task="tests.size"} 1.0', "children 1.0", "tasks_waiting_for_child 0.0")
     assert [task["name"] for task in site.get("/status").json()["isolation"]["tasks"]] == ["tests.size"]
 
 
-def test_it_shows_the_concurrency_limit_of_each_task(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+def test_concurrency_limit_is_reported_per_task(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
     scene, site, _ = fleet
     scene.send("held", str(scene.folder / "gate"))
     found = site.wait("/status", lambda found: any(task["running"] for task in found["concurrency"]))["concurrency"]
@@ -130,7 +130,7 @@ def test_it_shows_the_concurrency_limit_of_each_task(fleet: tuple[Scene, Site, d
 
 
 @pytest.mark.full
-def test_queue_depths_are_recorded_while_nobody_looks(open_scene: OpenScene) -> None:
+def test_queue_depths_are_recorded_without_open_dashboard(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", **{"route tests.add": {"queue": "forgotten"}})
     scene.send("add", 1, 2, count=5, queue="forgotten")
     with scene.worker(http=HTTP) as worker:
@@ -139,7 +139,7 @@ def test_queue_depths_are_recorded_while_nobody_looks(open_scene: OpenScene) -> 
 
 
 @pytest.mark.full
-def test_it_shows_a_celery_worker_and_counts_it_as_a_consumer(open_scene: OpenScene) -> None:
+def test_celery_worker_is_listed_and_counted_as_consumer(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     with scene.worker(http=HTTP) as worker, scene.celery_worker("old", "-Q", "legacy"):
         site = Site(worker)
@@ -150,7 +150,7 @@ def test_it_shows_a_celery_worker_and_counts_it_as_a_consumer(open_scene: OpenSc
 
 @pytest.mark.full
 @pytest.mark.parametrize("app", [None, "tests.support.celery_tasks:app"], ids=["own app", "Celery project"])
-def test_it_says_why_results_are_not_stored(open_scene: OpenScene, tmp_path: Path, app: str | None) -> None:
+def test_result_backend_outage_is_reported(open_scene: OpenScene, tmp_path: Path, app: str | None) -> None:
     with RedisServer(tmp_path / "backend") as backend:
         scene = open_scene("redis", results=backend.url())
         with scene.worker(http=HTTP, app=app, environ={"BROKER": scene.url, "BACKEND": backend.url()}) as worker:
@@ -165,7 +165,7 @@ def test_it_says_why_results_are_not_stored(open_scene: OpenScene, tmp_path: Pat
 
 
 @pytest.mark.full
-def test_it_reports_evictions(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_redis_evictions_are_reported(open_scene: OpenScene, tmp_path: Path) -> None:
     with (
         RedisServer(tmp_path / "broker", options={"maxmemory": "8mb", "maxmemory-policy": "volatile-lru"}) as broker,
         open_scene(url=broker.url()).worker(http=HTTP) as worker,
@@ -180,7 +180,7 @@ def test_it_reports_evictions(open_scene: OpenScene, tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_it_reports_an_alarm_of_rabbitmq(open_scene: OpenScene, tmp_path: Path, rabbitmq: RabbitMQ) -> None:
+def test_rabbitmq_memory_alarm_is_reported(open_scene: OpenScene, tmp_path: Path, rabbitmq: RabbitMQ) -> None:
     server = RabbitMQ(tmp_path / "rabbitmq")
     server.start()
     try:

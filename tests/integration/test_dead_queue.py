@@ -1,4 +1,4 @@
-"""Dead-letter queues on each broker: looking changes nothing, a letter leaves only for where it goes."""
+"""Dead-letter queues on each broker: browsing changes nothing, and a message is removed only once it is moved."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Open = Callable[[], DeadQueue]
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, QueueSpec]:
     """A broker's URL, and a queue on it."""
     if request.param == "sqlite":
-        Consumer(tmp_path / "state" / "broker.db").close()  # makes the file, as a worker does
+        Consumer(tmp_path / "state" / "broker.db").close()  # creates the database file, as a worker does
         return sqlite_url(tmp_path), QUEUES["sqlite"]
     return request.getfixturevalue("redis_url" if request.param == "redis" else "rabbitmq_url"), QUEUES[request.param]
 
@@ -55,7 +55,7 @@ def opened(place: tuple[str, QueueSpec]) -> Iterator[Open]:
 
 
 def send(place: tuple[str, QueueSpec], count: int) -> None:
-    """``count`` letters, and each third one more urgent than the others, which is nothing to a reader."""
+    """Publish ``count`` dead letters."""
     url, queue = place
     publisher = make_driver([url], ConnectionOptions()).publisher(PublisherOptions())
     spec = dead_letter_spec(queue)
@@ -68,12 +68,12 @@ def letter(number: int) -> Envelope:
 
 
 def ids(place: tuple[str, QueueSpec], letters: Any) -> list[str]:
-    """In the order of the queue; a quorum queue has none for what it took back."""
+    """Return the ids in queue order. Sort them for a quorum queue, which does not keep requeued messages in order."""
     found = [str(each.envelope.headers["id"]) for each in letters]
     return sorted(found, key=lambda each: int(each[3:])) if place[1].type == "quorum" else found
 
 
-def test_looking_changes_nothing(place: tuple[str, QueueSpec], opened: Open) -> None:
+def test_browsing_leaves_queue_unchanged(place: tuple[str, QueueSpec], opened: Open) -> None:
     assert list(opened().browse()) == [], "no queue, no letters"
     send(place, 250)
     everything = [f"id-{number}" for number in range(250)]
@@ -87,7 +87,7 @@ def test_looking_changes_nothing(place: tuple[str, QueueSpec], opened: Open) -> 
         wait_until(lambda: waiting_on(place[0], "mail.dead") == 250, what="all letters back at their places")
 
 
-def test_a_letter_leaves_only_for_where_it_goes(place: tuple[str, QueueSpec], opened: Open) -> None:
+def test_move_and_drop_remove_only_selected_messages(place: tuple[str, QueueSpec], opened: Open) -> None:
     url, spec = place
     send(place, 10)
     queue, other = opened(), None
@@ -101,7 +101,7 @@ def test_a_letter_leaves_only_for_where_it_goes(place: tuple[str, QueueSpec], op
     assert ids(place, other.browse()) == ["id-0", "id-1", "id-5", "id-6", "id-9"]
 
 
-def test_letters_can_be_taken_out_while_they_are_read(place: tuple[str, QueueSpec], opened: Open) -> None:
+def test_messages_can_be_dropped_while_browsing(place: tuple[str, QueueSpec], opened: Open) -> None:
     send(place, 250)
     queue, seen = opened(), []
     reading = queue.browse()
@@ -111,7 +111,7 @@ def test_letters_can_be_taken_out_while_they_are_read(place: tuple[str, QueueSpe
     assert seen == [f"id-{number}" for number in range(250)]
 
 
-def test_letters_that_were_put_back_are_found_again(place: tuple[str, QueueSpec], opened: Open) -> None:
+def test_released_messages_can_be_reacquired(place: tuple[str, QueueSpec], opened: Open) -> None:
     send(place, 30)
     queue, other = opened(), opened()
     letters = {str(each.envelope.headers["id"]): each for each in itertools.islice(queue.browse(), 20)}
@@ -127,8 +127,8 @@ def test_letters_that_were_put_back_are_found_again(place: tuple[str, QueueSpec]
 
 @pytest.mark.timing
 @pytest.mark.full
-def test_a_letter_is_found_at_once_among_many(rabbitmq_url: str) -> None:
-    """And the others are there again, whoever reads them next."""
+def test_first_message_of_large_queue_is_read_quickly(rabbitmq_url: str) -> None:
+    """The other messages stay available to the next reader."""
     count = 50_000
     publisher = make_driver([rabbitmq_url], ConnectionOptions()).publisher(PublisherOptions(timeout=120.0))
     spec = dead_letter_spec(QUEUES["classic"])
@@ -144,11 +144,11 @@ def test_a_letter_is_found_at_once_among_many(rabbitmq_url: str) -> None:
     wait_until(lambda: waiting_on(rabbitmq_url, "mail.dead") == count, what="all back")
 
 
-def test_two_who_take_the_same_letter_out_send_it_once(place: tuple[str, QueueSpec], opened: Open) -> None:
+def test_concurrent_moves_publish_message_once(place: tuple[str, QueueSpec], opened: Open) -> None:
     url, spec = place
     send(place, 1)
     one, two = opened(), opened()
-    found = [list(one.browse()), list(two.browse())]  # RabbitMQ hands it to one of them only
+    found = [list(one.browse()), list(two.browse())]  # RabbitMQ delivers it to only one of them
     moved = [
         queue.move(letters, [Outgoing(each.envelope, "mail", queue=spec) for each in letters])
         for queue, letters in zip((one, two), found, strict=True)
@@ -157,7 +157,7 @@ def test_two_who_take_the_same_letter_out_send_it_once(place: tuple[str, QueueSp
     assert waiting_on(url, "mail") == 1
 
 
-def test_what_rabbitmq_does_not_take_stays(rabbitmq_url: str) -> None:
+def test_unroutable_message_stays_in_dead_letter_queue(rabbitmq_url: str) -> None:
     place = (rabbitmq_url, QUEUES["classic"])
     send(place, 3)
     queue = make_driver([rabbitmq_url], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions(timeout=2.0))
@@ -171,13 +171,13 @@ def test_what_rabbitmq_does_not_take_stays(rabbitmq_url: str) -> None:
         assert channel.basic_get("mail.dead").application_headers["id"] == "id-1"
 
 
-def test_other_transports_are_told_apart() -> None:
+def test_unsupported_transport_is_rejected() -> None:
     with pytest.raises(UsageError, match="not from memory://"):
         make_driver(["memory://"], ConnectionOptions()).dead_queue("mail.dead", PublisherOptions())
 
 
-def test_looking_often_loses_nothing(rabbitmq: RabbitMQ) -> None:
-    """Where queues are quorum queues by default, and drop what was delivered too often."""
+def test_repeated_browsing_survives_delivery_limit(rabbitmq: RabbitMQ) -> None:
+    """The vhost defaults to quorum queues, and a policy drops messages that are delivered too often."""
     url = rabbitmq.new_vhost("quorum")
     vhost, definition = url.rpartition("/")[2], '[{<<"delivery-limit">>, 1}]'
     rabbitmq.evaluate(

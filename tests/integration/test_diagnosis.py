@@ -1,4 +1,4 @@
-"""Where is my task, which queue is stuck, what is wrong: the answers about a running worker."""
+"""Surveys, task history and the ``queues``, ``task`` and ``doctor`` commands against a running worker."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def surveyed(shop: Shop) -> Survey:
     return wait_for_value(lambda: found if (found := survey(shop.scene.client, timeout=0.3)).nodes else None)
 
 
-def test_a_survey_finds_routed_queues_and_counts_delayed_and_dead_tasks(shop: Shop) -> None:
+def test_survey_finds_routed_queues_and_counts_delayed_and_dead_tasks(shop: Shop) -> None:
     before = surveyed(shop).delayed
     shop.wait_for(shop.send("retry", 300), "RETRY")
     shop.send("echo", 1, countdown=7200)
     shop.send("reject")
     wait_until(lambda: survey(shop.scene.client, ["celery"], nodes=False).queues[0].dead)
     found = wait_for_value(lambda: found if (found := surveyed(shop)).delayed == before + 2 else None)
-    celery, mail = found.queues  # the client knows no tasks: the worker has told of "mail"
+    celery, mail = found.queues  # the client has no tasks, so "mail" comes from the worker's reply
     assert (mail.name, mail.depth, mail.consumers, mail.unconsumed) == ("mail", 3, 0, True)
     assert (celery.consumers, celery.nodes, celery.dead, celery.unconsumed) == (1, [NODE], 1, False)
     if shop.scene.url.startswith("amqp"):
@@ -59,7 +59,7 @@ def test_a_survey_finds_routed_queues_and_counts_delayed_and_dead_tasks(shop: Sh
     assert found.broker.alarms == []
 
 
-def test_the_history_has_results_errors_and_due_times(shop: Shop) -> None:
+def test_history_records_results_errors_and_due_times(shop: Shop) -> None:
     assert shop.wait_for(shop.send("echo", 42), "SUCCESS")["result"] == "42"
     assert shop.wait_for(shop.send("echo", "x" * 1000), "SUCCESS")["result"] == "<str>"
     failed = shop.wait_for(shop.send("fail", "out of stock"), "FAILURE")
@@ -74,7 +74,7 @@ def test_the_history_has_results_errors_and_due_times(shop: Shop) -> None:
     assert found == {**failed, "node": NODE}
 
 
-def test_queues_shows_the_queue_that_nobody_consumes(shop: Shop) -> None:
+def test_queues_flags_unconsumed_queue(shop: Shop) -> None:
     done = shop.run("queues")
     assert done.returncode == 0, done.stderr
     assert re.search(r"^mail +3 .* 0 +no consumer", done.stdout, re.MULTILINE), done.stdout
@@ -108,10 +108,10 @@ def test_task_finds_unknown_delayed_and_dead_tasks(shop: Shop) -> None:
     unknown = shop.run("task", "shop")  # part of the tasks' names, but no id
     assert unknown.returncode == 1
     assert re.search(r"UNKNOWN.*one of these queues.*mail +3", unknown.stdout, re.DOTALL), unknown.stdout
-    [delayed] = shop.scene.fill("shop.echo", 1, countdown=7200)  # a worker parks it
+    [delayed] = shop.scene.fill("shop.echo", 1, countdown=7200)  # parked by the worker
     shop.wait_for(delayed, "SCHEDULED")
     assert look(delayed)["due"] == pytest.approx(time.time() + 7200, abs=60)
-    if not shop.scene.url.startswith("amqp"):  # the sender parks it, and no worker sees it
+    if not shop.scene.url.startswith("amqp"):  # the sender parks it, so no worker sees it
         assert look(shop.send("echo", 1, countdown=7200))["state"] == "SCHEDULED"
     rejected = shop.send("reject")
     dead = wait_for_value(lambda: look(rejected)["dead_letter"])
@@ -119,7 +119,7 @@ def test_task_finds_unknown_delayed_and_dead_tasks(shop: Shop) -> None:
 
 
 @pytest.mark.full
-def test_follow_ends_with_the_task(shop: Shop) -> None:
+def test_task_follow_exits_when_task_finishes(shop: Shop) -> None:
     gate = shop.scene.folder / "gate"
     command = shop.command("task", shop.send("hold", str(gate)), "--follow")
     with subprocess.Popen(command, stdout=subprocess.PIPE, **shop.process_options) as following:

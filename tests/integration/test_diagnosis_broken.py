@@ -1,4 +1,4 @@
-"""What ``doctor``, ``queues`` and ``task`` say about broken and mixed deployments."""
+"""What ``doctor``, ``queues`` and ``task`` report about broken and mixed deployments."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ pytestmark = pytest.mark.full
 
 @pytest.mark.parametrize("command", ["queues", "doctor", "task"])
 @pytest.mark.parametrize("scheme", ["redis", "amqp"])
-def test_a_broker_that_is_down_is_named(tmp_path: Path, command: str, scheme: str) -> None:
+def test_unreachable_broker_is_named_in_error(tmp_path: Path, command: str, scheme: str) -> None:
     address = f"127.0.0.1:{free_port()}"
     done = run(tmp_path, command, *(["some-id"] if command == "task" else []), "-b", f"{scheme}://{address}")
     assert done.returncode == 69
     assert address in done.stdout + done.stderr
 
 
-def test_a_command_without_replies_names_its_broker(open_scene: OpenScene) -> None:
+def test_command_without_replies_names_its_broker(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     for command in (["status"], ["inspect", "ping"], ["queues"]):
         assert scene.url in run(scene.folder, *command, "-b", scene.url, "-t", "50ms").stderr
 
 
 @pytest.mark.usefixtures("redis_url")
-def test_redis_that_evicts_or_is_full(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_doctor_reports_redis_eviction_and_memory_alarm(open_scene: OpenScene, tmp_path: Path) -> None:
     with RedisServer(tmp_path / "redis", options={"maxmemory": "8mb", "maxmemory-policy": "allkeys-lru"}) as server:
         shop, redis = Shop(open_scene(url=server.url()), "native"), client(server.url())
         for number in range(1_000):
@@ -54,14 +54,14 @@ def test_redis_that_evicts_or_is_full(open_scene: OpenScene, tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("redis_url")
-def test_what_a_managed_redis_refuses_is_unknown(open_scene: OpenScene, tmp_path: Path) -> None:
+def test_checks_denied_by_managed_redis_are_reported_as_unknown(open_scene: OpenScene, tmp_path: Path) -> None:
     with RedisServer(tmp_path / "redis") as server:
         client(server.url()).execute_command("ACL", "SETUSER", "default", "-info", "-config", "-client")
         shop = Shop(open_scene(url=server.url()), "native")
         assert set(shop.findings("unknown", workers=False)) == {"alarms", "eviction"}
 
 
-def test_a_rabbitmq_alarm_is_reported_instead_of_waited_out(open_scene: OpenScene, rabbitmq: RabbitMQ) -> None:
+def test_rabbitmq_alarm_is_reported_without_blocking(open_scene: OpenScene, rabbitmq: RabbitMQ) -> None:
     shop = Shop(open_scene("rabbitmq"), "celery")
     shop.send("mail", queue="mail")
     rabbitmq.evaluate("vm_memory_monitor:set_vm_memory_high_watermark({absolute, 1000000}).")
@@ -74,14 +74,14 @@ def test_a_rabbitmq_alarm_is_reported_instead_of_waited_out(open_scene: OpenScen
 
 
 @pytest.mark.parametrize("kind", ["native", "celery"])
-def test_a_backend_that_is_down(open_scene: OpenScene, kind: str) -> None:
+def test_unreachable_result_backend_is_reported(open_scene: OpenScene, kind: str) -> None:
     backend = f"redis://127.0.0.1:{free_port()}/0"
     shop = Shop(open_scene("redis"), kind, backend)
     assert f"{backend} cannot be read" in shop.findings("problem", workers=False)["backend"]
     assert "result backend cannot be read" in shop.run("task", "some-id").stderr
 
 
-def test_what_is_wrong_inside_a_worker(open_scene: OpenScene) -> None:
+def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("rabbitmq"), "native")
     shop.start(task={"time_limit": "1h"})
     shop.wait_for(shop.send("spin", 0.5), "SUCCESS")
@@ -97,7 +97,7 @@ def test_what_is_wrong_inside_a_worker(open_scene: OpenScene) -> None:
     assert "greenworker control resume celery" in warnings["queues"]
 
 
-def test_tasks_that_wait_for_max_running_count_as_delayed(open_scene: OpenScene) -> None:
+def test_tasks_waiting_for_max_running_count_as_delayed(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("redis", **{"limit shop.hold": {"max_running": 1}}), "native")
     shop.start()
     for _ in range(300):
@@ -105,7 +105,7 @@ def test_tasks_that_wait_for_max_running_count_as_delayed(open_scene: OpenScene)
     wait_until(lambda: survey(shop.scene.client).delayed > 100)
 
 
-def test_the_body_of_a_chord_and_a_stored_result(open_scene: OpenScene, redis_url: str) -> None:
+def test_task_shows_missing_chord_parts_and_stored_result(open_scene: OpenScene, redis_url: str) -> None:
     shop = Shop(open_scene(url=redis_url, results=redis_url), "celery", redis_url)
     shop.start()
     celery, gate = shop.scene.celery, shop.scene.folder / "gate"
@@ -118,7 +118,7 @@ def test_the_body_of_a_chord_and_a_stored_result(open_scene: OpenScene, redis_ur
     assert (task["state"], task["result"]) == ("SUCCESS", "[1, 'released']")
 
 
-def test_celerys_workers_count_and_are_sent_no_unknown_commands(open_scene: OpenScene) -> None:
+def test_celery_workers_are_surveyed_without_unknown_commands(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("redis"), "celery")
     with shop.scene.celery_worker("peer") as peer:
         task_id = shop.send("held", str(shop.scene.folder / "gate"))
@@ -129,9 +129,9 @@ def test_celerys_workers_count_and_are_sent_no_unknown_commands(open_scene: Open
         assert "KeyError" not in peer.output
 
 
-def test_limits_and_drivers_of_a_django_worker(open_scene: OpenScene) -> None:
+def test_doctor_warns_about_file_limit_connections_and_blocking_drivers(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("redis"), "native")
-    (shop.scene.folder / "pycurl.py").touch()  # only its name counts
+    (shop.scene.folder / "pycurl.py").touch()  # only the module's name matters
     (shop.scene.folder / "site_settings.py").write_text(
         'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
     )
@@ -144,7 +144,7 @@ def test_limits_and_drivers_of_a_django_worker(open_scene: OpenScene) -> None:
     assert "use requests or httpx" in warnings["drivers"]
 
 
-def test_a_worker_with_a_wrong_clock(open_scene: OpenScene) -> None:
+def test_doctor_warns_about_clock_skew(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("redis"), "native")
     (shop.scene.folder / "behind.py").write_text("import time\nnow = time.time\ntime.time = lambda: now() - 90\n")
     shop.start(worker={"include": "behind"})

@@ -1,4 +1,4 @@
-"""Limits under load: four workers keep one rate, and a tenant's backlog is in nobody's way."""
+"""Limits under load: four workers share one rate limit, and one tenant's backlog does not delay others."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Told = Callable[[str], None]
 
 @pytest.fixture
 def told(capsys: pytest.CaptureFixture[str]) -> Told:
-    """Prints a figure past pytest's capture."""
+    """A function that prints a measurement, bypassing pytest's capture."""
 
     def tell(text: str) -> None:
         with capsys.disabled():
@@ -36,8 +36,10 @@ def percentile(values: list[float], part: float) -> float:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("broker", BROKERS)
-def test_four_workers_keep_one_rate(broker: str, request: pytest.FixtureRequest, tmp_path: Path, told: Told) -> None:
-    """100 ± 2 % of it together, while other tasks start as soon as before."""
+def test_four_workers_share_one_rate_limit(
+    broker: str, request: pytest.FixtureRequest, tmp_path: Path, told: Told
+) -> None:
+    """Their combined rate is within 2 % of the limit, and tasks without a limit are not delayed."""
     seconds = 20
     with open_limit_scene(broker, tmp_path, request, workers=4) as scene:
         idle = waits_of_free_tasks(scene, 500)
@@ -57,21 +59,21 @@ def test_four_workers_keep_one_rate(broker: str, request: pytest.FixtureRequest,
 
 
 def waits_of_free_tasks(scene: LimitScene, count: int) -> list[float]:
-    """How long ``count`` tasks without a limit waited, sent one after another."""
+    """Send ``count`` tasks without a limit one by one, and return how long each waited."""
     before = len(scene.lines(task="limits.free"))
     for _ in range(count):
         scene.app.send_task("limits.free", (time.time(),))
-        time.sleep(0.01)  # the pace at which they come
+        time.sleep(0.01)  # the arrival interval
     wait_until(lambda: len(scene.lines(task="limits.free")) == before + count, 10.0, "all have run")
     return [line["waited"] for line in scene.lines(task="limits.free")][before:]
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize(("broker", "workers"), [*((broker, 4) for broker in BROKERS), ("redis", 1)])
-def test_a_tenants_backlog_is_in_nobodys_way(
+def test_backlog_of_one_tenant_does_not_delay_another(
     broker: str, workers: int, request: pytest.FixtureRequest, tmp_path: Path, told: Told
 ) -> None:
-    """15,000 tasks of one tenant are ahead in the queue; over the time that they take, another's wait as if idle."""
+    """With 15,000 tasks of one tenant ahead in the queue, another tenant's tasks wait about as long as when idle."""
     with open_limit_scene(broker, tmp_path, request, workers=workers) as scene:
         waits_of_small_tenant(scene, 20)
         idle = waits_of_small_tenant(scene, 400)

@@ -1,4 +1,4 @@
-"""``greenworker purge`` while workers run: what waits for a place, a rate or an ETA is deleted, wherever it is."""
+"""``greenworker purge`` with running workers: it also deletes tasks that wait for a permit, a rate limit or an ETA."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ TOLD = re.compile(r"(?P<place>.+): (?P<count>\d+) messages? deleted")
 @pytest.mark.parametrize(
     ("broker", "workers"), [("rabbitmq", 2), ("redis", 1), pytest.param("sqlite", 1, marks=pytest.mark.full)]
 )
-def test_all_that_waits_is_deleted_and_told(
+def test_all_waiting_tasks_are_deleted_and_reported(
     broker: str, workers: int, tmp_path: Path, request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = new_broker_url(broker, tmp_path, request)
     if broker == "rabbitmq":
-        with kombu.Connection(url) as connection:  # made in a second, which takes quorum queues ten
+        with kombu.Connection(url) as connection:  # classic queues take 1 s to declare, quorum queues 10 s
             declare_native_delayed_delivery_exchanges_and_queues(connection, "classic")
     purge = ["purge", "-C", str(tmp_path / "client.ini"), "--force"]
     with open_limit_scene(broker, tmp_path, request, workers, url=url) as scene:
@@ -73,7 +73,7 @@ def test_all_that_waits_is_deleted_and_told(
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
-def test_many_side_queues_take_few_connections(
+def test_purging_many_side_queues_opens_few_connections(
     broker: str, tmp_path: Path, request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     redis_url, url = new_broker_url("redis", tmp_path, request), new_broker_url(broker, tmp_path, request)
@@ -99,8 +99,8 @@ def test_many_side_queues_take_few_connections(
     assert sum(told) == 60 and len(told) <= 22, "not each has a line of its own"
 
 
-def test_what_celerys_clients_have_delayed_is_known_by_its_routing_key(rabbitmq_url: str) -> None:
-    """They send to the key of a queue with a topic exchange. What is for other queues stays."""
+def test_messages_delayed_by_celery_are_matched_by_routing_key(rabbitmq_url: str) -> None:
+    """Celery sends with the routing key if the queue has a topic exchange. Messages for other queues are kept."""
     with kombu.Connection(rabbitmq_url) as connection:
         declare_native_delayed_delivery_exchanges_and_queues(connection, "classic")
         producer = connection.Producer()
@@ -129,8 +129,8 @@ def test_delayed_messages_are_purged_across_blocks(rabbitmq_url: str) -> None:
     purger.close()
 
 
-def test_what_redis_holds_back_is_found_by_its_queues_key(redis_url: str) -> None:
-    """Under the prefix that the project has, and for no queue whose name begins alike."""
+def test_delayed_redis_messages_are_matched_by_exact_queue_key(redis_url: str) -> None:
+    """The key prefix applies, and queues whose names start the same way are not purged."""
     there = make_driver([redis_url], ConnectionOptions(global_keyprefix="shop*:"))
     envelope = encode_task(TaskMessage("id", "shop.add"))
     urgent = dataclasses.replace(envelope, properties={**envelope.properties, "priority": 9})

@@ -1,4 +1,4 @@
-"""No task notices that workers come and go: at half of what two can do, they are recycled and reloaded all the time."""
+"""Constant recycling and reloading of two workers at half load loses, delays and duplicates no task."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.support.polling import wait_until
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
-BACKLOG = 3_000  # tasks that tell how many two workers can do in a second
+BACKLOG = 3_000  # tasks used to measure the throughput of two workers
 MAX_TASKS = 400
 RECYCLES, RELOADS = 50, 10
-LATEST_START = 2.0  # seconds after it was sent
+LATEST_START = 2.0  # seconds from send to start
 TURN = 0.05  # seconds between two batches
 
 
@@ -51,13 +51,13 @@ def wait_for_more(marks: Marks, count: int) -> None:
 
 
 def processes(marks: Marks) -> set[str]:
-    """Those that have run tasks."""
+    """Return the processes that have run tasks."""
     return {line.split()[2] for line in marks.lines()}
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "rabbitmq"])
-def test_recycled_and_reloaded_workers_lose_delay_and_repeat_no_task(
+def test_recycling_and_reloading_cause_no_loss_delay_or_duplicates(
     open_scene: OpenScene, kind: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scene = open_scene(

@@ -1,6 +1,6 @@
-"""What many tasks cost the worker: asleep all at once, waiting for their time, one after another.
+"""The worker's resource use with many tasks: concurrent, delayed and sequential.
 
-Memory, counts and order are asserted, never speed. RSS is the operating system's figure for the whole process.
+The tests assert memory, counts and order, never speed. RSS is what the OS reports for the whole process.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from tests.support.programs import load_program
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 
 MEGABYTE = 1_000_000
-# What a worker has here and not where greenworker alone was installed: packages for the tests, which kombu imports when
-# they are there (yaml, msgpack, zstandard, billiard), and msgspec.
+# Extra memory compared with a plain install: msgspec, and the test dependencies that kombu imports if they are
+# installed (yaml, msgpack, zstandard, billiard).
 TEST_PACKAGES_MEGABYTES = 3
 REDIS_PY_MEGABYTES = 14  # an idle worker's extra memory for redis-py 8 and asyncio: 62.4 MB against 48.6 on SQLite
-FAR = 540.0  # seconds: such an ETA never comes in a test, and is near enough to be held in the worker
+FAR = 540.0  # seconds: an ETA that is never reached in a test, but near enough to be held in the worker
 
 Told = Callable[[str], None]
 
 
 @pytest.fixture
 def told(capsys: pytest.CaptureFixture[str]) -> Told:
-    """Prints a figure past pytest's capture."""
+    """A function that prints a measurement, bypassing pytest's capture."""
 
     def tell(text: str) -> None:
         with capsys.disabled():
@@ -63,18 +63,18 @@ def marks(scene: Scene) -> Marks:
 
 @pytest.fixture(scope="module")
 def bare_bytes() -> float:
-    """What a sleeping greenlet takes that gevent started, and that does nothing else."""
+    """The memory of a bare, sleeping gevent greenlet, in bytes."""
     printed = run_patched("gevent", load_program("worker_load/request_bytes"))
     return float(printed)
 
 
-@pytest.mark.timeout(150)  # where others have the machine
-def test_ten_thousand_tasks_asleep_at_once(
+@pytest.mark.timeout(150)  # allows for a busy machine
+def test_ten_thousand_concurrent_tasks_fit_memory_budget(
     scene: Scene, marks: Marks, broker: str, bare_bytes: float, told: Told
 ) -> None:
-    """Under 150 MB at the peak, without other packages' share; a task takes little more than its greenlet.
+    """Peak RSS is under 150 MB, optional packages aside, and a task needs little more memory than its greenlet.
 
-    Each runs once. They sleep until the last one has begun and all are released.
+    Each task runs once. All sleep until the last one has started and they are released.
     """
     count = 10_000
     slots = {"concurrency": count + 1, "prefetch_multiplier": 1}  # one for the release
@@ -96,7 +96,7 @@ def test_ten_thousand_tasks_asleep_at_once(
         f"{each:.0f} bytes a task, {each / bare_bytes:.2f} times a bare greenlet"
     )
     more = TEST_PACKAGES_MEGABYTES + (REDIS_PY_MEGABYTES if broker == "redis" else 0)
-    is_newer = sys.version_info >= (3, 14)  # where a task that waits takes 12.5 KB, and not 9.5
+    is_newer = sys.version_info >= (3, 14)  # where a waiting task takes 12.5 KB instead of 9.5 KB
     more += 35 if is_newer else 0
     assert peak < (150 + more) * MEGABYTE
     assert each < (1.5 if is_newer else 1.3) * bare_bytes
@@ -104,7 +104,9 @@ def test_ten_thousand_tasks_asleep_at_once(
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-def test_a_hundred_thousand_tasks_asleep_at_once(scene: Scene, marks: Marks, broker: str, told: Told) -> None:
+def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
+    scene: Scene, marks: Marks, broker: str, told: Told
+) -> None:
     """Under 1.2 GB. A cold shutdown loses none: those that it has no time to requeue stay on the broker, unacked."""
     count = 100_000
     with scene.worker(worker={"concurrency": count, "prefetch_multiplier": 1}) as worker:
@@ -126,10 +128,10 @@ def test_a_hundred_thousand_tasks_asleep_at_once(scene: Scene, marks: Marks, bro
         "sqlite",
     ],
 )
-def test_etas_beyond_the_limit_wait_on_the_broker_and_come_back(
+def test_etas_beyond_deferred_limit_are_parked_and_run_when_due(
     scene: Scene, marks: Marks, broker: str, told: Told
 ) -> None:
-    """Far ETAs fill what the worker may hold, so that near ones go by the broker. Plain tasks run all the same."""
+    """Distant ETAs fill the worker's limit, so near ones are parked on the broker. Tasks without an ETA still run."""
     near, far, plain, limit, countdown = 3_000, 500, 100, 100, 4.0
     with scene.worker(worker={"concurrency": 10, "deferred_limit": limit}) as worker:
         scene.fill("mark", "far", count=far, countdown=FAR)
@@ -151,8 +153,8 @@ def test_etas_beyond_the_limit_wait_on_the_broker_and_come_back(
     wait_until(lambda: scene.parked() + scene.waiting() == far, 10.0, f"all {far} far ones are still on the broker")
 
 
-def test_prefetch_is_back_where_it_was_after_etas_and_rate_limits(scene: Scene, marks: Marks) -> None:
-    """Both are held beside what the slots need, and raise it meanwhile. Sleepers show how many messages are taken."""
+def test_prefetch_is_restored_after_etas_and_rate_limits(scene: Scene, marks: Marks) -> None:
+    """Both raise the prefetch count while they are held. The sleeping tasks show how many messages are prefetched."""
     slots, multiplier, sleepers = 5, 2, 50
     with scene.worker(worker={"concurrency": slots, "prefetch_multiplier": multiplier}) as worker:
         scene.send("mark", "eta", count=200, countdown=2.0)
@@ -175,8 +177,8 @@ def test_prefetch_is_back_where_it_was_after_etas_and_rate_limits(scene: Scene, 
         pytest.param(50_000, 2 * MEGABYTE, marks=[pytest.mark.full, pytest.mark.timeout(300)]),
     ],
 )
-def test_memory_does_not_grow_from_task_to_task(count: int, limit: int, scene: Scene, broker: str, told: Told) -> None:
-    """What the first half of the empty tasks needed (caches, the ledger's memory) is enough for the second."""
+def test_memory_does_not_grow_with_task_count(count: int, limit: int, scene: Scene, broker: str, told: Told) -> None:
+    """The memory allocated for the first half of the tasks (caches, the ledger) is enough for the second half."""
     with scene.worker(worker={"concurrency": 100}) as worker:
         run_marks(scene, 500)
         begin = worker.rss_bytes
@@ -203,8 +205,8 @@ def run_marks(scene: Scene, count: int) -> None:
 @pytest.mark.full
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("broker", ["rabbitmq"])
-def test_memory_after_a_million_tasks(scene: Scene, marks: Marks, told: Told) -> None:
-    """Within 5 MB of what it was after the first 50,000."""
+def test_memory_is_stable_over_a_million_tasks(scene: Scene, marks: Marks, told: Told) -> None:
+    """RSS stays within 5 MB of its level after the first 50,000 tasks."""
     first, count, step = 50_000, 1_000_000, 10_000
     with scene.worker(worker={"concurrency": 100}) as worker:
         levels = {}

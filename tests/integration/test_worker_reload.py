@@ -1,4 +1,4 @@
-"""``--reload``: new code after the running tasks, old code while the new one cannot be used, nothing left behind."""
+"""``--reload``: restarts once running tasks finish, keeps the old code while the new is broken, and leaks no files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.worker import Worker, write_ini
 TASKS = load_program("worker_reload/tasks")
 
 
-def test_reload(tmp_path: Path) -> None:
+def test_reload_waits_for_running_tasks_and_valid_code(tmp_path: Path) -> None:
     words = tmp_path / "shop" / "words.py"
     files = {"shop/__init__.py": "", "shop/tasks.py": TASKS, "shop/words.py": "WORD = 'old'"}
     urls = {
@@ -49,13 +49,13 @@ def test_reload(tmp_path: Path) -> None:
         worker.wait_for_line(r"\bready\b", 20.0, count=2)
         word, environ, pid, files_open = say().get(timeout=15)
         assert (word, environ, pid) == ("brand new", "brand new", old[2])
-        assert files_open < 1.5 * old[3], "what one process had open is open in the next"  # some come and go
+        assert files_open < 1.5 * old[3], "what one process had open is open in the next"  # the count fluctuates
         assert worker.stop() == 0
     client.close()
 
 
-def test_signal_on_the_way_from_one_process_to_the_next_is_heard(tmp_path: Path) -> None:
-    """What the app does at its exit may take its time."""
+def test_sigterm_during_restart_stops_worker(tmp_path: Path) -> None:
+    """The signal arrives while the app's exit handler is running."""
     tasks = load_program("worker_reload/signal_during_restart")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}
     urls = {"broker": {"url": f"sqlite:///{tmp_path}/broker.db"}}
@@ -73,8 +73,8 @@ def test_signal_on_the_way_from_one_process_to_the_next_is_heard(tmp_path: Path)
         assert worker.wait() == EXIT_OK
 
 
-def test_worker_that_hangs_on_its_way_to_the_next_process_asks_to_be_replaced(tmp_path: Path) -> None:
-    """By its exit code: with 0, systemd would not start it again."""
+def test_hang_during_restart_exits_with_nonzero_code(tmp_path: Path) -> None:
+    """With exit code 0, systemd would not restart the worker."""
     tasks = load_program("worker_reload/hang_during_restart")
     files = {"shop/__init__.py": "", "shop/tasks.py": tasks}
     with Worker(tmp_path, app="shop.tasks:app", files=files, arguments=["--reload"]) as worker:
@@ -83,7 +83,7 @@ def test_worker_that_hangs_on_its_way_to_the_next_process_asks_to_be_replaced(tm
 
 
 @pytest.mark.full
-def test_new_module_with_a_fault_is_tried_again_when_it_changes(tmp_path: Path) -> None:
+def test_broken_new_module_is_retried_when_it_changes(tmp_path: Path) -> None:
     """The running worker has never imported it."""
     tasks = "from greenworker import App\napp = App('shop')\n"
     shop = tmp_path / "shop"
