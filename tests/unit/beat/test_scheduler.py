@@ -1,4 +1,4 @@
-"""The scheduler on the embedded broker: what it puts on the queue, and what one faulty task does to the others."""
+"""The beat scheduler on the embedded broker: the messages it publishes, and isolation of faulty periodic tasks."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def make_app(tmp_path: Path, clock: FakeClock) -> Iterator[MakeApp]:
 
 
 class Beat:
-    """A scheduler, and what it has sent."""
+    """A running scheduler and a consumer for the messages it publishes."""
 
     def __init__(self, app: App, clock: FakeClock, folder: Path) -> None:
         self.scheduler = Scheduler(app, beat_store(app, create=True), clock)
@@ -88,7 +88,7 @@ class Beat:
         self.consumer.close()
 
 
-def test_messages_are_as_written_and_named_after_their_due_times(
+def test_message_matches_definition_and_id_contains_due_time(
     make_app: MakeApp, clock: FakeClock, tmp_path: Path
 ) -> None:
     app = make_app()
@@ -98,7 +98,7 @@ def test_messages_are_as_written_and_named_after_their_due_times(
         with Beat(app, clock, tmp_path) as beat:
             clock.advance(10)
             message = beat.consumer.take(1)[0].envelope
-            clock.advance(3600)  # the machine's clock is set forward: one each for the hour
+            clock.advance(3600)  # the clock jumps forward: each task is sent once for the missed hour
             late = beat.take(2)
     finally:
         before_task_publish.disconnect(dispatch_uid="beat")
@@ -110,7 +110,7 @@ def test_messages_are_as_written_and_named_after_their_due_times(
     assert told == ["shop.mail", "shop.mail", "shop.report"]
 
 
-def test_faulty_tasks_are_told_and_the_others_are_sent(
+def test_faulty_tasks_are_logged_and_others_still_sent(
     make_app: MakeApp, clock: FakeClock, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -142,7 +142,7 @@ def test_faulty_tasks_are_told_and_the_others_are_sent(
     assert "no queue is bound to exchange 'no such exchange'" in caplog.text
 
 
-def test_many_that_are_due_together_are_sent_once_each_whatever_is_among_them(
+def test_tasks_due_together_are_sent_once_each_despite_unroutable_one(
     make_app: MakeApp, clock: FakeClock, tmp_path: Path
 ) -> None:
     app = make_app("")
@@ -160,9 +160,7 @@ def test_many_that_are_due_together_are_sent_once_each_whatever_is_among_them(
             assert sorted(ids) == sorted(f"tick{number}:2026-01-01T00:00:{seconds}Z" for number in range(250))
 
 
-def test_what_cannot_be_published_is_tried_again_now_and_then(
-    make_app: MakeApp, clock: FakeClock, tmp_path: Path
-) -> None:
+def test_failed_publish_is_retried_with_delay(make_app: MakeApp, clock: FakeClock, tmp_path: Path) -> None:
     tries: list[float] = []
 
     def router(name: str, args: Any, kwargs: Any, options: Any) -> dict[str, Any]:
@@ -174,10 +172,10 @@ def test_what_cannot_be_published_is_tried_again_now_and_then(
     with Beat(app, clock, tmp_path):
         clock.advance(10)
         wait_until(lambda: len(tries) >= 3)
-    assert min(later - earlier for earlier, later in pairwise(tries)) > 0.2  # a third of the lease lies between two
+    assert min(later - earlier for earlier, later in pairwise(tries)) > 0.2  # retries are a third of the lease apart
 
 
-def test_a_unique_task_is_not_sent_while_the_one_before_waits(
+def test_unique_task_is_skipped_while_previous_run_is_queued(
     make_app: MakeApp, clock: FakeClock, tmp_path: Path
 ) -> None:
     app = make_app("[beat]\nlease_timeout = 1s\n")
@@ -190,7 +188,7 @@ def test_a_unique_task_is_not_sent_while_the_one_before_waits(
     begun = int(clock.utcnow().timestamp())
     with Beat(app, clock, tmp_path):
         for seconds in (10, 20, 30, 40):
-            if seconds == 40:  # it has run
+            if seconds == 40:  # simulate the first run finishing
                 release_lock(
                     app, app.prepare("shop.sync", (1,), None, {"task_id": "sync:2026-01-01T00:00:10Z"}).envelope
                 )
@@ -205,7 +203,7 @@ def test_a_unique_task_is_not_sent_while_the_one_before_waits(
     store.close()
 
 
-def test_code_schedules_in_celerys_form_too(make_app: MakeApp) -> None:
+def test_add_periodic_task_accepts_celery_arguments(make_app: MakeApp) -> None:
     app = make_app()
     add = app.task(name="shop.add")(lambda x, y: x + y)
     assert app.add_periodic_task(30.0, add.s(1, 2), expires=10) == "shop.add(1, 2)"
@@ -223,14 +221,14 @@ def test_code_schedules_in_celerys_form_too(make_app: MakeApp) -> None:
         (("", "shop.add", 5), "expected a name"),
     ],
 )
-def test_code_that_schedules_what_cannot_be_is_told_at_once(
+def test_invalid_schedule_arguments_raise_value_error(
     make_app: MakeApp, arguments: tuple[Any, Any, Any], problem: str
 ) -> None:
     with pytest.raises(ValueError, match=problem):
         make_app().schedule(*arguments)
 
 
-def test_when_it_is_sent_is_beats_to_say(make_app: MakeApp) -> None:
+def test_schedule_rejects_countdown_option(make_app: MakeApp) -> None:
     app = make_app()
     with pytest.raises(TypeError, match="unknown option 'countdown'"):
         app.schedule("x", app.signature("shop.add", countdown=5), 5)

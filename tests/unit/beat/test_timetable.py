@@ -1,4 +1,4 @@
-"""What beat sends and when, worked out without a broker: pauses, clocks that are set, schedules that change."""
+"""Due-time computation, without a broker: downtime, clock jumps and schedule changes."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def at(seconds: float) -> datetime:
 
 
 class Node:
-    """A timetable whose progress is kept as a store would keep it."""
+    """A timetable with its progress kept in memory instead of in a store."""
 
     def __init__(self, *tasks: PeriodicTask, progress: Mapping[str, Progress] | None = None, zone: str = "UTC") -> None:
         self.timetable = Timetable(tasks, zone, TAKEOVER)
         self.progress = dict(progress or {})
 
     def sent(self, now: datetime) -> list[str]:
-        """What is sent at ``now``: name and seconds after noon."""
+        """Return the runs sent at ``now``, each as the task name and seconds after noon."""
         self.progress = self.timetable.begin(self.progress, now)
         found = []
         for due in list(self.timetable.due(self.progress, now)):
@@ -43,7 +43,7 @@ class Node:
         return found
 
 
-def test_each_due_time_is_sent_once_and_a_new_task_begins_with_the_next_one() -> None:
+def test_new_task_starts_at_next_due_time_and_each_is_sent_once() -> None:
     node = Node(periodic("every 10s"), periodic("0 13 * * *", "daily"))
     assert node.sent(at(0)) == []
     assert node.sent(at(9.999)) == []
@@ -52,7 +52,7 @@ def test_each_due_time_is_sent_once_and_a_new_task_begins_with_the_next_one() ->
     assert node.sent(at(3600)) == ["tick 3600", "daily 3600"]
 
 
-def test_after_a_takeover_all_that_was_due_is_sent_and_after_a_longer_pause_the_last_alone(
+def test_takeover_sends_all_missed_runs_and_long_outage_only_the_last(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     first = Node(periodic("every 10s"))
@@ -67,7 +67,7 @@ def test_after_a_takeover_all_that_was_due_is_sent_and_after_a_longer_pause_the_
     assert another.sent(at(7210)) == ["tick 7210"]
 
 
-def test_what_is_later_than_its_catch_up_limit_is_left_out_for_good(caplog: pytest.LogCaptureFixture) -> None:
+def test_run_later_than_catch_up_limit_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
     node = Node(periodic("0 * * * *", catch_up_limit=600), periodic("0 * * * *", "patient"))
     node.sent(at(1))
     assert node.sent(at(3600 + 601)) == ["patient 3600"]
@@ -76,11 +76,11 @@ def test_what_is_later_than_its_catch_up_limit_is_left_out_for_good(caplog: pyte
     assert node.sent(at(7200 + 599)) == ["tick 7200", "patient 7200"]
 
 
-def test_a_clock_that_is_set_back_does_not_silence_a_task(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_keeps_running_after_clock_is_set_back(caplog: pytest.LogCaptureFixture) -> None:
     node = Node(periodic("every 10s"))
     node.sent(at(3600))
     assert node.sent(at(3610)) == ["tick 3610"]
-    assert node.sent(at(3590)) == []  # the clock of another node may be behind: what was sent is not sent again
+    assert node.sent(at(3590)) == []  # another node's clock may lag, so sent runs are not repeated
     assert node.sent(at(3611)) == []
     assert "in the future" not in caplog.text
     assert node.sent(at(15)) == []
@@ -88,14 +88,14 @@ def test_a_clock_that_is_set_back_does_not_silence_a_task(caplog: pytest.LogCapt
     assert node.sent(at(20)) == ["tick 20"]
 
 
-def test_a_clock_that_is_set_forward_sends_one_for_the_hour_that_was_not() -> None:
+def test_clock_jump_forward_sends_only_the_last_missed_run() -> None:
     node = Node(periodic("every 10s"))
     node.sent(at(0))
     assert node.sent(at(10)) == ["tick 10"]
     assert node.sent(at(3615)) == ["tick 3610"]
 
 
-def test_another_schedule_or_time_zone_begins_now() -> None:
+def test_changed_schedule_or_time_zone_resets_progress() -> None:
     node = Node(periodic("0 1 * * *"))
     node.sent(at(0))
     assert Node(periodic("0 1 * * *"), progress=node.progress).sent(at(86_400)) == ["tick 46800"]
@@ -103,7 +103,7 @@ def test_another_schedule_or_time_zone_begins_now() -> None:
     assert Node(periodic("0 1 * * *"), progress=node.progress, zone="Europe/Berlin").sent(at(86_400)) == []
 
 
-def test_tasks_that_are_gone_are_forgotten_and_one_that_is_never_due_disturbs_nobody(
+def test_removed_task_is_forgotten_and_never_due_task_is_harmless(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -115,8 +115,8 @@ def test_tasks_that_are_gone_are_forgotten_and_one_that_is_never_due_disturbs_no
     assert caplog.text == ""
 
 
-def test_a_schedule_that_fails_is_told_once_and_asked_again(caplog: pytest.LogCaptureFixture) -> None:
-    """It may be a class of a Celery project, which looks something up."""
+def test_schedule_error_is_logged_once_and_retried(caplog: pytest.LogCaptureFixture) -> None:
+    """A Celery project's custom schedule class may do a lookup that fails."""
 
     class Moody:
         words = "moody"
@@ -136,7 +136,7 @@ def test_a_schedule_that_fails_is_told_once_and_asked_again(caplog: pytest.LogCa
 
 
 class Answers(PolledSchedule):
-    """Gives the answers in order, and records the times of the last run that it is told."""
+    """Returns the given answers in order and records each ``last_run`` it receives."""
 
     def __init__(self, *answers: tuple[bool, float] | Exception) -> None:
         self.answers, self.last_runs = list(answers), []
@@ -148,7 +148,7 @@ class Answers(PolledSchedule):
         return answer
 
 
-def test_a_polled_schedule_is_asked_when_it_says_and_survives_errors() -> None:
+def test_polled_schedule_is_polled_at_requested_times_and_survives_errors() -> None:
     schedule = Answers((False, 9.5), (True, 60), OSError("no database"), (True, float("inf")))
     node = Node(PeriodicTask("own", Signature("shop.tick"), schedule, "shop.py:1"))
     assert [each for second in range(200) for each in node.sent(at(second + 0.01))] == ["own 10", "own 75"]
@@ -158,6 +158,6 @@ def test_a_polled_schedule_is_asked_when_it_says_and_survives_errors() -> None:
 def test_a_polled_run_stays_due_until_it_is_sent() -> None:
     node = Node(PeriodicTask("own", Signature("shop.tick"), Answers((True, 3600)), "shop.py:1"))
     node.progress = node.timetable.begin({}, at(0))
-    assert len(list(node.timetable.due(node.progress, at(1)))) == 1  # and the broker is down
+    assert len(list(node.timetable.due(node.progress, at(1)))) == 1  # due but not sent, as in a broker outage
     assert node.sent(at(9)) == ["own 1"]
     assert node.sent(at(10)) == []

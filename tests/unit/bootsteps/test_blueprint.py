@@ -1,4 +1,4 @@
-"""Blueprints: what is called in which order, and the states of a life."""
+"""Blueprints: the order of step calls, and lifecycle states."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_steps_start_in_order_and_close_and_stop_in_reverse() -> None:
     assert journal.take() == ["stop three", "stop two", "stop one"]
 
 
-def test_terminate_goes_in_reverse_too() -> None:
+def test_terminate_runs_in_reverse_order() -> None:
     blueprint, journal = blueprint_of(One, Two, Three)
     blueprint.start(journal)
     journal.take()
@@ -53,7 +53,7 @@ def test_terminate_goes_in_reverse_too() -> None:
     assert blueprint.state is State.STOPPED
 
 
-def test_a_step_that_takes_no_part_is_never_created() -> None:
+def test_excluded_step_is_never_created() -> None:
     class Absent(Recording):
         name = "absent"
 
@@ -72,7 +72,7 @@ def test_a_step_that_takes_no_part_is_never_created() -> None:
 
 
 def moved_to(state: State) -> tuple[Blueprint[Journal], Journal]:
-    """A blueprint in ``state``, by the moves of a real life where there is one."""
+    """Return a blueprint in ``state``, reached through real transitions where possible."""
     blueprint, journal = blueprint_of(One)
     if state in {State.RUNNING, State.CLOSING, State.STOPPED}:
         blueprint.start(journal)
@@ -87,7 +87,7 @@ def moved_to(state: State) -> tuple[Blueprint[Journal], Journal]:
 
 
 @pytest.mark.parametrize("state", State)
-def test_start_is_legal_before_a_life_and_after_it(state: State) -> None:
+def test_start_is_legal_only_when_new_or_stopped(state: State) -> None:
     blueprint, journal = moved_to(state)
     if state in {State.NEW, State.STOPPED}:
         blueprint.start(journal)
@@ -100,7 +100,7 @@ def test_start_is_legal_before_a_life_and_after_it(state: State) -> None:
 
 
 @pytest.mark.parametrize("state", State)
-def test_close_and_stop_are_legal_always(state: State) -> None:
+def test_close_and_stop_are_legal_in_every_state(state: State) -> None:
     assert {(state, Event.CLOSE), (state, Event.STOP)} <= set(TRANSITIONS)
     blueprint, journal = moved_to(state)
     blueprint.close(journal)
@@ -111,7 +111,7 @@ def test_close_and_stop_are_legal_always(state: State) -> None:
     assert blueprint.state is (State.NEW if state is State.NEW else State.STOPPED)
 
 
-def test_every_state_is_reached_and_left_and_no_table_row_is_unused() -> None:
+def test_every_state_has_transitions_in_and_out() -> None:
     reached = {State.NEW} | {to for (at, _), to in TRANSITIONS.items() if to is not at}
     left = {at for (at, _), to in TRANSITIONS.items() if to is not at}
     assert reached == left == set(State)
@@ -160,5 +160,5 @@ def test_the_boot_order_and_each_steps_time_are_logged_at_debug_level(caplog: py
     ]
 
 
-def test_a_consumer_step_is_an_ordinary_step() -> None:
+def test_consumer_step_is_a_step_subclass() -> None:
     assert issubclass(ConsumerStep, Step)

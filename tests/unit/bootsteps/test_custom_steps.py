@@ -1,4 +1,4 @@
-"""Boot steps of users: found, named, put in order, and named again when they fail."""
+"""Custom boot steps: loading, naming, ordering and error reporting."""
 
 from __future__ import annotations
 
@@ -41,18 +41,18 @@ def names(*users: type[Step[Any]]) -> list[str]:
         ({"near": "two", "requires": ("two",)}, "one two extra three"),
     ],
 )
-def test_a_users_step_goes_where_it_says(place: dict[str, Any], order: str) -> None:
+def test_custom_step_is_inserted_at_requested_position(place: dict[str, Any], order: str) -> None:
     assert names(step("extra", **place)) == order.split()
 
 
-def test_steps_at_one_place_start_in_the_order_given() -> None:
+def test_steps_at_same_position_keep_listed_order() -> None:
     users = [step(name, after="one") for name in "abc"] + [step(name, before="two") for name in "xyz"]
     assert "".join(names(*users)) == "one" + "abcxyz" + "two" + "three"
     assert names(step("b"), step("a")) == ["one", "two", "three", "b", "a"]
 
 
-def test_what_is_required_comes_first_wherever_it_stands_in_the_list() -> None:
-    """Also if that moves it away from where it would be otherwise."""
+def test_required_step_comes_first_regardless_of_list_order() -> None:
+    """Even if that moves the required step from its default position."""
     base = step("base")
     users = [step("early", before="two", requires=("base",)), step("late", requires=(base,)), base]
     for seed in range(6):
@@ -62,7 +62,7 @@ def test_what_is_required_comes_first_wherever_it_stands_in_the_list() -> None:
         assert order.index("base") < order.index("late")
 
 
-def test_steps_that_are_last_stay_last() -> None:
+def test_step_marked_last_stays_after_custom_steps() -> None:
     loop = step("loop", last=True)
     assert [each.name for each in order_steps("test", (One, loop), [Extra])] == ["one", "extra", "loop"]
 
@@ -76,7 +76,7 @@ def test_steps_that_are_last_stay_last() -> None:
         "celery.worker.consumer.delayed_delivery:DelayedDelivery",
     ],
 )
-def test_celerys_names_of_its_steps_mean_ours(reference: str) -> None:
+def test_celery_step_names_resolve_to_builtin_steps(reference: str) -> None:
     own = (step("state_db"), step("autoscale"), step("delayed_delivery"))
     user = step("user", requires={reference}, near="state_db")
     order = order_steps("test", own, [user])
@@ -84,7 +84,7 @@ def test_celerys_names_of_its_steps_mean_ours(reference: str) -> None:
     assert order.index(user) == wanted
 
 
-def test_classes_of_celerys_steps_mean_ours() -> None:
+def test_celery_step_classes_resolve_to_builtin_steps() -> None:
     from celery.worker.components import Pool
 
     pool, user = step("pool"), step("user", requires=(Pool,), near="pool")
@@ -99,7 +99,7 @@ class Requiring(Step[Any]):
     requires = (f"{__name__}:Required",)
 
 
-def test_a_class_that_is_required_need_not_be_listed() -> None:
+def test_required_step_class_is_added_automatically() -> None:
     users = load_user_steps("worker", [Requiring])
     assert [each.name for each in order_steps("test", OWN, users)][3:] == [
         f"{__name__}.Required",
@@ -110,7 +110,7 @@ def test_a_class_that_is_required_need_not_be_listed() -> None:
 # -- names
 
 
-def test_a_step_names_itself() -> None:
+def test_step_name_defaults_to_qualified_class_name() -> None:
     class Nameless(ConsumerStep[Any]):
         pass
 
@@ -125,7 +125,7 @@ def test_a_step_names_itself() -> None:
     assert (Named.name, NamedToo.name) == ("named", "named")
 
 
-# -- mistakes
+# -- configuration errors
 
 
 @pytest.mark.parametrize(
@@ -139,13 +139,13 @@ def test_a_step_names_itself() -> None:
         ([step("one")], r"two steps are named 'one'"),
     ],
 )
-def test_what_cannot_be_ordered_is_told(users: list[type[Step[Any]]], text: str) -> None:
+def test_invalid_step_order_raises_settings_error(users: list[type[Step[Any]]], text: str) -> None:
     with pytest.raises(SettingsError, match=text) as raised:
         Blueprint("test", OWN, users)
     assert raised.value.exit_code == EXIT_CONFIG
 
 
-def test_all_mistakes_are_told_at_once_with_their_files() -> None:
+def test_all_ordering_errors_are_reported_with_source_location() -> None:
     class Lost(Step[Any]):
         requires = ("nowhere",)
 
@@ -155,7 +155,7 @@ def test_all_mistakes_are_told_at_once_with_their_files() -> None:
     assert f"{__file__}:" in raised.value.problems[0]
 
 
-def test_a_step_that_takes_messages_belongs_to_the_consumer() -> None:
+def test_consumer_step_is_rejected_in_worker_blueprint() -> None:
     class Taking(ConsumerStep[Any]):
         def get_consumers(self, channel: Any) -> list[Any]:
             return []
@@ -165,11 +165,11 @@ def test_a_step_that_takes_messages_belongs_to_the_consumer() -> None:
     assert load_user_steps("consumer", [Taking]) == [Taking]
 
 
-# -- Celery's way to write them
+# -- Celery-style steps
 
 
 class Celerys(StartStopStep[Any]):
-    """As in Celery's documentation."""
+    """A step written as in Celery's documentation."""
 
     def __init__(self, worker: Journal, **options: Any) -> None:
         super().__init__(worker, **options)
@@ -186,7 +186,7 @@ class Celerys(StartStopStep[Any]):
         worker.calls.append("stop")
 
 
-def test_a_step_as_celery_has_it() -> None:
+def test_celery_style_step_gets_lifecycle_calls() -> None:
     journal = Journal()
     blueprint: Blueprint[Any] = Blueprint("test", (One,), (Celerys,))
     blueprint.apply(journal)
@@ -197,7 +197,7 @@ def test_a_step_as_celery_has_it() -> None:
     assert journal.take() == ["start one", "start", "close one", "stop", "terminate one"]
 
 
-def test_what_create_returns_is_the_service() -> None:
+def test_object_returned_by_create_is_the_service() -> None:
     class Service:
         def start(self) -> None:
             journal.calls.append("service starts")
@@ -232,7 +232,7 @@ def test_what_create_returns_is_the_service() -> None:
         (type("OperationalError", (Exception,), {})("of a database's driver"), EXIT_SOFTWARE, True),
     ],
 )
-def test_a_step_that_fails_is_named(error: Exception, exit_code: int, is_connection_error: bool) -> None:
+def test_step_error_names_step_and_sets_exit_code(error: Exception, exit_code: int, is_connection_error: bool) -> None:
     def fail(self: Any, parent: Any) -> None:
         raise error
 
@@ -244,8 +244,8 @@ def test_a_step_that_fails_is_named(error: Exception, exit_code: int, is_connect
     assert journal.take()[-1] == "stop one"
 
 
-def test_the_last_line_names_the_step_that_hangs(caplog: pytest.LogCaptureFixture) -> None:
-    """Users' steps are in any log."""
+def test_custom_step_is_logged_before_it_starts_or_stops(caplog: pytest.LogCaptureFixture) -> None:
+    """At INFO level, so that the last log line identifies a step that hangs."""
     seen: list[str] = []
 
     def look(self: Any, parent: Any) -> None:
@@ -258,7 +258,7 @@ def test_the_last_line_names_the_step_that_hangs(caplog: pytest.LogCaptureFixtur
     assert seen == ["test blueprint: starting slow", "test blueprint: stopping slow"]
 
 
-def test_close_comes_once() -> None:
+def test_close_twice_closes_once() -> None:
     blueprint, journal = blueprint_of(One)
     blueprint.start(journal)
     blueprint.close(journal)
@@ -267,7 +267,7 @@ def test_close_comes_once() -> None:
     assert journal.take() == ["start one", "close one", "stop one"]
 
 
-def test_an_info_that_fails_hides_no_other() -> None:
+def test_failing_info_does_not_hide_other_steps() -> None:
     def fail(self: Any, parent: Any) -> None:
         raise ValueError("no idea")
 

@@ -1,4 +1,4 @@
-"""Blueprints whose steps fail, or that are stopped while a step still starts or stops: none is left running."""
+"""No step is left running when a step fails, or when the blueprint is stopped during a start or stop."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Failing(Recording):
 
 
 @pytest.mark.parametrize("error", [DeliberateError("broken"), KeyboardInterrupt(), SystemExit(3)])
-def test_a_failed_start_undoes_what_was_started_in_reverse(error: BaseException) -> None:
+def test_failed_start_stops_started_steps_in_reverse(error: BaseException) -> None:
     blueprint, journal = blueprint_of(One, Two, type("Broken", (Failing,), {"error": error}), Extra)
     with pytest.raises(type(error)) as raised:
         blueprint.start(journal)
@@ -49,7 +49,7 @@ def test_a_failed_start_undoes_what_was_started_in_reverse(error: BaseException)
 
 
 @pytest.mark.parametrize("method", ["close", "stop", "terminate"])
-def test_a_step_that_fails_to_end_does_not_keep_the_others(method: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_step_error_during_shutdown_does_not_skip_other_steps(method: str, caplog: pytest.LogCaptureFixture) -> None:
     def fail(self: Step[Journal], parent: Journal) -> None:
         raise DeliberateError(method)
 
@@ -65,7 +65,7 @@ def test_a_step_that_fails_to_end_does_not_keep_the_others(method: str, caplog: 
     assert record.exc_info[0] is DeliberateError
 
 
-def test_a_stop_that_is_interrupted_can_be_finished() -> None:
+def test_interrupted_stop_can_be_resumed() -> None:
     class Interrupted(Recording):
         name = "interrupted"
         interrupts = iter([KeyboardInterrupt()])
@@ -86,11 +86,11 @@ def test_a_stop_that_is_interrupted_can_be_finished() -> None:
     assert blueprint.state is State.STOPPED
 
 
-# -- several greenlets (threads here: the contract is the same)
+# -- concurrent calls (threads stand in for greenlets: the contract is the same)
 
 
 class Gated(Recording):
-    """Start and stop wait for their gate; each says when it is there."""
+    """``start`` and ``stop`` each set an event on entry, then block on a gate."""
 
     name = "gated"
 
@@ -138,7 +138,7 @@ def test_stop_during_start_starts_no_further_step_and_leaves_none_running() -> N
         assert blueprint.state is State.STOPPED
         assert journal.take() == ["start one", "stop gated", "stop one"]
         gated.start_gate.set()
-    assert journal.take() == ["start gated", "stop gated"]  # it came too late to be stopped the first time
+    assert journal.take() == ["start gated", "stop gated"]  # it finished starting after the first stop
     assert blueprint.state is State.STOPPED
 
 
@@ -155,7 +155,7 @@ def test_close_during_start_starts_no_further_step() -> None:
     assert journal.take() == ["stop gated", "stop one"]
 
 
-def test_terminate_ends_a_stop_that_waits() -> None:
+def test_terminate_unblocks_pending_stop() -> None:
     blueprint, journal, gated = gated_blueprint()
     gated.start_gate.set()
     blueprint.start(journal)
@@ -170,7 +170,7 @@ def test_terminate_ends_a_stop_that_waits() -> None:
     assert blueprint.state is State.STOPPED
 
 
-def test_a_second_stop_waits_for_the_step_that_the_first_one_waits_for() -> None:
+def test_second_stop_waits_for_the_same_blocked_step() -> None:
     blueprint, journal, gated = gated_blueprint()
     gated.start_gate.set()
     blueprint.start(journal)

@@ -1,4 +1,4 @@
-"""Steps with a service of their own; and the stress helper, which sees each promise that such a step breaks."""
+"""Steps that own a service, and the stress helper that detects violations of the step contract."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TIMEOUT = 5.0
 
 
 class Service:
-    """A thread that waits to be told to end; files a line for each call."""
+    """Runs a thread until stopped and records each call."""
 
     def __init__(self, parent: Journal) -> None:
         self.parent = parent
@@ -111,13 +111,13 @@ def test_a_step_without_a_service_does_nothing() -> None:
     assert journal.take() == ["start one", "close one", "terminate one"]
 
 
-def test_info_has_a_row_for_each_step_that_has_something_to_tell() -> None:
+def test_info_includes_only_steps_that_report_something() -> None:
     parent = ServingParent()
     blueprint: Blueprint[Any] = Blueprint("test", (One, Serving)).apply(parent)
     assert blueprint.info(parent) == {"serving": {"alive": False}}
 
 
-# -- the stress helper: passes what keeps the contract, sees each breach
+# -- the stress helper: accepts conforming steps and detects each violation
 
 
 @contextmanager
@@ -133,12 +133,12 @@ def broken_start(parent: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("step_class", [Serving, FullyServing])
-def test_stress_passes_steps_that_keep_the_contract(step_class: type[Serving]) -> None:
+def test_stress_accepts_conforming_steps(step_class: type[Serving]) -> None:
     stress_step(step_class, ServingParent, lambda parent: parent.running, break_start=broken_start)
 
 
 class StopsLate(Serving):
-    """Its stop does not wait."""
+    """``stop`` returns before the service has stopped."""
 
     def stop(self, parent: Any) -> None:
         if parent.service.alive:
@@ -212,7 +212,7 @@ class IgnoresTerminate(Serving):
         (IgnoresTerminate, "still runs when terminate has returned"),
     ],
 )
-def test_stress_sees_a_broken_promise(step_class: type[Serving], complaint: str) -> None:
+def test_stress_detects_contract_violation(step_class: type[Serving], complaint: str) -> None:
     parents: list[ServingParent] = []
 
     def make_parent() -> ServingParent:

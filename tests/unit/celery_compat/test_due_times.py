@@ -1,4 +1,4 @@
-"""Celery's schedules in greenworker's beat: each is due when Celery's own class says so."""
+"""Celery schedules under greenworker's beat are due at the same times as in Celery."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def due(schedule: Schedule, count: int = 3, moment: datetime = NOW) -> list[date
 
 
 def polled(schedule: CelerySchedule, last_run: datetime) -> datetime:
-    """Return when ``schedule`` is due next, if it is asked when it says to. Its clock is set accordingly."""
+    """Return the next due time by polling ``schedule`` at the intervals it requests, on a fake clock."""
     now, real = last_run + timedelta(seconds=1), schedule.celery.now()
     ahead = timedelta(minutes=round((real.replace(tzinfo=UTC) - datetime.now(UTC)) / timedelta(minutes=1)))
     clock = lambda: now.astimezone(real.tzinfo) if real.tzinfo else (now + ahead).replace(tzinfo=None)  # noqa: E731
@@ -82,19 +82,17 @@ def test_a_crontab_is_due_as_in_celery(celery: Celery, fields: dict[str, Any]) -
 
 @pytest.mark.parametrize("night", [datetime(2026, 3, 28, 22, tzinfo=UTC), datetime(2026, 10, 24, 22, tzinfo=UTC)])
 @pytest.mark.parametrize("fields", [("0,30", "2"), ("*/30", "1-3"), ("0", "*/2"), ("*/15", "2")], ids=str)
-def test_fixed_hours_are_due_as_in_celery_when_the_clocks_change(
-    celery: Celery, night: datetime, fields: tuple[str, str]
-) -> None:
+def test_fixed_hours_match_celery_across_dst_changes(celery: Celery, night: datetime, fields: tuple[str, str]) -> None:
     given = crontab(*fields, app=celery)
     assert due(schedule_of(given, BERLIN), 6, night) == due(CelerySchedule(given), 6, night)
 
 
-def test_intervals_are_those_of_greenworker(celery: Celery) -> None:
+def test_celery_interval_becomes_native_interval(celery: Celery) -> None:
     assert schedule_of(schedule(30.0, app=celery), BERLIN) == every(30)
     assert schedule_of(schedule(timedelta(hours=1), app=celery), BERLIN) == every(3600)
 
 
-def test_fractions_of_a_second_are_all_dealt_with_once() -> None:
+def test_fractional_interval_yields_each_due_time_once() -> None:
     for interval in (0.25, 0.4, 0.7, 1.5, 2.5):
         ours = schedule_of(schedule(interval), UTC)
         assert isinstance(ours, FractionalInterval)
@@ -103,13 +101,13 @@ def test_fractions_of_a_second_are_all_dealt_with_once() -> None:
         assert times[0] - NOW <= timedelta(seconds=interval + 1)
 
 
-def test_a_relative_day_begins_at_midnight_of_the_project(celery: Celery) -> None:
+def test_relative_daily_interval_is_due_at_project_midnight(celery: Celery) -> None:
     ours = schedule_of(schedule(timedelta(days=1), relative=True, app=celery), BERLIN)
     assert due(ours, 2) == [datetime(2026, 1, 30, 23, tzinfo=UTC), datetime(2026, 1, 31, 23, tzinfo=UTC)]
 
 
 class Office(schedule):
-    """Only in the hours from nine to five."""
+    """Due only between nine and five."""
 
     def is_due(self, last_run_at: datetime) -> Any:
         if not 9 <= self.now().hour < 17:
@@ -118,7 +116,7 @@ class Office(schedule):
 
 
 class Ticking(BaseSchedule):
-    """Counts from its last run, and has arguments of its own, so that it cannot be copied by Celery's methods."""
+    """Due relative to its last run. Its custom constructor keeps Celery's methods from copying it."""
 
     def __init__(self, minutes: int, *, app: Celery) -> None:
         super().__init__(app=app)
@@ -129,7 +127,7 @@ class Ticking(BaseSchedule):
         return schedstate(left <= 0, left)
 
 
-def test_classes_of_the_project_are_asked(celery: Celery) -> None:
+def test_custom_schedule_classes_are_polled(celery: Celery) -> None:
     office = schedule_of(Office(7200, app=celery), BERLIN)
     assert [time.astimezone(BERLIN).hour for time in due(office, 4)] == [15, 9, 11, 13]
     ticking = schedule_of(Ticking(10, app=celery), BERLIN)
@@ -138,8 +136,8 @@ def test_classes_of_the_project_are_asked(celery: Celery) -> None:
 
 
 @pytest.mark.parametrize("now", [lambda: datetime.now(UTC), lambda: datetime.now(timezone(timedelta(hours=1)))])
-def test_a_clock_of_the_schedule_counts(celery: Celery, now: Callable[[], datetime]) -> None:
-    """Celery takes a naive time for UTC, so this one is ahead by its zone."""
+def test_schedule_nowfun_is_respected(celery: Celery, now: Callable[[], datetime]) -> None:
+    """Celery treats a naive time as UTC, so this clock is ahead by its UTC offset."""
     ahead = now().utcoffset()
     assert ahead is not None
     given = crontab(minute=30, hour="*", nowfun=lambda: now().replace(tzinfo=None), app=celery)
@@ -149,12 +147,12 @@ def test_a_clock_of_the_schedule_counts(celery: Celery, now: Callable[[], dateti
 
 
 @pytest.mark.parametrize("given", [None, schedule(0), schedule(-1), schedule(1e-6)])
-def test_what_makes_no_sense_is_refused(given: Any) -> None:
+def test_invalid_schedule_raises_value_error(given: Any) -> None:
     with pytest.raises(ValueError, match="expected"):
         schedule_of(given, UTC)
 
 
-def test_the_sun(celery: Celery) -> None:
+def test_solar_schedule_is_due_at_sunset(celery: Celery) -> None:
     pytest.importorskip("ephem")
     from celery.schedules import solar
 

@@ -1,4 +1,4 @@
-"""Tasks of a Celery project in their slot, with limits, hooks and exits; and what of a project is refused."""
+"""Execution of Celery tasks: time limits, hooks and exits, and the custom Request classes that are rejected."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.settling import SettlerBench
 
 
 class Hooked(Task):  # type: ignore[misc]
-    """``then`` is called in each hook with its name."""
+    """Each hook calls ``then`` with the hook's name."""
 
     abstract = True
     then: Callable[[str], Any] = staticmethod(lambda name: None)
@@ -49,7 +49,7 @@ class Hooked(Task):  # type: ignore[misc]
 
 
 class ToldRequest(CelerysRequest):  # type: ignore[misc]
-    """Notes what it is told."""
+    """Records its ``on_timeout`` calls."""
 
     told: list[Any] = []  # noqa: RUF012 - the requests of a task share it
 
@@ -59,10 +59,10 @@ class ToldRequest(CelerysRequest):  # type: ignore[misc]
 
 
 class CeleryBench(Bench):
-    """A real executor with a timer that the test moves, and a project whose results are in memory."""
+    """A real executor with a fake timer, and a project with an in-memory result backend."""
 
     def __init__(self) -> None:
-        self.task_id = uuid4().hex  # all projects of this process have their results in one place
+        self.task_id = uuid4().hex  # all projects in this process share the in-memory backend
         super().__init__()
         self.executor = make_executor(CeleryExecutor, timer=self.timer, clock=self.clock)
         self.celery = Celery("shop", broker="amqp://broker.invalid", backend="cache+memory://", set_as_current=False)
@@ -75,9 +75,9 @@ class CeleryBench(Bench):
         return Context().run(self.executor.execute, self.request, cast(Any, self.run), MiddlewareStack().new)
 
     def define(self, body: Callable[[], Any] = lambda: None, **options: Any) -> None:
-        """Give the project its only task."""
+        """Register the project's only task."""
 
-        def buy() -> Any:  # Celery takes no lambda
+        def buy() -> Any:  # Celery does not accept a lambda
             return body()
 
         self.celery.task(name="shop.buy", shared=False, **options)(buy)
@@ -93,20 +93,20 @@ class CeleryBench(Bench):
 
     @property
     def state(self) -> str:
-        """What is stored of the task."""
+        """The task's state in the result backend."""
         return str(self.celery.backend.get_task_meta(self.task_id, cache=False)["status"])
 
 
 @pytest.fixture(params=["plain", "celerys"])
 def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> CeleryBench:
-    """Celery's tracer runs all tasks, or only those that are not plain."""
+    """Run each test with the fast path enabled, and with Celery's tracer for all tasks."""
     if request.param == "plain":
-        monkeypatch.setattr(trace, "build_tracer", trace.build_tracer)  # put back at the end
+        monkeypatch.setattr(trace, "build_tracer", trace.build_tracer)  # restored at teardown
         replace_build_tracer()
     return CeleryBench()
 
 
-def test_time_limits_count_in_the_body_alone(bench: CeleryBench) -> None:
+def test_time_limit_applies_to_body_only(bench: CeleryBench) -> None:
     class Slow(Hooked):
         abstract = True
         then = staticmethod(lambda name: bench.wait(2))
@@ -129,7 +129,9 @@ def test_hooks_have_no_timeout_without_a_time_limit(bench: CeleryBench) -> None:
     assert finished == ["before_start", "on_success", "after_return"]
 
 
-def test_a_hook_that_hangs_is_ended_and_the_outcome_stays(bench: CeleryBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_hanging_hook_is_interrupted_without_changing_outcome(
+    bench: CeleryBench, caplog: pytest.LogCaptureFixture
+) -> None:
     names = []
 
     class Hanging(Hooked):
@@ -162,7 +164,7 @@ def test_a_before_start_that_times_out_fails_the_task(bench: CeleryBench) -> Non
     assert "before_start hook timed out after 30 s" in str(outcome.error)
 
 
-def test_a_shutdown_before_the_body_puts_the_task_back(bench: CeleryBench) -> None:
+def test_shutdown_before_body_requeues_task(bench: CeleryBench) -> None:
     ran = []
 
     class Stopped(Hooked):
@@ -176,7 +178,7 @@ def test_a_shutdown_before_the_body_puts_the_task_back(bench: CeleryBench) -> No
     assert (ran, bench.state) == ([], states.PENDING)
 
 
-def test_a_body_that_swallows_its_hard_limit_has_not_succeeded(bench: CeleryBench) -> None:
+def test_body_that_swallows_hard_limit_still_times_out(bench: CeleryBench) -> None:
     def swallow() -> str:
         try:
             bench.wait(2)
@@ -188,7 +190,7 @@ def test_a_body_that_swallows_its_hard_limit_has_not_succeeded(bench: CeleryBenc
     assert bench.state == states.PENDING  # the settler stores the failure
 
 
-def test_the_projects_request_is_told_of_a_soft_limit(bench: CeleryBench) -> None:
+def test_custom_request_is_notified_of_soft_limit(bench: CeleryBench) -> None:
     ToldRequest.told = []
     outcome = bench.execute(lambda: bench.wait(2), soft_time_limit=1, Request=ToldRequest)
     assert isinstance(outcome, Failed)
@@ -206,15 +208,15 @@ def test_the_projects_request_is_told_of_a_soft_limit(bench: CeleryBench) -> Non
         (MemoryError("full"), "full"),
     ],
 )
-def test_what_would_end_a_process_fails_the_task(bench: CeleryBench, raised: BaseException, stored: str) -> None:
+def test_process_exiting_exception_fails_the_task(bench: CeleryBench, raised: BaseException, stored: str) -> None:
     outcome = bench.execute(raising(raised))
     assert isinstance(outcome, Failed)
     assert str(outcome.error) == stored
     assert bench.state == states.FAILURE
 
 
-def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options_want(bench: CeleryBench) -> None:
-    """They want it to run again when a process is lost, which would go on for ever."""
+def test_repeatedly_crashing_task_fails_despite_reject_on_worker_lost(bench: CeleryBench) -> None:
+    """Honouring the option would requeue the task forever."""
     bench.define(acks_late=True, reject_on_worker_lost=True)
     request = bench.receive()
     around = SettlerBench()
@@ -227,7 +229,7 @@ def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options
     assert [settlement for _, settlement in bench.source.settled] == [Settlement.ACK]
 
 
-# --- which tasks are plain
+# --- fast-path eligibility
 
 
 @pytest.mark.parametrize(
@@ -240,14 +242,14 @@ def test_a_task_that_has_killed_its_process_too_often_fails_whatever_its_options
         ({"backend": object()}, "it has its own result backend, or one with a process_cleanup hook"),
     ],
 )
-def test_celerys_tracer_runs_a_task_only_if_it_has_to(options: dict[str, Any], reason: str) -> None:
+def test_celery_tracer_is_used_only_when_needed(options: dict[str, Any], reason: str) -> None:
     bench = CeleryBench()
     bench.define(**options)
     bench.receive()
     assert reason_for_celery_tracer(bench.celery.tasks["shop.buy"]) == reason
 
 
-# --- what is refused at the start
+# --- requests rejected at startup
 
 
 class OwnExecution(CelerysRequest):  # type: ignore[misc]
@@ -255,7 +257,7 @@ class OwnExecution(CelerysRequest):  # type: ignore[misc]
         return super().execute_using_pool(pool, **options)
 
 
-def test_a_task_that_has_looked_at_its_request_leaves_it_not_to_the_garbage_collector(bench: CeleryBench) -> None:
+def test_accessing_task_request_creates_no_reference_cycle(bench: CeleryBench) -> None:
     assert bench.execute(lambda: bench.celery.tasks["shop.buy"].request.id) == Succeeded(bench.task_id)
     request = weakref.ref(bench.request)
     gc.disable()
@@ -266,12 +268,12 @@ def test_a_task_that_has_looked_at_its_request_leaves_it_not_to_the_garbage_coll
         gc.enable()
 
 
-def test_a_request_whose_code_would_never_run_is_refused(bench: CeleryBench) -> None:
+def test_request_overriding_unsupported_method_is_rejected(bench: CeleryBench) -> None:
     bench.define(Request=OwnExecution)
     with pytest.raises(AppError, match=r"OwnExecution overrides execute_using_pool, which greenworker never calls"):
         bench.receive()
 
 
-def test_a_request_with_what_greenworker_calls_is_taken(bench: CeleryBench) -> None:
+def test_request_overriding_supported_method_is_accepted(bench: CeleryBench) -> None:
     bench.define(Request=ToldRequest)
     assert isinstance(bench.receive().celery, ToldRequest)

@@ -1,4 +1,4 @@
-"""The periodic tasks of a Celery project: what beat is given of them, and the messages that it sends."""
+"""Periodic tasks of a Celery project: how beat loads them, and the messages it sends."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def celery() -> Iterator[Celery]:
 
 
 def sent(celery: Celery, entry: Mapping[str, Any], at: datetime = AT) -> list[Outgoing]:
-    """What is sent for an entry of ``beat_schedule``."""
+    """Return the messages sent for one ``beat_schedule`` entry."""
     celery.conf.beat_schedule = {"entry": {"schedule": 60, **entry}}
     app = served(celery)
     (task,), problems = periodic_tasks(app, AT)
@@ -56,7 +56,7 @@ def sent(celery: Celery, entry: Mapping[str, Any], at: datetime = AT) -> list[Ou
     return list(task.messages(app, at))
 
 
-def test_a_message_is_as_celery_beat_sends_it(celery: Celery) -> None:
+def test_message_matches_celery_beat(celery: Celery) -> None:
     (message,) = sent(
         celery,
         {
@@ -79,7 +79,7 @@ def test_a_message_is_as_celery_beat_sends_it(celery: Celery) -> None:
     assert message.queue.name == "celery"
 
 
-def test_routes_and_options_say_where_it_goes(celery: Celery) -> None:
+def test_routes_and_entry_options_determine_destination(celery: Celery) -> None:
     (routed,) = sent(celery, {"task": "shop.routed"})
     (queued,) = sent(celery, {"task": "not.known.here", "options": {"queue": "other", "priority": 7}})
     (keyed,) = sent(celery, {"task": "shop.report", "options": {"exchange": "news", "routing_key": "sport"}})
@@ -88,7 +88,7 @@ def test_routes_and_options_say_where_it_goes(celery: Celery) -> None:
     assert (keyed.exchange, keyed.routing_key) == ("news", "sport")
 
 
-def test_the_operators_route_counts_over_the_projects(celery: Celery, tmp_path: Path) -> None:
+def test_operator_route_overrides_project_route(celery: Celery, tmp_path: Path) -> None:
     (tmp_path / "shop.ini").write_text("[route shop.*]\nqueue = theirs\n")
     celery.conf.beat_schedule = {
         "routed": {"task": "shop.routed", "schedule": 60},
@@ -100,7 +100,7 @@ def test_the_operators_route_counts_over_the_projects(celery: Celery, tmp_path: 
     assert [task.messages(app, AT)[0].routing_key for task in tasks] == ["theirs", "own"]
 
 
-def test_ids_are_uuids_that_all_nodes_agree_on(celery: Celery) -> None:
+def test_task_ids_are_deterministic_uuids(celery: Celery) -> None:
     def ids(at: datetime, interval: float = 60) -> list[str]:
         return [each.envelope.headers["id"] for each in sent(celery, {"task": "shop.report", "schedule": interval}, at)]
 
@@ -109,12 +109,12 @@ def test_ids_are_uuids_that_all_nodes_agree_on(celery: Celery) -> None:
     assert len({*ids(AT, 0.25)}) == 4
 
 
-def test_due_times_within_a_second_are_etas(celery: Celery) -> None:
+def test_subsecond_due_times_become_etas(celery: Celery) -> None:
     messages = sent(celery, {"task": "shop.report", "schedule": 0.5})
     assert [each.envelope.headers["eta"] for each in messages] == [None, "2026-01-30T12:00:00.500000+00:00"]
 
 
-def test_the_projects_signals_and_apply_async_have_their_say(celery: Celery) -> None:
+def test_publish_signals_and_custom_apply_async_take_effect(celery: Celery) -> None:
     told: list[str] = []
 
     def before(sender: str, headers: dict[str, Any], **_: Any) -> None:
@@ -128,7 +128,7 @@ def test_the_projects_signals_and_apply_async_have_their_say(celery: Celery) -> 
         name = "shop.seldom"
 
         def apply_async(self, *args: Any, **options: Any) -> Any:
-            """Send nothing, as a task does whose lock is taken."""
+            """Send nothing, like a task whose lock is already held."""
 
     celery.register_task(Seldom())
     signals.before_task_publish.connect(before)
@@ -143,7 +143,7 @@ def test_the_projects_signals_and_apply_async_have_their_say(celery: Celery) -> 
     assert told == ["before shop.report", "after shop.report"]
 
 
-def test_tasks_made_in_code_and_celerys_own_are_there(celery: Celery) -> None:
+def test_tasks_added_in_code_and_backend_cleanup_are_included(celery: Celery) -> None:
     celery.conf.result_expires = 3600
     celery.conf.beat_cron_starting_deadline = 90
     celery.add_periodic_task(10, celery.signature("shop.report", ("code",)), name="early")
@@ -158,9 +158,9 @@ def test_tasks_made_in_code_and_celerys_own_are_there(celery: Celery) -> None:
     assert limits == {"early": None, "shop.report('late')": 90, "celery.backend_cleanup": 90}
 
 
-def test_what_cannot_be_used_is_named_and_the_others_stay(celery: Celery) -> None:
+def test_invalid_entries_are_reported_and_valid_ones_kept(celery: Celery) -> None:
     class Silent(BaseSchedule):
-        """Does not say when it is due."""
+        """Does not implement ``is_due``."""
 
     celery.conf.beat_schedule = {
         "silent": {"task": "shop.report", "schedule": Silent()},
@@ -176,19 +176,19 @@ def test_what_cannot_be_used_is_named_and_the_others_stay(celery: Celery) -> Non
 
 
 @pytest.mark.parametrize("scheduler", ["celery.beat:PersistentScheduler", "celery.beat.Scheduler"])
-def test_celerys_schedulers_are_replaced(celery: Celery, scheduler: str) -> None:
+def test_builtin_celery_schedulers_are_replaced(celery: Celery, scheduler: str) -> None:
     celery.conf.beat_scheduler = scheduler
     assert periodic_tasks(served(celery), AT) == ([], [])
 
 
-def test_other_schedulers_are_not(celery: Celery) -> None:
+def test_third_party_scheduler_is_kept(celery: Celery) -> None:
     celery.conf.beat_scheduler = "redbeat.RedBeatScheduler"
     celery.conf.beat_schedule = {"sent by RedBeat": {"task": "shop.report", "schedule": 1}}
     (task,), problems = periodic_tasks(served(celery), AT)
     assert (task.call.task, problems) == ("redbeat.schedulers.RedBeatScheduler", [])
 
 
-def test_those_in_djangos_database_get_one_warning(
+def test_unused_django_celery_beat_logs_one_warning(
     celery: Celery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(sys.modules, "django_celery_beat.models", ModuleType("django_celery_beat.models"))
@@ -197,14 +197,14 @@ def test_those_in_djangos_database_get_one_warning(
     assert [each.levelname for each in caplog.records if "--scheduler django" in each.message] == ["WARNING"]
 
 
-def test_a_broadcast_is_for_all_who_listen(celery: Celery) -> None:
+def test_broadcast_entry_is_published_to_fanout_exchange(celery: Celery) -> None:
     celery.conf.task_queues = [Queue("celery"), Broadcast("everyone")]
     (message,) = sent(celery, {"task": "shop.report", "options": {"queue": "everyone"}})
     assert (message.exchange, message.exchange_type, message.queue) == ("everyone", "fanout", None)
     assert not message.mandatory
 
 
-def test_a_task_in_an_ini_file_is_sent_by_the_projects_own_apply_async(celery: Celery, tmp_path: Path) -> None:
+def test_ini_periodic_task_uses_custom_apply_async(celery: Celery, tmp_path: Path) -> None:
     class Tenant(celery.Task):  # type: ignore[name-defined,misc]
         def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
             return super().apply_async(args, kwargs, **{**options, "headers": {"tenant": "acme"}})

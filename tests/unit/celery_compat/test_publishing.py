@@ -1,4 +1,4 @@
-"""What tasks of a Celery project send goes through greenworker's publisher, and arrives as Celery's client sends it."""
+"""Messages sent by a Celery project's tasks go through greenworker's publisher and match those of Celery's client."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def project(url: str) -> Celery:
 
 @pytest.fixture
 def sender(rabbitmq_url: str) -> Iterator[Celery]:
-    """A project that sends as in a worker."""
+    """A project with greenworker's producers installed, as in a worker."""
     celery = project(rabbitmq_url)
     app = CeleryApp(celery, "shop")
     app.use_settings(load_settings(environ={}))
@@ -46,7 +46,7 @@ def sender(rabbitmq_url: str) -> Iterator[Celery]:
 
 
 def received(celery: Celery) -> list[Any]:
-    """The messages in the queues, without what differs each time."""
+    """Drain the queues and return the messages without the fields that vary between runs."""
     with celery.connection_for_read() as connection:
         found = []
         for name in ("celery", "mail", "news"):
@@ -55,16 +55,16 @@ def received(celery: Celery) -> list[Any]:
                     message = queue.get(timeout=5)
                     message.headers.pop("origin", None)
                     message.headers.pop("expires", None)
-                    message.properties.pop("application_headers", None)  # the same headers
+                    message.properties.pop("application_headers", None)  # duplicates message.headers
                     message.properties.pop("reply_to", None)
                     found.append([name, message.body, message.headers, message.properties, message.content_type])
     return found
 
 
-def test_messages_are_those_of_celerys_client(sender: Celery, rabbitmq_url: str) -> None:
+def test_messages_match_celery_client(sender: Celery, rabbitmq_url: str) -> None:
     found = []
     with project(rabbitmq_url) as client:
-        received(client)  # has the queues made
+        received(client)  # declares the queues
         for celery in (sender, client):
             for number, options in enumerate(OPTIONS):
                 celery.send_task("shop.buy", (number,), task_id=f"id-{number}", **options)
@@ -73,29 +73,29 @@ def test_messages_are_those_of_celerys_client(sender: Celery, rabbitmq_url: str)
     assert found[0] == found[1]
 
 
-def test_a_projects_own_packer_is_used(sender: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_compression_encoder_is_used(sender: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(compression._encoders, "application/x-gzip", lambda body: zlib.compress(b"[]"))
     sender.send_task("shop.buy", compression="gzip")
     assert [body for _, body, *_ in received(sender)] == [b"[]"]
 
 
-def test_tasks_need_none_of_the_projects_connections(sender: Celery) -> None:
-    """There is only one, and it is taken."""
+def test_sending_tasks_does_not_use_project_connection_pool(sender: Celery) -> None:
+    """The pool has one connection, and the test holds it."""
     with sender.producer_pool.acquire():
         group(sender.signature("shop.buy", (number,)) for number in range(3)).apply_async()
         sender.send_task("shop.buy")
     assert len(received(sender)) == 4
 
 
-def test_other_messages_are_sent_over_the_projects_own_connection(sender: Celery) -> None:
+def test_non_task_messages_use_project_connection(sender: Celery) -> None:
     with sender.producer_or_acquire() as producer:
         producer.publish({"no": "task"}, routing_key="mail", declare=[sender.amqp.queues["mail"]])
     assert [name for name, *_ in received(sender)] == ["mail"]
-    with sender.producer_pool.acquire(timeout=5):  # the only one was given back
+    with sender.producer_pool.acquire(timeout=5):  # the pool's only producer was released
         pass
 
 
-def test_a_task_that_the_broker_does_not_confirm_raises_what_celerys_client_raises(rabbitmq_url: str) -> None:
+def test_unconfirmed_publish_raises_operational_error(rabbitmq_url: str) -> None:
     class Refuses:
         def publish(self, messages: list[Outgoing]) -> None:
             raise PublishError("not confirmed")

@@ -1,4 +1,4 @@
-"""A command line for celery worker, given to greenworker: every flag is accepted, and none has another meaning."""
+"""greenworker accepts every flag of ``celery worker``, with the same meaning."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from greenworker.settings.command_line import settings_from
 from greenworker.settings.early import find_pool
 from greenworker.settings.kinds import SlotRange
 
-OTHER_MEANING = {"-C", "--config"}  # name an INI file here, and did before Celery projects could be served
+OTHER_MEANING = {"-C", "--config"}  # these name an INI file here, which predates Celery support
 OF_CELERY_ALONE = {"--version"}  # greenworker --version
 
 
@@ -62,11 +62,11 @@ def test_every_flag_of_the_installed_celery_is_accepted() -> None:
         (["-f", "w.log"], "log", "file", "w.log"),
     ],
 )
-def test_what_a_flag_sets(arguments: Sequence[str], section: str, key: str, value: object) -> None:
+def test_celery_flag_maps_to_setting(arguments: Sequence[str], section: str, key: str, value: object) -> None:
     assert getattr(getattr(settings(*arguments), section), key) == value
 
 
-def test_flags_without_effect_are_noted_with_the_names_that_were_typed() -> None:
+def test_ignored_flags_are_reported_as_typed() -> None:
     given = parsed(
         "-O", "fair", "--max-tasks-per-child=5", "--without-mingle", "-S", "/tmp/x", "-c", "5", "-P", "prefork"
     )
@@ -89,9 +89,7 @@ def test_flags_without_effect_are_noted_with_the_names_that_were_typed() -> None
     ],
 )
 @pytest.mark.parametrize("place", ["file", "environment"])
-def test_a_pool_that_is_not_here_is_refused_with_what_to_use_instead(
-    pool: str, instead: str, place: str, tmp_path: Path
-) -> None:
+def test_unsupported_pool_is_rejected_with_alternative(pool: str, instead: str, place: str, tmp_path: Path) -> None:
     (tmp_path / "gw.ini").write_text(f"[worker]\npool = {pool}\n" if place == "file" else "")
     environ = {"GREENWORKER_WORKER_POOL": pool} if place == "environment" else {}
     with pytest.raises(SettingsError, match=f"expected one of gevent, eventlet, threads, solo.*{instead}"):
@@ -99,7 +97,7 @@ def test_a_pool_that_is_not_here_is_refused_with_what_to_use_instead(
 
 
 @pytest.mark.parametrize("pool", ["prefork", "processes"])
-def test_celerys_pool_of_processes_counts_as_not_given(pool: str) -> None:
+def test_prefork_pool_flag_is_ignored(pool: str) -> None:
     environ = {"HOME": "/home/someone", "GREENWORKER_WORKER_POOL": "threads"}
     assert settings("-P", pool).worker.pool == find_pool(["-P", pool], {}) == "gevent"
     assert settings_from(parsed("-P", pool), environ).worker.pool == find_pool(["-P", pool], environ) == "threads"

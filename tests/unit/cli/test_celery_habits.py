@@ -11,7 +11,7 @@ from greenworker.cli.commands import events
 @pytest.mark.parametrize(
     ("name", "advice"), [("flower", "celery -A APP flower"), ("shell", "celery -A APP shell"), ("multi", "--processes")]
 )
-def test_commands_of_celery_point_to_it(name: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_celery_only_commands_suggest_alternative(name: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["-A", "proj", name]) == 64
     assert advice in capsys.readouterr().err
 

@@ -1,4 +1,4 @@
-"""What holds for every command: its help, unknown flags and commands, exit codes of a wrong command line."""
+"""Behaviour common to all commands: help, unknown flags and commands, and exit codes for usage errors."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def ran(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, 
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_help_lists_the_settings_that_matter(
+def test_help_lists_only_relevant_settings(
     command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -58,8 +58,8 @@ def test_help_lists_the_settings_that_matter(
     assert [line for line in out.splitlines() if len(line) > 100] == []
 
 
-def test_help_is_short_where_it_can_be(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The value's name stands once behind all spellings; the usage has what people type."""
+def test_worker_help_is_compact(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The metavar appears once, after all spellings of a flag, and the usage line omits rarely used flags."""
     monkeypatch.setenv("COLUMNS", "100")
     _, out, _ = ran(capsys, "worker", "--help")
     assert "  -P, --pool, --worker-pool gevent|eventlet|threads|solo\n" in out
@@ -69,10 +69,8 @@ def test_help_is_short_where_it_can_be(capsys: pytest.CaptureFixture[str], monke
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_unknown_flag_is_compared_with_all_flags_of_the_command(
-    command: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """With hidden ones too: they are accepted."""
+def test_unknown_flag_suggests_closest_match(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """Flags hidden from the help are suggested too, since they are accepted."""
     names = {"--concurency=5": "--concurrency", "--confg": "--config", "--task-serialiser": "--task-serializer"}
     names |= {"--kwarg": "--kwargs", "--countdwn": "--countdown"} if command == "call" else {}
     names |= {"--forse": "--force"} if command == "purge" else {}
@@ -85,8 +83,8 @@ def test_unknown_flag_is_compared_with_all_flags_of_the_command(
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_settings_that_help_leaves_out_are_accepted(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """A mistake in one of them is told as a mistake in a setting, not as an unknown flag."""
+def test_settings_hidden_from_help_are_accepted(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """A bad value for one is reported as an invalid setting, not as an unknown flag."""
     words = {"call": ["shop.add"], "dead": ["list"], "inspect": ["ping"], "control": ["heartbeat"]}.get(command, [])
     code, _, err = ran(capsys, command, *words, "--worker-strict", "maybe", "--log-color=pink")
     assert code == 78
@@ -104,7 +102,9 @@ def test_settings_that_help_leaves_out_are_accepted(command: str, capsys: pytest
         (["check-config", "--", "secret"], "unexpected argument (not shown"),
     ],
 )
-def test_wrong_command_lines(arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_line_is_usage_error(
+    arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     code, out, err = ran(capsys, *arguments)
     assert code == 64 and words in out + err
 

@@ -23,5 +23,5 @@ from greenworker.cli.order import command_first
         ("", ""),
     ],
 )
-def test_the_command_comes_first(typed: str, run: str) -> None:
+def test_command_is_moved_before_global_options(typed: str, run: str) -> None:
     assert command_first(typed.split()) == run.split()

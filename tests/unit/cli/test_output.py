@@ -1,4 +1,4 @@
-"""A command whose output cannot be written ends with one line and a code that says so, whatever Python buffers."""
+"""A command that cannot write its output exits with a one-line error and a distinct code, buffered or not."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FULL = "greenworker: cannot write the output: No space left on device\n"
 
 
 def run(command: str, folder: Path, **environ: str) -> tuple[int, str]:
-    """Run a shell's line in which ``greenworker`` is ours; returns its exit code and what it printed anywhere."""
+    """Run a shell command with this package as ``greenworker``. Return the exit code and the combined output."""
     line = command.replace("greenworker", f"{sys.executable} -m greenworker")
     environment = {**os.environ, "STATE_DIRECTORY": str(folder), **environ}
     done = subprocess.run(
@@ -33,29 +33,29 @@ def run(command: str, folder: Path, **environ: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_a_full_disk(unbuffered: str, tmp_path: Path) -> None:
+def test_full_disk_exits_with_output_error(unbuffered: str, tmp_path: Path) -> None:
     assert run("greenworker print-config 2>&1 >/dev/full", tmp_path, PYTHONUNBUFFERED=unbuffered) == (EXIT_OUTPUT, FULL)
 
 
-def test_help_on_a_full_disk(tmp_path: Path) -> None:
+def test_help_on_full_disk_exits_with_output_error(tmp_path: Path) -> None:
     assert run("greenworker status --help 2>&1 >/dev/full", tmp_path) == (EXIT_OUTPUT, FULL)
 
 
-def test_errors_keep_their_code_where_they_cannot_be_told(tmp_path: Path) -> None:
+def test_error_keeps_exit_code_when_stderr_is_unwritable(tmp_path: Path) -> None:
     assert run("greenworker worker -A nowhere:app >/dev/full 2>&1", tmp_path) == (EXIT_CONFIG, "")
 
 
-def test_a_reader_that_has_read_enough(tmp_path: Path) -> None:
+def test_broken_pipe_exits_successfully(tmp_path: Path) -> None:
     code, output = run("greenworker print-config | head -n 0; exit ${PIPESTATUS[0]}", tmp_path)
     assert (code, output) == (EXIT_OK, "")
 
 
-def test_closed_streams(tmp_path: Path) -> None:
+def test_closed_standard_streams_are_tolerated(tmp_path: Path) -> None:
     assert run("greenworker check-config <&- >&- 2>&-", tmp_path) == (EXIT_OK, "")
 
 
 @pytest.mark.parametrize("command", ["check-config", "print-config"])
-def test_what_the_terminal_cannot_show_is_escaped(command: str, tmp_path: Path) -> None:
+def test_unencodable_characters_are_escaped(command: str, tmp_path: Path) -> None:
     code, text = run(f"greenworker {command} -Q café", tmp_path, PYTHONIOENCODING="ascii", PYTHONUTF8="0")
     assert code == EXIT_OK
     assert r"caf\xe9" in text

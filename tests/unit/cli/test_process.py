@@ -1,4 +1,4 @@
-"""What flags ask of the worker's process: names with a node in them, the pid file, the log file."""
+"""Process-level options of the worker: node name placeholders in paths, the pid file and the log file."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from greenworker.errors import UsageError
         ("100%%n", "100%n"),
     ],
 )
-def test_a_nodes_name_in_a_path(template: str, path: str) -> None:
+def test_node_name_placeholders_expand_in_path(template: str, path: str) -> None:
     assert node_path(template, "w1@a.example.org") == path
 
 
-def test_the_pid_file_is_there_for_as_long_as_the_process_works(tmp_path: Path) -> None:
+def test_pid_file_is_written_on_entry_and_removed_on_exit(tmp_path: Path) -> None:
     path = tmp_path / "w.pid"
     path.write_text("garbage")
     with pid_file(str(path)):
@@ -34,7 +34,7 @@ def test_the_pid_file_is_there_for_as_long_as_the_process_works(tmp_path: Path) 
     assert not path.exists()
 
 
-def test_a_pid_file_of_a_running_process_is_respected_and_one_of_a_dead_is_not(tmp_path: Path) -> None:
+def test_pid_file_is_replaced_only_if_its_process_is_dead(tmp_path: Path) -> None:
     path = tmp_path / "w.pid"
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as other:
         path.write_text(str(other.pid))
@@ -46,7 +46,7 @@ def test_a_pid_file_of_a_running_process_is_respected_and_one_of_a_dead_is_not(t
         assert path.read_text() == f"{os.getpid()}\n"
 
 
-def test_a_log_file_that_was_moved_away_is_made_anew(tmp_path: Path) -> None:
+def test_log_file_is_reopened_after_rotation(tmp_path: Path) -> None:
     path = tmp_path / "w.log"
     path.write_text("before\n")
     log = LogFile(str(path))
@@ -59,6 +59,6 @@ def test_a_log_file_that_was_moved_away_is_made_anew(tmp_path: Path) -> None:
     assert path.read_text() == "second\n"
 
 
-def test_a_log_file_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_unwritable_log_file_is_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"\[log\] file: cannot write .*/no/w.log: No such file"):
         LogFile(str(tmp_path / "no" / "w.log"))

@@ -1,4 +1,4 @@
-"""Words of ``greenworker inspect`` and ``control``: which command they are, and what is sent with it."""
+"""Argument parsing for ``greenworker inspect`` and ``control``: command lookup, and the arguments sent."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ WRONG = {
 
 
 @pytest.mark.parametrize("line", SENT)
-def test_what_is_sent(line: str) -> None:
+def test_words_parse_to_command_arguments(line: str) -> None:
     name, *words = line.split()
     assert parse_command_arguments(CURRENT[name], words) == SENT[line]
 
 
 @pytest.mark.parametrize("line", WRONG)
-def test_wrong_arguments_are_told_with_what_was_expected(line: str) -> None:
+def test_invalid_argument_error_states_expected_value(line: str) -> None:
     name, *words = line.split()
     with pytest.raises(UsageError, match=WRONG[line]):
         parse_command_arguments(CURRENT[name], words)
@@ -65,12 +65,12 @@ def test_wrong_arguments_are_told_with_what_was_expected(line: str) -> None:
         ("control", "stats", "greenworker inspect stats"),
     ],
 )
-def test_unknown_commands(group: Group, name: str, told: str) -> None:
+def test_unknown_command_error_gives_a_hint(group: Group, name: str, told: str) -> None:
     with pytest.raises(UsageError, match=told):
         find_command(group, name)
 
 
-def test_arguments_of_a_command_of_ones_own() -> None:
+def test_custom_command_arguments_parse_as_name_value_pairs() -> None:
     words = ["n=3", "name=ann", 'tags=["a"]', "text=a=b", 'number="3"']
     expected = {"n": 3, "name": "ann", "tags": ["a"], "text": "a=b", "number": "3"}
     assert parse_custom_arguments(words) == expected

@@ -1,4 +1,4 @@
-"""The INI file of a Celery project has it served as before, and remarks on what it cannot say."""
+"""The INI file generated from a Celery project preserves its behaviour and notes the settings it cannot express."""
 
 from __future__ import annotations
 
@@ -101,12 +101,12 @@ def _no_urls_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def served(project: str, *files: Path) -> CeleryApp:
-    """The project, as a worker has it that reads ``files``."""
+    """Return the project as loaded by a worker that reads ``files``."""
     values, namespace = PROJECTS[project]
     celery = Celery("shop", set_as_current=False)
     celery.config_from_object(SimpleNamespace(**values), namespace=namespace)
     for name in [name for name in celery.tasks if not name.startswith("celery.")]:
-        del celery.tasks[name]  # Celery's apps share tasks, also with those of other tests
+        del celery.tasks[name]  # Celery apps share tasks, including those of other tests
     for name, options in TASKS.items():
         celery.task(name=name, shared=False, **options)(work)
     app = CeleryApp(celery, "shop")
@@ -115,7 +115,7 @@ def served(project: str, *files: Path) -> CeleryApp:
 
 
 def work(*args: Any) -> None:
-    """The body of all tasks, which is never run."""
+    """The body of every task. It never runs."""
 
 
 def written(app: CeleryApp, folder: Path) -> Path:
@@ -126,7 +126,7 @@ def written(app: CeleryApp, folder: Path) -> Path:
 
 
 def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
-    """Its settings, queues, routes and periodic tasks, in a form that can be compared."""
+    """Return the app's settings, queues, routes and periodic tasks in comparable form."""
     settings = app.settings
     sections = {field.name: getattr(settings, field.name) for field in fields(Settings)}
     for of_their_own in ("queues", "routes", "limits", "periodic", "origins", "make_kombu"):
@@ -144,7 +144,7 @@ def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
     conf = {
         name: app.celery.conf[name] for name in DEFAULTS if not name.startswith(("broker_", "task_queues", "beat_"))
     }
-    conf["result_backend"] = conf["result_backend"] or "disabled"  # both mean that there is none
+    conf["result_backend"] = conf["result_backend"] or "disabled"  # both mean no backend
     if isinstance(conf["result_expires"], timedelta):
         conf["result_expires"] = conf["result_expires"].total_seconds()
     periodic = sorted((type(each).__name__, each.name, each.schedule.words, dict(each.call)) for each in tasks)
@@ -152,15 +152,15 @@ def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
 
 
 @pytest.mark.parametrize("project", sorted(PROJECTS.keys() - {"broadcast"}))
-def test_the_file_changes_nothing(project: str, tmp_path: Path) -> None:
+def test_generated_ini_preserves_worker_behaviour(project: str, tmp_path: Path) -> None:
     before = served(project)
     after = served(project, written(before, tmp_path))
     assert what_a_worker_does(after) == what_a_worker_does(before)
     assert "celery." not in "".join(after.settings.periodic), "greenworker's own App has no such task"
 
 
-def test_a_broadcast_has_the_name_that_all_processes_know(tmp_path: Path) -> None:
-    """The name of its queue is made anew in each."""
+def test_broadcast_queue_is_written_by_its_alias(tmp_path: Path) -> None:
+    """The real queue name is generated per process."""
     file = written(served("broadcast"), tmp_path)
     assert "\nqueues = celery, everyone\n" in file.read_text()
     consumed = served("broadcast", file).celery.amqp.queues.consume_from.values()
@@ -191,13 +191,13 @@ def test_a_broadcast_has_the_name_that_all_processes_know(tmp_path: Path) -> Non
         ),
     ],
 )
-def test_what_cannot_be_said_has_a_remark(project: str, expected: Sequence[str]) -> None:
+def test_inexpressible_setting_gets_a_remark(project: str, expected: Sequence[str]) -> None:
     remarks = [f"{name}: {text}" for name, text in for_ini(served(project))[1]]
     assert [remark[: len(start)] for remark, start in zip(remarks, expected, strict=True)] == expected
 
 
-def test_each_setting_of_celerys_has_a_value_or_a_remark() -> None:
-    """Whatever a project sets: nothing is left out without a word."""
+def test_unmapped_celery_settings_get_a_remark() -> None:
+    """No setting of the project is dropped silently."""
     values = {"worker_pool_restarts": True, "task_protocol": 1, "security_key": "k", "result_extended": True}
     values |= {"broker_transport_options": {"region": "x"}, "worker_direct": True, "task_compression": "lzma"}
     app = served("nothing")

@@ -1,4 +1,4 @@
-"""The queues, routes and brokers of Celery projects, as greenworker takes them."""
+"""Translation of a Celery project's queues, routes and broker settings."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def served(celery: Celery, folder: Path | None = None, ini: str = "") -> CeleryA
         ({"worker_direct": True}, {"WORKER_NAME": "w@here"}, ("celery", "w@here.dq2")),
     ],
 )
-def test_a_worker_takes_tasks_from_the_queues_that_celerys_would(
+def test_worker_consumes_same_queues_as_celery(
     conf: dict[str, Any], environ: dict[str, str], taken: tuple[str, ...]
 ) -> None:
     celery = project(**conf)
@@ -71,7 +71,7 @@ def test_a_worker_takes_tasks_from_the_queues_that_celerys_would(
     assert tuple(queue.name for queue in celery.amqp.queues.consume_from.values()) == taken
 
 
-def test_a_queue_that_the_project_may_not_create_is_named() -> None:
+def test_undeclared_queue_is_an_error_without_create_missing_queues() -> None:
     celery = project(task_queues=[Queue("a")], task_create_missing_queues=False)
     with pytest.raises(SettingsError, match="queue typo is not in task_queues"):
         with_queues(operators(WORKER_QUEUES="typo"), celery)
@@ -82,17 +82,17 @@ def test_a_queue_that_the_project_may_not_create_is_named() -> None:
         app.prepare("shop.add", (), {}, {"queue": "typo"})
 
 
-def test_the_operators_section_changes_only_what_it_names(tmp_path: Path) -> None:
+def test_ini_queue_section_overrides_only_its_own_keys(tmp_path: Path) -> None:
     queue = Queue("work", TOPICS, routing_key="work.#", queue_arguments={"x-max-length": 9}, max_priority=3)
     app = served(project(task_queues=[queue]), tmp_path, "[queue work]\nmax_priority = 7\nweight = 2\n")
     spec = app.queue_spec("work")
     assert (spec.weight, spec.max_priority, dict(spec.arguments)) == (2, 7, {"x-max-length": 9, "x-max-priority": 7})
     assert (spec.exchange, spec.routing_key) == ("topics", "work.#")
-    # Celery's client in this process declares what greenworker does.
+    # Celery's client in this process must declare the same queue as greenworker.
     assert app.celery.amqp.queues["work"] is spec.entity
 
 
-# --- where calls go
+# --- routing
 
 
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
@@ -111,7 +111,7 @@ def test_the_operators_section_changes_only_what_it_names(tmp_path: Path) -> Non
         ("shop.to_object", {}),
     ],
 )
-def test_a_call_goes_where_celerys_client_sends_it(task: str, options: dict[str, Any]) -> None:
+def test_call_is_routed_like_celery_client(task: str, options: dict[str, Any]) -> None:
     celery = project(
         task_queues=[Queue("celery"), Queue("mail", Exchange("post"), "stamp"), Queue("topical", TOPICS, "news.#")],
         task_routes=(
@@ -142,13 +142,13 @@ def urls_of(celery: Celery, **environ: str) -> tuple[str, ...]:
     return with_broker(operators(**environ), celery).broker.url
 
 
-def test_urls_are_completed_and_fail_over_in_their_order() -> None:
+def test_broker_urls_get_credentials_and_keep_failover_order() -> None:
     celery = project(broker="amqp://one//;amqp://two/v", broker_user="me", broker_password="secret")
     assert urls_of(celery) == ("amqp://me:secret@one:5672//", "amqp://me:secret@two:5672/v")
     assert urls_of(project(broker="sqla+sqlite:////tmp/broker.db")) == ("sqla+sqlite:////tmp/broker.db",)
 
 
-def test_sentinels_are_one_url_with_what_the_transport_options_say() -> None:
+def test_sentinel_urls_and_transport_options_merge_into_one_url() -> None:
     options = {"master_name": "main", "sentinel_kwargs": {"password": "p&w"}}
     celery = project(broker="sentinel://:pw@a:1;sentinel://b:2/3", broker_transport_options=options)
     assert urls_of(celery) == ("sentinel://:pw@a:1;b:2/3?master_name=main&sentinel_password=p%26w",)
@@ -165,7 +165,7 @@ def test_sentinels_are_one_url_with_what_the_transport_options_say() -> None:
         ({"task_queues": [Broadcast("all", queue="all.1")]}, "fanout exchange of queue all.1"),
     ],
 )
-def test_kombu_serves_a_redis_that_is_used_as_only_kombu_can(
+def test_unsupported_redis_options_fall_back_to_kombu(
     conf: dict[str, Any], why: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
@@ -175,7 +175,7 @@ def test_kombu_serves_a_redis_that_is_used_as_only_kombu_can(
     assert "secret" not in caplog.text
 
 
-def test_strict_order_is_taken_over_from_the_transport_options() -> None:
+def test_priority_queue_order_strategy_maps_to_strict_order() -> None:
     celery = project(broker="redis://broker.invalid", broker_transport_options={"queue_order_strategy": "priority"})
     settings = with_broker(operators(), celery)
     assert (settings.worker.queue_order, settings.broker.url) == ("strict", ("redis://broker.invalid:6379//",))

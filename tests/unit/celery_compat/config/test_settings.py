@@ -1,4 +1,4 @@
-"""The settings of Celery projects: what becomes of each, who counts over whom, and what is wrong with them."""
+"""Settings of Celery projects: mapping, precedence and validation."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ URL_VARIABLES = ("BROKER_URL", "RESULT_BACKEND", "CELERY_BROKER_URL", "CELERY_RE
 
 @pytest.fixture(autouse=True)
 def _no_urls_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also takes away again what is put there."""
+    """Also removes any of these variables that the test sets."""
     for name in (*URL_VARIABLES, "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL"):
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
@@ -46,18 +46,18 @@ def project(**settings: Any) -> Celery:
     app = Celery("proj", set_as_current=False)
     app.conf.update(settings)
     for name in [name for name in app.tasks if not name.startswith("celery.")]:
-        del app.tasks[name]  # Celery's apps share their tasks, also with those of other tests
+        del app.tasks[name]  # Celery apps share tasks, including those of other tests
     return app
 
 
 def work() -> None:
-    """The body of the tasks here, which is never run."""
+    """The body of every task. It never runs."""
 
 
 def merged(
     app: Celery, ini: str = "", environ: Mapping[str, str] | None = None, folder: Path | None = None
 ) -> Settings:
-    """The settings of a worker for ``app``, which is told what the operator says in ``ini`` and ``environ``."""
+    """Return the worker settings for ``app`` with the operator's overrides from ``ini`` and ``environ``."""
     files = []
     if folder is not None:
         files = [folder / "shop.ini"]
@@ -70,14 +70,14 @@ def merged(
 # --- the tables
 
 
-def test_the_tables_have_each_setting_of_celerys_once() -> None:
+def test_each_celery_setting_is_in_exactly_one_table() -> None:
     taken = [taken.name for taken in MAPPED]
     for name in DEFAULTS:
         places = [name in [*taken, *COMBINED], name in REFUSED, bool(without_effect(name))]
         assert sum(places) + (not any(places) and is_read_by_celery(name)) == 1, name
 
 
-def test_the_tables_have_nothing_that_celery_does_not_know() -> None:
+def test_tables_contain_only_known_celery_settings() -> None:
     for pattern in (*(taken.name for taken in MAPPED), *COMBINED, *REFUSED, *WITHOUT_EFFECT, *READ_BY_CELERY):
         assert any(fnmatchcase(name, pattern) for name in DEFAULTS), pattern
 
@@ -85,7 +85,7 @@ def test_the_tables_have_nothing_that_celery_does_not_know() -> None:
 # --- merging
 
 
-def test_without_settings_broker_queue_and_acks_are_celerys_and_slots_are_not() -> None:
+def test_defaults_follow_celery_except_concurrency_and_pool() -> None:
     settings = merged(project())
     assert settings.broker.url == ("amqp://guest:guest@localhost:5672//",)
     assert settings.worker.queues == ("celery",)
@@ -138,12 +138,14 @@ def test_without_settings_broker_queue_and_acks_are_celerys_and_slots_are_not() 
         ("result_backend", "rediss://h?ssl_cert_reqs=none", "results", "url", "celery+rediss://h?ssl_cert_reqs=none"),
     ],
 )
-def test_what_a_setting_becomes(name: str, given: object, section: str, key: str, value: object) -> None:
+def test_celery_setting_maps_to_greenworker_setting(
+    name: str, given: object, section: str, key: str, value: object
+) -> None:
     values = getattr(merged(project(**{name: given})), section)
     assert (values[key] if isinstance(values, Mapping) else getattr(values, key)) == value
 
 
-def test_a_serializer_of_the_projects_own_is_taken() -> None:
+def test_custom_serializer_is_accepted() -> None:
     from kombu.serialization import register, unregister
 
     register("shopson", str, eval, "application/x-shopson")
@@ -163,7 +165,7 @@ def test_a_serializer_of_the_projects_own_is_taken() -> None:
     ],
     ids=["new names", "old names", "namespace"],
 )
-def test_every_spelling_is_read_and_the_operator_counts_over_each(
+def test_every_celery_naming_style_is_read_and_can_be_overridden(
     config: tuple[dict[str, Any], str | None],
 ) -> None:
     values, namespace = config
@@ -183,7 +185,9 @@ def test_every_spelling_is_read_and_the_operator_counts_over_each(
     assert (told.conf.worker_concurrency, told.conf.task_acks_late) == (50, False)
 
 
-def test_the_operators_servers_are_told_to_celery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operator_broker_and_backend_urls_are_applied_to_celery(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CELERY_BROKER_URL", "amqp://of-the-environment")
     app = project(broker_read_url="amqp://read", broker_use_ssl=True, result_backend="rpc://")
     ini = "[broker]\nurl = redis://:p@h/3\n[results]\nurl = redis://r/4\nexpires = 5m\n"
@@ -199,7 +203,7 @@ def test_a_url_from_a_file_is_not_put_into_the_environment(tmp_path: Path) -> No
     assert "hunter2" not in str(os.environ)
 
 
-def test_the_operators_certificates_are_used_with_the_projects_broker(tmp_path: Path) -> None:
+def test_operator_tls_settings_apply_to_project_broker(tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
     ca.touch()
     app = project(broker_url="rediss://h/1", broker_use_ssl={"ssl_cert_reqs": ssl.CERT_NONE})
@@ -208,7 +212,7 @@ def test_the_operators_certificates_are_used_with_the_projects_broker(tmp_path: 
     assert app.connection_for_write().ssl == {"ssl_ca_certs": str(ca), "ssl_cert_reqs": ssl.CERT_REQUIRED}
 
 
-def test_the_operator_counts_for_tasks_that_were_looked_at_during_the_import() -> None:
+def test_operator_override_applies_to_tasks_bound_during_import() -> None:
     app = project()
     tasks = [
         app.task(name="proj.plain", shared=False)(work),
@@ -220,7 +224,7 @@ def test_the_operator_counts_for_tasks_that_were_looked_at_during_the_import() -
     assert [task.acks_late for task in tasks] == [True, False, True]
 
 
-def test_a_sentinel_of_the_operators_and_one_of_the_projects(tmp_path: Path) -> None:
+def test_sentinel_url_translates_in_both_directions(tmp_path: Path) -> None:
     app = project()
     merged(app, "[broker]\nurl = sentinel://:p@a:1;b:2/3?master_name=main\n", folder=tmp_path)
     connection = app.connection_for_read()
@@ -232,8 +236,8 @@ def test_a_sentinel_of_the_operators_and_one_of_the_projects(tmp_path: Path) -> 
     assert merged(own).broker.url == ("sentinel://:p@a:1;b:2/3?master_name=main",)
 
 
-def test_celerys_own_variables_count_over_the_project(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BROKER_URL is what ``celery worker`` takes for its option -b."""
+def test_celery_environment_variables_override_project(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``celery worker`` reads BROKER_URL as the value of its -b option."""
     monkeypatch.setenv("BROKER_URL", "redis://command/1")
     monkeypatch.setenv("RESULT_BACKEND", "redis://command/2")
     settings = merged(project(broker_url="amqp://h", result_backend="rpc://"))
@@ -243,7 +247,7 @@ def test_celerys_own_variables_count_over_the_project(monkeypatch: pytest.Monkey
 # --- TLS
 
 
-def test_tls_as_rabbitmq_and_redis_have_it(tmp_path: Path) -> None:
+def test_rabbitmq_and_redis_ssl_options_map_to_tls_settings(tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
     ca.touch()
     rabbitmq = merged(project(broker_url="amqp://h", broker_use_ssl={"ca_certs": str(ca)})).broker
@@ -257,15 +261,15 @@ def test_tls_as_rabbitmq_and_redis_have_it(tmp_path: Path) -> None:
     assert asked.tls_verify
 
 
-def test_a_missing_certificate_is_told_at_once() -> None:
+def test_missing_certificate_file_raises_settings_error() -> None:
     with pytest.raises(SettingsError, match=r"broker_use_ssl .* ca_certs: there is no file '/no/ca.pem'"):
         merged(project(broker_url="amqp://h", broker_use_ssl={"ca_certs": "/no/ca.pem"}))
 
 
-# --- mistakes
+# --- invalid settings
 
 
-def test_each_mistake_names_the_setting_what_was_expected_and_what_to_do() -> None:
+def test_each_error_names_setting_expected_value_and_fix() -> None:
     wrong = {
         "worker_concurrency": "many",
         "task_time_limit": [1],
@@ -280,34 +284,34 @@ def test_each_mistake_names_the_setting_what_was_expected_and_what_to_do() -> No
     assert any(problem.startswith(text) for problem in caught.value.problems)
 
 
-def test_a_wrong_setting_does_not_matter_where_the_operator_counts() -> None:
+def test_invalid_project_setting_is_ignored_when_overridden() -> None:
     environ = {"GREENWORKER_WORKER_CONCURRENCY": "50"}
     assert merged(project(worker_concurrency="many"), environ=environ).worker.concurrency == 50
 
 
-def test_an_unusable_broker_is_named_without_its_password() -> None:
+def test_invalid_broker_url_error_masks_password() -> None:
     with pytest.raises(SettingsError, match=r"broker_url .* got ampq://u:\*\*\*@h ") as caught:
         merged(project(broker_url="ampq://u:hunter2@h"))
     assert "hunter2" not in str(caught.value)
 
 
-def test_a_package_that_the_broker_needs_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "kombu.transport.confluentkafka", None)  # as if there were none
+def test_missing_transport_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "kombu.transport.confluentkafka", None)  # simulate a missing package
     with pytest.raises(
         SettingsError, match=r"broker_url .* needs a Python package .* kombu\.transport\.confluentkafka"
     ):
         merged(project(broker_url="confluentkafka://broker"))
 
 
-def test_results_in_a_file_of_greenworkers_are_refused(tmp_path: Path) -> None:
+def test_embedded_result_store_is_rejected_for_celery_project(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"\[results\] url: expected a store that Celery has a backend for"):
         merged(project(), "[results]\nurl = sqlite:////srv/results.db\n", folder=tmp_path)
 
 
-# --- what people are told
+# --- startup notes and the settings listing
 
 
-def test_the_start_tells_what_nobody_chose() -> None:
+def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
     early, pool, idle = startup_notes(merged(app), app)
@@ -325,7 +329,7 @@ def test_the_start_tells_what_nobody_chose() -> None:
     assert vain == "No effect on a Celery project, which uses its own task options and settings: [task] max_retries"
 
 
-def test_the_start_is_silent_where_all_was_chosen() -> None:
+def test_no_startup_notes_when_settings_are_explicit() -> None:
     app = project(worker_pool="prefork", task_acks_late=True, worker_concurrency=4)
     app.task(name="proj.add", shared=False)(work)
     assert list(startup_notes(merged(app), app)) == []
@@ -338,7 +342,7 @@ def test_the_start_is_silent_where_all_was_chosen() -> None:
     assert list(startup_notes(merged(chosen, environ=environ), chosen)) == []
 
 
-def test_the_list_says_what_becomes_of_each_setting() -> None:
+def test_project_listing_shows_effect_of_each_setting() -> None:
     app = project(
         broker_url="amqp://u:hunter2@h",
         worker_concurrency=4,
@@ -358,5 +362,5 @@ def test_the_list_says_what_becomes_of_each_setting() -> None:
     assert "shop_currency" not in text
 
 
-def test_autoscale_is_not_the_projects() -> None:
+def test_autoscale_comes_from_operator_settings() -> None:
     assert merged(project(), environ={"GREENWORKER_WORKER_AUTOSCALE": "9,3"}).worker.autoscale == SlotRange(9, 3)

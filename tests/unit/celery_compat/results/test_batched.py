@@ -1,4 +1,4 @@
-"""The documents of plain tasks' results, which greenworker writes, are Celery's."""
+"""The result documents that greenworker writes for fast-path tasks match Celery's."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ MESSAGE = TaskMessage("7d4f", "add", (1, [2]), {"more": None}, group="g", parent
 
 
 def add(**told: Any) -> None:
-    """Is never called."""
+    """A task body that never runs."""
 
 
 def make_request(url: str, **conf: Any) -> CeleryRequest:
-    """One for a task of a project with these settings, whose results are at ``url``."""
+    """Return a request for a task of a project with settings ``conf`` and result backend ``url``."""
     celery = Celery("shop", broker="amqp://broker.invalid", backend=url, set_as_current=False)
     celery.conf.update(conf)
     celery.task(name="add", shared=False)(add)
@@ -52,7 +52,7 @@ def writer_of(request: CeleryRequest) -> DocumentWriter:
 
 @pytest.mark.parametrize("conf", [{}, {"result_extended": True, "timezone": "Asia/Tokyo"}], ids=["usual", "extended"])
 @pytest.mark.parametrize("has_children", [False, True])
-def test_documents_are_celerys(redis_url: str, conf: dict[str, Any], has_children: bool) -> None:
+def test_document_matches_celery_backend(redis_url: str, conf: dict[str, Any], has_children: bool) -> None:
     request = make_request(redis_url, **conf)
     celery = request.task.app.celery
     if has_children:
@@ -69,7 +69,7 @@ def test_documents_are_celerys(redis_url: str, conf: dict[str, Any], has_childre
     assert done.utcoffset() == expected.utcoffset()
 
 
-def test_a_success_is_kept_and_all_else_is_replaced(redis_url: str) -> None:
+def test_write_replaces_every_state_except_success(redis_url: str) -> None:
     request = make_request(redis_url)
     writer, backend = writer_of(request), request.task.app.celery.backend
     states = {"succeeded": "SUCCESS", "started": "STARTED", "failed": "FAILURE"}
@@ -88,7 +88,7 @@ def test_a_success_is_kept_and_all_else_is_replaced(redis_url: str) -> None:
     assert backend.client.ttl("celery-task-meta-new") > 0
 
 
-def test_celerys_backend_stores_what_only_it_can(redis_url: str) -> None:
+def test_unsupported_values_are_left_to_celery_backend(redis_url: str) -> None:
     request = make_request(redis_url)
     writer = writer_of(request)
     assert writer.record(request, AsyncResult("other", app=request.task.app.celery)) is None
@@ -104,7 +104,7 @@ def test_other_backends_have_no_writer(redis_url: str, url: str, conf: dict[str,
     assert document_writer(app, app.celery) is None
 
 
-def test_results_are_stored_first_only_for_receivers_that_may_look_for_them() -> None:
+def test_only_unknown_signal_receivers_may_read_result() -> None:
     signal = Signal("postrun")
     assert not may_read_result(signal)
     contexts = FlaskTaskContexts()

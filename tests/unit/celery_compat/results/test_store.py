@@ -1,4 +1,4 @@
-"""The shared result backend of a Celery project: who waits for it, who gives up, and how results are read."""
+"""The shared result backend of a Celery project: retries during an outage, and reading results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from greenworker.celery_compat.results.backends import MAX_FAILURES, OUTAGE_TIME
 from greenworker.celery_compat.results.store import CeleryResults, share_backend
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 
-LATER = 0.05  # seconds until a result comes for which somebody waits
+LATER = 0.05  # seconds until the awaited result is stored
 
 
 def away() -> None:
@@ -28,13 +28,13 @@ def away() -> None:
 
 
 def impatiently(call: Callable[[], Any]) -> Any:
-    """Call it where nobody waits for a backend that is away."""
+    """Run ``call`` with an outage timeout of zero."""
     context = copy_context()
     context.run(OUTAGE_TIMEOUT.set, 0.0)
     return context.run(call)
 
 
-def test_a_message_goes_back_when_the_backend_is_away_for_too_long(caplog: pytest.LogCaptureFixture) -> None:
+def test_message_is_requeued_after_outage_timeout(caplog: pytest.LogCaptureFixture) -> None:
     outage = Outage("redis://results")
     for _ in range(3):
         with pytest.raises(Reject) as raised:
@@ -45,12 +45,12 @@ def test_a_message_goes_back_when_the_backend_is_away_for_too_long(caplog: pytes
 
 @pytest.fixture
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Try again soon."""
+    """Shorten the retry interval."""
     monkeypatch.setattr(backends, "RETRY_INTERVAL", 0.1)
 
 
 @pytest.mark.usefixtures("quickly")
-def test_all_go_on_when_one_has_reached_the_backend() -> None:
+def test_all_waiters_resume_once_one_reaches_the_backend() -> None:
     outage, back, tries, stored = Outage("redis://results"), threading.Event(), [], []
     outage.begin(ConnectionError())
 
@@ -67,16 +67,16 @@ def test_all_go_on_when_one_has_reached_the_backend() -> None:
     for thread in threads:
         thread.join(10.0)
     assert len(stored) == 20
-    assert tries.count(False) == 1  # the others did not try before
+    assert tries.count(False) == 1  # only one thread probed during the outage
 
 
 @pytest.mark.usefixtures("quickly")
-def test_a_result_that_the_backend_never_takes_keeps_nobody_waiting() -> None:
+def test_result_that_always_fails_raises_after_max_failures() -> None:
     outage, tries = Outage("redis://results"), []
 
     def too_large() -> None:
         tries.append(1)
-        outage.retry(lambda: None)  # others are served
+        outage.retry(lambda: None)  # other calls succeed meanwhile
         away()
 
     with pytest.raises(ConnectionError):
@@ -84,12 +84,12 @@ def test_a_result_that_the_backend_never_takes_keeps_nobody_waiting() -> None:
     assert len(tries) == MAX_FAILURES
 
 
-def test_errors_of_the_result_are_raised_at_once() -> None:
+def test_non_connection_error_is_raised_immediately() -> None:
     with pytest.raises(TypeError):
         Outage("redis://results").retry(lambda: len(5))  # type: ignore[arg-type]
 
 
-def test_each_call_has_a_client_of_its_own() -> None:
+def test_concurrent_calls_use_separate_clients() -> None:
     class Client:
         made = 0
 
@@ -114,23 +114,23 @@ def test_each_call_has_a_client_of_its_own() -> None:
     with pytest.raises(OSError):
         clients.fail()
     assert clients.get(threading.Barrier(1))
-    assert Client.made == 4  # an answer may still come to the one that failed, so it is not used again
+    assert Client.made == 4  # the failed client may still receive a late reply, so it is discarded
 
 
-def test_results_are_pickled_with_the_projects_own_backend() -> None:
+def test_pickled_result_uses_original_backend_class() -> None:
     celery = Celery(backend="cache+memory://")
     share_backend(celery)
     assert type(pickle.loads(pickle.dumps(celery.AsyncResult("1").backend))) is CacheBackend
 
 
 @pytest.mark.parametrize("url", ["nothing://here", "db+nothing://here/db"])
-def test_a_backend_that_can_never_be_used_is_refused(url: str) -> None:
+def test_invalid_backend_url_raises_settings_error(url: str) -> None:
     with pytest.raises(SettingsError, match=f"result_backend .* {url.split(':', maxsplit=1)[0][:2]}.* cannot be used"):
         share_backend(Celery(backend=url))
 
 
 @pytest.mark.parametrize("backend", ["redis", "cache+memory://", "file", "db+sqlite", "rpc://"])
-def test_results_are_waited_for(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_wait_returns_result_stored_later(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     url = {
         "redis": lambda: request.getfixturevalue("redis_url"),
         "file": lambda: f"file://{tmp_path}",
@@ -155,7 +155,7 @@ def test_results_are_waited_for(backend: str, tmp_path: Path, request: pytest.Fi
 
 
 @pytest.mark.parametrize("before", ["STARTED", "half-way", "FAILURE", "SUCCESS"])
-def test_redis_keeps_a_success_and_no_other_state(before: str, redis_url: str) -> None:
+def test_redis_overwrites_every_state_except_success(before: str, redis_url: str) -> None:
     celery = Celery(backend=redis_url)
     celery.conf.result_expires = 60
     share_backend(celery)
@@ -168,7 +168,7 @@ def test_redis_keeps_a_success_and_no_other_state(before: str, redis_url: str) -
     assert 0 < backend.client.ttl(backend.get_key_for_task("1")) <= 60
 
 
-def test_a_project_without_results_has_none_to_read() -> None:
+def test_get_without_result_backend_raises() -> None:
     celery = Celery()
     share_backend(celery)
     with pytest.raises(ResultsError, match="has no result_backend"):

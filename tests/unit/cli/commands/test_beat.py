@@ -1,4 +1,4 @@
-"""``greenworker beat --list`` where something is missing; with all there, tests/integration/test_beat_worker.py."""
+"""``greenworker beat --list`` without a broker, app or tasks. tests/integration covers the normal case."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from greenworker.cli.main import run
 
 @pytest.fixture
 def project(state: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The name of a module with an app that has two periodic tasks, and one that has none."""
+    """The name of a module with two apps: one with two periodic tasks and one with none."""
     name = "listed_project"
     Path(f"{name}.py").write_text(
         "from greenworker import App, crontab\n"
@@ -27,7 +27,7 @@ def project(state: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     sys.modules.pop(name, None)
 
 
-def test_without_a_broker_the_schedule_is_shown_all_the_same(project: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_schedule_without_broker(project: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["beat", "--list", "-A", f"{project}:app"]) == 0
     out, err = capsys.readouterr()
     assert re.search(r"^often +shop\.add +every 90s +\? +\d{4}-.* UTC$", out, re.MULTILINE)
@@ -37,7 +37,7 @@ def test_without_a_broker_the_schedule_is_shown_all_the_same(project: str, capsy
     assert not Path("state/broker.db").exists()
 
 
-def test_no_periodic_tasks_and_no_app(project: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_reports_missing_periodic_tasks_or_app(project: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["beat", "--list", "-A", f"{project}:idle"]) == 0
     assert capsys.readouterr().out.startswith("idle has no periodic tasks: define them in [beat NAME]")
     assert run(["beat", "--list"]) == 78

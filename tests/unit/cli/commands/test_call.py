@@ -1,4 +1,4 @@
-"""``greenworker call``: what it sends, what it prints, and how it exits when it cannot."""
+"""``greenworker call``: the message it sends, its output and its exit codes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def call(capsys: pytest.CaptureFixture[str]) -> Call:
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """An app in the current folder; its module's name."""
+    """Write an app to the current directory and return its module name."""
     name = f"called_{tmp_path.name.replace('-', '_')}"
     (tmp_path / f"{name}.py").write_text(APP)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -68,7 +68,7 @@ def test_sends_by_name_and_prints_the_id(embedded: Any, call: Call) -> None:
         ("--queue sums -- shop.add -1e3 --", [-1000.0, "--"]),
     ],
 )
-def test_options_stand_anywhere(embedded: Any, call: Call, line: str, args: list[Any]) -> None:
+def test_options_are_accepted_in_any_position(embedded: Any, call: Call, line: str, args: list[Any]) -> None:
     embedded.declare("sums")
     code, _, err = call(*line.split())
     assert (code, err) == (0, "")
@@ -76,9 +76,9 @@ def test_options_stand_anywhere(embedded: Any, call: Call, line: str, args: list
     assert (message.task, list(message.args)) == ("shop.add", args)
 
 
-def test_options_of_the_call(embedded: Any, call: Call) -> None:
+def test_call_options_are_set_on_message(embedded: Any, call: Call) -> None:
     before = datetime.now(UTC).replace(microsecond=0)
-    eta = before + timedelta(seconds=40)  # near: the broker may keep a far one until it is due
+    eta = before + timedelta(seconds=40)  # soon, because the broker may hold back a distant ETA until it is due
     options = f"--queue sums --eta {eta.replace(tzinfo=None).isoformat()} --expires 1h30m --priority 3 --task-id abc"
     assert call("shop.add", *options.split())[:2] == (0, "abc")
     [message] = embedded.messages("sums")
@@ -89,23 +89,23 @@ def test_options_of_the_call(embedded: Any, call: Call) -> None:
     assert 30 <= (message.eta - before).total_seconds() <= 60
 
 
-def test_app_gives_the_task_its_queue(embedded: Any, call: Call, project: str) -> None:
+def test_app_routes_task_to_its_queue(embedded: Any, call: Call, project: str) -> None:
     code, _, err = call("-A", f"{project}:app", "shop.add", "2", "2")
     assert (code, err, len(embedded.messages("sums"))) == (0, "", 1)
 
 
-def test_name_that_the_app_does_not_have(embedded: Any, call: Call, project: str) -> None:
+def test_unknown_task_name_is_usage_error_with_suggestion(embedded: Any, call: Call, project: str) -> None:
     code, out, err = call("-A", project, "shop.ad", "2", "2")
     assert (code, out) == (64, "")
     assert "no task is named 'shop.ad' (2 registered); did you mean 'shop.add'?\nOmit -A" in err
 
 
-def test_arguments_that_the_task_does_not_take(embedded: Any, call: Call, project: str) -> None:
+def test_wrong_task_arguments_are_usage_error(embedded: Any, call: Call, project: str) -> None:
     code, _, err = call("-A", project, "shop.add", "2")
     assert (code, err) == (64, "greenworker call: task shop.add: missing a required argument: 'y'")
 
 
-def test_app_of_the_environment_that_is_not_there_is_a_warning(
+def test_missing_app_is_only_a_warning_when_set_in_environment(
     embedded: Any, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GREENWORKER_WORKER_APP", "called_nowhere:app")
@@ -116,21 +116,21 @@ def test_app_of_the_environment_that_is_not_there_is_a_warning(
     assert embedded.messages() == []
 
 
-def test_embedded_broker_that_no_worker_has_made_is_not_made(state: Path, call: Call) -> None:
+def test_missing_embedded_broker_is_not_created(state: Path, call: Call) -> None:
     code, out, err = call("shop.add", "2", "2")
     assert (code, out) == (69, "")
     assert err.startswith("greenworker call: embedded broker: ") and str(state / "broker.db") in err
     assert list(state.iterdir()) == []
 
 
-def test_broker_that_does_not_answer(state: Path, call: Call) -> None:
+def test_unreachable_broker_is_reported_without_password(state: Path, call: Call) -> None:
     code, _, err = call("shop.add", "-b", "amqp://me:secret@127.0.0.1:1//", "--broker-publish-timeout", "100ms")
     assert code == 69 and "connection refused: is the broker running, and is the port right?" in err
     assert "to every user" in err and "secret" not in err
 
 
 class Terminal(io.StringIO):
-    """Standard error at which somebody sits."""
+    """A standard error stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -138,7 +138,7 @@ class Terminal(io.StringIO):
 
 @pytest.mark.timing
 @pytest.mark.parametrize(("stream", "told"), [(Terminal, 1), (io.StringIO, 0)])
-def test_a_wait_for_the_broker_is_told_on_a_terminal(
+def test_waiting_notice_is_printed_only_on_a_terminal(
     state: Path, monkeypatch: pytest.MonkeyPatch, stream: type[io.StringIO], told: int
 ) -> None:
     assert NOTICE_DELAY <= 2
@@ -154,7 +154,7 @@ def test_a_wait_for_the_broker_is_told_on_a_terminal(
     assert err.splitlines()[-1].startswith("greenworker call: not published: ")
 
 
-def test_a_broker_that_answers_at_once_is_no_wait(embedded: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_waiting_notice_when_broker_responds_immediately(embedded: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr", Terminal())
     assert run(["call", "shop.add"]) == 0
     timers = [thread for thread in threading.enumerate() if isinstance(thread, threading.Timer)]
@@ -165,14 +165,14 @@ def test_a_broker_that_answers_at_once_is_no_wait(embedded: Any, monkeypatch: py
 
 
 @pytest.mark.timing
-def test_wait_without_a_results_store_is_told_before_anything_is_sent(state: Path, call: Call) -> None:
+def test_wait_without_result_store_fails_before_publishing(state: Path, call: Call) -> None:
     began = time.monotonic()
     code, _, err = call("shop.add", "--wait", "-b", "amqp://127.0.0.1:1//", "--broker-publish-timeout", "20s")
     assert code == 64 and "--wait: no results store is configured; set [results] url" in err
     assert time.monotonic() - began < 5
 
 
-def test_wait_for_a_task_that_leaves_no_result(embedded: Any, call: Call, project: str) -> None:
+def test_wait_is_rejected_for_task_with_ignore_result(embedded: Any, call: Call, project: str) -> None:
     embedded.declare("celery")
     code, out, err = call("-A", project, "shop.forget", "--wait")
     assert (code, out) == (64, "") and "--wait: task shop.forget stores no result because ignore_result is set" in err
@@ -192,7 +192,7 @@ def test_wait_for_a_task_that_leaves_no_result(embedded: Any, call: Call, projec
         ([], "expected a task name, such as shop.tasks.add"),
     ],
 )
-def test_wrong_command_lines(embedded: Any, call: Call, arguments: list[str], words: str) -> None:
+def test_invalid_arguments_are_usage_errors(embedded: Any, call: Call, arguments: list[str], words: str) -> None:
     embedded.declare("celery")
     code, out, err = call(*arguments)
     assert (code, out) == (64, "") and words in err

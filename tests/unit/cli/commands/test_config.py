@@ -31,7 +31,7 @@ def shop_ini(folder: Path, text: str = INI) -> str:
     return str(folder / "shop.ini")
 
 
-def test_check_config_says_what_counts(tmp_path: Path) -> None:
+def test_check_config_prints_effective_settings(tmp_path: Path) -> None:
     done = run(tmp_path, "check-config", "-C", shop_ini(tmp_path), "-P", "solo")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == [
@@ -44,7 +44,7 @@ def test_check_config_says_what_counts(tmp_path: Path) -> None:
     ]
 
 
-def test_check_config_names_every_mistake(tmp_path: Path) -> None:
+def test_check_config_reports_every_error(tmp_path: Path) -> None:
     file = shop_ini(tmp_path, "[worker]\nconcurency = 5\n[broker]\nurl = hunter2\n")
     done = run(tmp_path, "check-config", "-C", file, "-l", "loud")
     assert (done.returncode, done.stdout) == (78, "")
@@ -66,7 +66,7 @@ def test_check_config_warns_of_a_password_in_the_process_list(tmp_path: Path) ->
     assert run(tmp_path, "check-config", "-b", "amqp://host//").stderr == ""
 
 
-def test_print_config_reads_back(tmp_path: Path) -> None:
+def test_print_config_output_round_trips(tmp_path: Path) -> None:
     text = INI.replace("user:hunter2@", "")
     first = run(tmp_path, "print-config", "-C", shop_ini(tmp_path, text), "-P", "solo")
     assert first.returncode == 0
@@ -90,7 +90,7 @@ def test_print_config_masks_secrets_in_comments(tmp_path: Path) -> None:
     )
 
 
-def test_a_masked_value_that_is_read_back_is_a_mistake(tmp_path: Path) -> None:
+def test_masked_value_is_rejected_when_read_back(tmp_path: Path) -> None:
     printed = run(tmp_path, "print-config", "-C", shop_ini(tmp_path)).stdout
     (tmp_path / "again.ini").write_text(printed.replace("#url", "url").replace("#    ", "    "))
     line = printed.splitlines().index("#url = amqp://user:***@host//") + 1
@@ -102,7 +102,7 @@ def test_a_masked_value_that_is_read_back_is_a_mistake(tmp_path: Path) -> None:
     assert done.stderr.endswith("\n1 error\n")
 
 
-def test_print_config_fails_with_every_mistake(tmp_path: Path) -> None:
+def test_print_config_reports_every_error(tmp_path: Path) -> None:
     done = run(tmp_path, "print-config", "-C", shop_ini(tmp_path, "[worker]\npool = x\n[log]\nlevel = x\n"))
     assert (done.returncode, done.stdout) == (78, "")
     assert "shop.ini:2: bad value 'x'" in done.stderr
@@ -127,7 +127,7 @@ def test_a_misspelt_flag_never_shows_its_value(tmp_path: Path, arguments: list[s
         assert "did you mean --broker-url?" in done.stderr
 
 
-def test_an_imported_password_is_whole_but_on_a_terminal(tmp_path: Path) -> None:
+def test_imported_password_is_masked_only_on_a_terminal(tmp_path: Path) -> None:
     (tmp_path / "proj.py").write_text('from celery import Celery\napp = Celery("p", broker="amqp://u:hunter2@h//")\n')
     arguments = ["print-config", "--import", "-A", "proj"]
     printed = run(tmp_path, *arguments)

@@ -1,4 +1,4 @@
-"""``greenworker dead`` on the embedded broker: what it finds, shows, sends again and deletes, and its exit codes."""
+"""``greenworker dead`` on the embedded broker: list, show, retry and drop, and their exit codes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def bury(envelope: Envelope, kind: str, reason: str, queue: str = "celery") -> E
 
 @pytest.fixture
 def letters(embedded: Any) -> Any:
-    """Three letters and one that is no task's."""
+    """Three dead-lettered tasks and one malformed message."""
     embedded.declare("celery", "celery.dead")
     publisher = make_driver([f"sqlite:///{embedded.path}"], ConnectionOptions()).publisher(PublisherOptions())
     found = [
@@ -47,7 +47,9 @@ def letters(embedded: Any) -> Any:
     return embedded
 
 
-def test_list_has_a_line_for_each(letters: Any, capsys: pytest.CaptureFixture[str], monkeypatch: Any) -> None:
+def test_list_prints_one_line_per_dead_letter(
+    letters: Any, capsys: pytest.CaptureFixture[str], monkeypatch: Any
+) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     assert run(["dead", "list"]) == 0
     head, _, *lines = capsys.readouterr().out.splitlines()
@@ -57,14 +59,14 @@ def test_list_has_a_line_for_each(letters: Any, capsys: pytest.CaptureFixture[st
     assert "\x1b" not in lines[2] and r"shop.\x1b[31madd" in lines[2]
 
 
-def test_an_id_that_no_letter_has_is_told(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_id_is_reported(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dead", "retry", "77aa0000", "typo"]) == 1
     out, err = capsys.readouterr()
     assert (out, err) == ("1 message requeued\n", "No such dead letter: typo\n")
     assert run(["dead", "show", *list(LETTERS)[:2], "--limit", "1"]) == 0, "one is there, beyond the limit"
 
 
-def test_json_has_all_of_it(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_includes_details(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dead", "list", "--json", "--limit", "2"]) == 0
     out, err = capsys.readouterr()
     first, second = map(json.loads, out.splitlines())
@@ -88,14 +90,16 @@ def test_json_has_all_of_it(letters: Any, capsys: pytest.CaptureFixture[str]) ->
         (["-Q", "celery.dead"], 4),
     ],
 )
-def test_choosing(letters: Any, capsys: pytest.CaptureFixture[str], chosen: list[str], count: int) -> None:
+def test_filters_select_dead_letters(
+    letters: Any, capsys: pytest.CaptureFixture[str], chosen: list[str], count: int
+) -> None:
     assert run(["dead", "list", "--json", *chosen]) == (0 if count else 1)
     out, err = capsys.readouterr()
     assert len(out.splitlines()) == count
     assert bool(err) == (not count)
 
 
-def test_retry_sends_back_what_it_was(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_retry_requeues_original_message(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dead", "retry", "--task", "shop.*"]) == 0
     assert capsys.readouterr().out == "3 messages requeued\n"
     assert (letters.count("celery.dead"), letters.count("celery")) == (1, 3)
@@ -105,7 +109,7 @@ def test_retry_sends_back_what_it_was(letters: Any, capsys: pytest.CaptureFixtur
     assert run(["dead", "retry", "--task", "shop.*"]) == 1
 
 
-def test_a_whole_id_means_that_letter_alone(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_exact_id_takes_precedence_over_prefix_match(letters: Any, capsys: pytest.CaptureFixture[str]) -> None:
     publisher = make_driver([f"sqlite:///{letters.path}"], ConnectionOptions()).publisher(PublisherOptions())
     longer = [encode_task(TaskMessage(f"3f2a9c1e-0001{end}", "shop.add")) for end in ("0", "1")]
     publisher.publish([Outgoing(bury(each, "rejected", "no"), "celery.dead") for each in longer])
@@ -116,8 +120,8 @@ def test_a_whole_id_means_that_letter_alone(letters: Any, capsys: pytest.Capture
     assert out == "1 message deleted\n" and "matches 2 IDs" in err
 
 
-def test_reading_ends_at_the_last_letter_that_is_named_whole() -> None:
-    """On RabbitMQ, whoever reads on keeps a hundred thousand letters from others."""
+def test_scan_stops_once_all_exact_ids_are_found() -> None:
+    """On RabbitMQ, scanning further would hide every message read from other clients."""
     envelopes = [encode_task(TaskMessage(f"id-{number:04}", "shop.add")) for number in range(1_000)]
     letters = (
         FoundDeadLetter(DeadLetter(each, None), read_dead_letter(each, "celery"), cast(Any, None)) for each in envelopes
@@ -129,14 +133,14 @@ def test_reading_ends_at_the_last_letter_that_is_named_whole() -> None:
 
 
 class Terminal(io.StringIO):
-    """Standard input at which somebody sits."""
+    """A standard input stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
 @pytest.mark.parametrize(("answer", "left"), [("yes\n", 3), ("y\n", 4)])
-def test_drop_asks(letters: Any, monkeypatch: pytest.MonkeyPatch, answer: str, left: int) -> None:
+def test_drop_asks_for_confirmation(letters: Any, monkeypatch: pytest.MonkeyPatch, answer: str, left: int) -> None:
     monkeypatch.setattr("sys.stdin", Terminal(answer))
     assert run(["dead", "drop", "--reason", "crashed"]) == (0 if left == 3 else 1)
     assert letters.count("celery.dead") == left
@@ -160,6 +164,8 @@ def test_drop_without_a_terminal_needs_force(letters: Any, monkeypatch: pytest.M
         (["show", "3f2a9c1e"], "is ambiguous: it matches 2 IDs, such as 3f2a9c1e-0001 and 3f2a9c1e-0002"),
     ],
 )
-def test_wrong_command_lines(letters: Any, capsys: pytest.CaptureFixture[str], arguments: list[str], says: str) -> None:
+def test_invalid_arguments_are_usage_errors(
+    letters: Any, capsys: pytest.CaptureFixture[str], arguments: list[str], says: str
+) -> None:
     assert run(["dead", *arguments]) == 64
     assert says in capsys.readouterr().err

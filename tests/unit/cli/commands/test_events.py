@@ -1,4 +1,4 @@
-"""The live view of ``greenworker events``: what it counts, and that all it keeps is bounded."""
+"""The live view of ``greenworker events``: its counters, and the bounds on its memory."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_narrow_terminal_shows_whole_names_and_headings() -> None:
     assert ["shop.tasks.mail", "1", "0", "0", "0"] in lines
 
 
-def test_nodes_come_fall_silent_and_go() -> None:
+def test_view_shows_heartbeat_age_offline_nodes_and_disconnects() -> None:
     clock = FakeClock()
     trouble: list[str] = []
     view = EventView(lambda: next(iter(trouble), None), clock)
@@ -70,8 +70,8 @@ def test_nodes_come_fall_silent_and_go() -> None:
     assert "Disconnected, retrying: connection refused" in text
 
 
-def test_an_event_with_wrong_fields_is_shown_as_well_as_it_can_be() -> None:
-    """Everybody who may write to the broker can send one."""
+def test_event_with_malformed_fields_is_still_shown() -> None:
+    """Anyone who can publish to the broker can send such an event."""
     view = EventView(lambda: None, FakeClock())
     view.add(heartbeat("w@host", freq="x", loadavg=0.5))
     view.add(task("received", "1", name="shop.add"))
@@ -81,7 +81,7 @@ def test_an_event_with_wrong_fields_is_shown_as_well_as_it_can_be() -> None:
     assert ["shop.add", "1", "1", "0", "0", "0.0", "0.000s"] in lines
 
 
-def test_it_fits_the_terminal_and_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_view_fits_terminal_and_evicts_old_task_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "MAX_IDS", 30)
     view = EventView(lambda: None, FakeClock())
     for number in range(100):
@@ -107,5 +107,5 @@ def test_a_rate_is_the_mean_of_whole_seconds() -> None:
     assert rate.per_second(200.0) == 0
 
 
-def test_a_line_of_an_event_without_a_time() -> None:
+def test_event_with_invalid_timestamp_gets_placeholder_time() -> None:
     assert format_event({"type": "x", "timestamp": "soon", "hostname": "w"}) == "??:??:?? x                w"

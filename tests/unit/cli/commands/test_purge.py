@@ -1,4 +1,4 @@
-"""``greenworker purge`` on the embedded broker: what it deletes, and what it asks before."""
+"""``greenworker purge`` on the embedded broker: what it deletes, and its confirmation prompt."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from greenworker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, Si
 
 
 class Terminal(io.StringIO):
-    """Standard input at which somebody sits."""
+    """A standard input stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -33,7 +33,7 @@ def test_force_deletes_and_counts(embedded: Any, capsys: pytest.CaptureFixture[s
     assert (embedded.count("celery"), embedded.count("mail"), embedded.count("kept")) == (0, 0, 1)
 
 
-def test_what_limits_have_put_aside_goes_with_its_queue(embedded: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_side_queues_are_purged_with_their_queue(embedded: Any, capsys: pytest.CaptureFixture[str]) -> None:
     side, other = SideQueue("celery", "shop.add", "key"), SideQueue("mail", "shop.mail", "key")
     store = make_driver([f"sqlite:///{embedded.path}"], ConnectionOptions()).limit_store(LimitStoreOptions(create=True))
     assert store is not None
@@ -50,7 +50,7 @@ def test_what_limits_have_put_aside_goes_with_its_queue(embedded: Any, capsys: p
 
 
 @pytest.mark.parametrize(("answer", "left"), [("yes\n", 0), ("y\n", 3), ("\n", 3), ("", 3)])
-def test_asks_before(
+def test_asks_for_confirmation(
     embedded: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], answer: str, left: int
 ) -> None:
     embedded.put("celery", 3)
@@ -71,12 +71,12 @@ def test_without_a_terminal_it_deletes_nothing(
     assert "add --force" in capsys.readouterr().err and embedded.count("celery") == 3
 
 
-def test_no_queue_left(embedded: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_excluding_all_queues_is_config_error(embedded: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["purge", "-Q", "mail", "-X", "mail", "--force"]) == 78
     assert "exclude_queues excludes all" in capsys.readouterr().err
 
 
-def test_a_password_on_the_command_line_is_warned_of(state: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_warns_about_password_on_command_line(state: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["purge", "--force", "-b", "amqp://me:secret@127.0.0.1:1//"]) == 69
     err = capsys.readouterr().err
     assert err.startswith(
@@ -85,6 +85,6 @@ def test_a_password_on_the_command_line_is_warned_of(state: Any, capsys: pytest.
     assert "secret" not in err
 
 
-def test_broker_that_is_not_there(state: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_embedded_broker_is_reported_and_not_created(state: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["purge", "--force"]) == 69
     assert str(state / "broker.db") in capsys.readouterr().err and list(state.iterdir()) == []
