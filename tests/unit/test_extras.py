@@ -1,4 +1,4 @@
-"""What ``pip install 'greenworker[EXTRA]'`` brings is enough."""
+"""Each ``pip install 'greenworker[EXTRA]'`` installs all that the extra needs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def names(requirements: list[str]) -> set[str]:
     return {re.split(r"[^\w.-]", line.strip(), maxsplit=1)[0].lower() for line in requirements if line.strip()}
 
 
-def test_the_redis_extra_has_what_kombus_redis_transport_imports() -> None:
+def test_redis_extra_covers_kombu_redis_requirements() -> None:
     setup = configparser.ConfigParser()
     setup.read(REPOSITORY / "setup.cfg")
     ours = names(setup["options.extras_require"]["redis"].splitlines())

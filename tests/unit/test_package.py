@@ -1,4 +1,4 @@
-"""What is installed besides Python code: the manual, man pages, completion in shells, the systemd unit."""
+"""Installed data files: the manual, man pages, shell completion and the systemd unit."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ printf '%s\\n' "${COMPREPLY[@]}"
 
 
 def installed() -> Mapping[Path, Path]:
-    """The files of ``[options.data_files]``, by where they are installed."""
+    """Map each installed path of ``[options.data_files]`` to its source file."""
     setup = configparser.ConfigParser(interpolation=None)
     setup.optionxform = str  # type: ignore[assignment,method-assign]
     setup.read(REPOSITORY / "setup.cfg")
@@ -42,7 +42,7 @@ def test_all_files_are_installed() -> None:
     assert {path for path in files if path.is_file()} <= {*installed().values()}
 
 
-def test_links_of_the_manual_lead_to_installed_files() -> None:
+def test_manual_links_point_to_installed_files() -> None:
     places = installed()
     for place, source in places.items():
         if source.suffix == ".md":
@@ -59,7 +59,7 @@ def test_links_of_the_manual_lead_to_installed_files() -> None:
         (["control", "pool_"], ["pool_grow", "pool_shrink", "pool_restart"]),
     ],
 )
-def test_bash_completes_what_the_parser_takes(words: list[str], expected: list[str]) -> None:
+def test_bash_completes_commands_flags_and_choices(words: list[str], expected: list[str]) -> None:
     command = ["bash", "-c", COMPLETE, "bash", *words]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=10, check=True)
     assert done.stdout.split() == expected
@@ -67,7 +67,7 @@ def test_bash_completes_what_the_parser_takes(words: list[str], expected: list[s
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_a_wheel_is_built_and_works() -> None:
+def test_wheel_builds_and_works() -> None:
     done = subprocess.run(
         ["scripts/package", sys.executable], check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=600
     )

@@ -1,4 +1,4 @@
-"""When periodic tasks are due: intervals, cron lines, Celery's crontab, and what the change of clocks makes of them."""
+"""Due times of periodic tasks: intervals, cron lines, Celery's crontab and daylight saving time (DST)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NOW = datetime(2026, 6, 1, 12, 0, 0, 500_000, UTC)
 
 
 def due_times(schedule: Schedule, start: datetime, count: int, zone: str = "Europe/Berlin") -> list[str]:
-    """The next ``count`` due times, in the zone's time."""
+    """Return the next ``count`` due times, formatted in ``zone``."""
     found, moment = [], start
     for _ in range(count):
         due = schedule.after(moment, time_zone(zone))
@@ -39,7 +39,7 @@ def due_times(schedule: Schedule, start: datetime, count: int, zone: str = "Euro
         ("0 22-4/3 * * *", "2026-06-01T22:00:00", "At 01:00, 04:00, and 22:00 every day"),
         ("crontab(minute='*/5')", "2026-06-01T12:05:00", "Every fifth minute"),
         ("crontab(minute=0, hour=[4, 16], day_of_week='friday')", "2026-06-05T04:00:00", "on Friday"),
-        # both days must match in Celery's form, either in cron's
+        # Celery's crontab requires both day fields to match; cron requires either
         ("crontab(minute=0, hour=0, day_of_week='mon')", "2026-06-08T00:00:00", "on Monday"),
         (
             "crontab(minute=0, hour=0, day_of_month='1-7', day_of_week='tue')",
@@ -50,7 +50,7 @@ def due_times(schedule: Schedule, start: datetime, count: int, zone: str = "Euro
         ("crontab(minute=0, hour=0, day_of_month=13, day_of_week='fri')", "2026-11-13T00:00:00", "both days"),
     ],
 )
-def test_text_is_read_due_told_and_written_back(text: str, due: str, words: str) -> None:
+def test_parsed_schedule_has_due_time_and_description_and_round_trips(text: str, due: str, words: str) -> None:
     schedule = parse(text)
     assert schedule.after(NOW, UTC) == datetime.fromisoformat(due).replace(tzinfo=UTC)
     assert words in schedule.words
@@ -75,7 +75,7 @@ def test_text_is_read_due_told_and_written_back(text: str, due: str, words: str)
         ("crontab(hour=__import__('os').getpid())", "numbers or quoted strings"),
     ],
 )
-def test_text_that_is_no_schedule_is_told_why(text: str, reason: str) -> None:
+def test_invalid_schedule_error_gives_reason(text: str, reason: str) -> None:
     with pytest.raises(ValueError, match="every DURATION") as caught:
         parse(text)
     assert reason in str(caught.value)
@@ -84,31 +84,31 @@ def test_text_that_is_no_schedule_is_told_why(text: str, reason: str) -> None:
 @pytest.mark.parametrize(
     "schedule", [parse("0 0 30 2 *"), parse("0 0 31 4,6 *"), crontab(day_of_month=31, month_of_year=2, day_of_week=1)]
 )
-def test_what_can_never_be_due_is_a_schedule_without_due_times(schedule: Schedule) -> None:
+def test_impossible_date_is_never_due(schedule: Schedule) -> None:
     assert schedule.after(NOW, BERLIN) is None
 
 
-def test_code_may_give_seconds_and_timedeltas() -> None:
+def test_as_schedule_accepts_seconds_timedelta_and_crontab() -> None:
     assert as_schedule(30) == as_schedule(30.0) == as_schedule(timedelta(seconds=30)) == parse("every 30s")
     assert as_schedule(crontab(hour=3, minute=0)) == Crontab("0 3 * * *")
 
 
-# --- clocks go forward and back -------------------------------------------------------------------------------------
+# --- daylight saving time -------------------------------------------------------------------------------------------
 
 
-def test_in_the_missing_hour_a_time_of_day_is_due_right_after_it() -> None:
+def test_time_skipped_by_dst_is_due_right_after_the_gap() -> None:
     start = datetime(2026, 3, 28, 0, tzinfo=UTC)
     assert due_times(parse("30 2 * * *"), start, 3) == ["28 02:30 CET", "29 03:00 CEST", "30 02:30 CEST"]
 
 
-def test_in_the_repeated_hour_a_time_of_day_is_due_once() -> None:
+def test_time_repeated_by_dst_is_due_once() -> None:
     start = datetime(2026, 10, 24, 12, tzinfo=UTC)
     assert due_times(parse("30 2 * * *"), start, 2) == ["25 02:30 CEST", "26 02:30 CET"]
     in_the_second_of_the_two_hours = datetime(2026, 10, 25, 1, 10, tzinfo=UTC)
     assert due_times(parse("30 2 * * *"), in_the_second_of_the_two_hours, 1) == ["26 02:30 CET"]
 
 
-def test_what_is_due_every_so_many_minutes_goes_on_through_both() -> None:
+def test_minute_steps_continue_through_dst_changes() -> None:
     forward, back = datetime(2026, 3, 29, 0, 10, tzinfo=UTC), datetime(2026, 10, 25, 0, 10, tzinfo=UTC)
     assert due_times(parse("*/30 * * * *"), forward, 3) == ["29 01:30 CET", "29 03:00 CEST", "29 03:30 CEST"]
     assert due_times(parse("*/30 * * * *"), back, 4) == [
@@ -133,7 +133,7 @@ SCHEDULES = st.one_of(
 
 
 @given(st.integers(0, 59), st.integers(0, 23), ZONES, MOMENTS)
-def test_a_time_of_day_is_due_once_on_each_day(minute: int, hour: int, zone: str, start: datetime) -> None:
+def test_daily_schedule_is_due_once_per_day(minute: int, hour: int, zone: str, start: datetime) -> None:
     schedule, moment, dates = crontab(minute, hour), start, []
     for _ in range(40):
         due = schedule.after(moment, time_zone(zone))
@@ -144,10 +144,10 @@ def test_a_time_of_day_is_due_once_on_each_day(minute: int, hour: int, zone: str
 
 
 @given(SCHEDULES, ZONES, MOMENTS, st.integers(0, 200_000))
-def test_whoever_asks_later_gets_the_same_due_times(
+def test_next_due_time_does_not_depend_on_when_it_is_computed(
     schedule: Schedule, zone: str, start: datetime, passed: int
 ) -> None:
-    """A node that takes over starts from another moment, and must not find a time in between, or miss one."""
+    """A node that takes over starts from a different time, and must neither add nor miss a run."""
     due = schedule.after(start, time_zone(zone))
     assert due is not None
     assert due > start
@@ -157,7 +157,7 @@ def test_whoever_asks_later_gets_the_same_due_times(
 
 
 @given(SCHEDULES, ZONES, MOMENTS, st.integers(1, 50))
-def test_the_latest_is_the_last_of_all(schedule: Schedule, zone: str, start: datetime, count: int) -> None:
+def test_latest_returns_most_recent_due_time(schedule: Schedule, zone: str, start: datetime, count: int) -> None:
     times = [start]
     for _ in range(count):
         due = schedule.after(times[-1], time_zone(zone))

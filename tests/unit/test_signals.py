@@ -1,4 +1,4 @@
-"""Signals by themselves: what connects, what is called, what is forgotten. Most is asked of Celery's own, too."""
+"""Connecting, calling and removing signal receivers. Most tests also run against Celery's Signal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BOTH = pytest.mark.parametrize("signal", [Signal("tested", "x"), CelerySignal(na
 
 
 class Shop:
-    """Its methods are receivers."""
+    """An object whose method is used as a receiver."""
 
     def __init__(self) -> None:
         self.heard: list[Any] = []
@@ -28,14 +28,14 @@ class Shop:
 
 @pytest.fixture(autouse=True)
 def nobody_left(request: pytest.FixtureRequest) -> None:
-    """Tests share the signals of the parameters."""
+    """Clear the receivers, because the parametrized signals are shared between tests."""
     signal = request.node.callspec.params.get("signal") if hasattr(request.node, "callspec") else None
     if signal is not None:
         signal.receivers = () if isinstance(signal, Signal) else []
 
 
 @BOTH
-def test_called_in_order_with_what_was_sent(signal: Any) -> None:
+def test_receivers_are_called_in_order_with_sent_arguments(signal: Any) -> None:
     first, second = Shop(), Shop()
     signal.connect(first.hear)
     signal.connect(second.hear)
@@ -44,7 +44,7 @@ def test_called_in_order_with_what_was_sent(signal: Any) -> None:
 
 
 @BOTH
-def test_as_a_decorator_with_options_and_without(signal: Any) -> None:
+def test_connect_works_as_decorator_with_and_without_options(signal: Any) -> None:
     heard = []
 
     @signal.connect
@@ -61,7 +61,7 @@ def test_as_a_decorator_with_options_and_without(signal: Any) -> None:
 
 
 @BOTH
-def test_one_sender_alone(signal: Any) -> None:
+def test_receiver_can_filter_by_sender(signal: Any) -> None:
     shop, sender = Shop(), object()
     signal.connect(shop.hear, sender=sender)
     signal.send(object(), x=1)
@@ -72,7 +72,7 @@ def test_one_sender_alone(signal: Any) -> None:
 
 
 @BOTH
-def test_connected_twice_is_called_once(signal: Any) -> None:
+def test_receiver_connected_twice_is_called_once(signal: Any) -> None:
     shop = Shop()
     signal.connect(shop.hear)
     signal.connect(shop.hear)
@@ -83,7 +83,7 @@ def test_connected_twice_is_called_once(signal: Any) -> None:
 
 
 @BOTH
-def test_disconnected(signal: Any) -> None:
+def test_disconnect_by_receiver_or_dispatch_uid(signal: Any) -> None:
     shop, sender = Shop(), object()
     signal.connect(shop.hear)
     signal.connect(shop.hear, sender=sender, dispatch_uid="mine")
@@ -95,7 +95,7 @@ def test_disconnected(signal: Any) -> None:
 
 
 @BOTH
-def test_a_receiver_goes_with_its_object(signal: Any) -> None:
+def test_weak_receiver_is_removed_when_its_object_is_collected(signal: Any) -> None:
     kept, gone = Shop(), Shop()
     signal.connect(kept.hear)
     signal.connect(gone.hear)
@@ -104,8 +104,8 @@ def test_a_receiver_goes_with_its_object(signal: Any) -> None:
     assert [receiver for receiver, _ in signal.send("me")] == [kept.hear]
 
 
-def test_nobody_listens_when_the_last_one_has_gone() -> None:
-    """Whoever asks for ``receivers`` builds nothing then."""
+def test_receivers_is_empty_after_last_receiver_is_collected() -> None:
+    """Senders check ``receivers`` to avoid building arguments that nobody needs."""
     signal, shop = Signal("tested"), Shop()
     signal.connect(shop.hear)
     assert signal.receivers
@@ -114,7 +114,7 @@ def test_nobody_listens_when_the_last_one_has_gone() -> None:
     assert not signal.receivers
 
 
-def test_one_that_is_not_weak_is_kept() -> None:
+def test_strong_receiver_survives_garbage_collection() -> None:
     signal, heard = Signal("tested"), list[str]()
     signal.connect(lambda sender, **kwargs: heard.append(sender), weak=False)
     gc.collect()
@@ -123,7 +123,7 @@ def test_one_that_is_not_weak_is_kept() -> None:
 
 
 @BOTH
-def test_one_that_raises_is_logged_and_stops_nobody(signal: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_receiver_exception_is_logged_and_later_receivers_run(signal: Any, caplog: pytest.LogCaptureFixture) -> None:
     shop = Shop()
 
     def broken(sender: Any, **kwargs: Any) -> None:
@@ -140,7 +140,7 @@ def test_one_that_raises_is_logged_and_stops_nobody(signal: Any, caplog: pytest.
 
 
 @BOTH
-def test_arguments_may_be_added_so_a_receiver_takes_any(signal: Any) -> None:
+def test_receiver_must_accept_keyword_arguments(signal: Any) -> None:
     with pytest.raises(ValueError, match="accept"):
         signal.connect(lambda sender: None)
 
@@ -162,8 +162,8 @@ def test_a_receiver_may_disconnect_itself_and_connect_another() -> None:
     assert heard == ["once", "second"]
 
 
-def test_every_name_is_a_signal_of_celerys() -> None:
-    """The same arguments, and where Celery's own list is not complete, the ones it sends (see the conformance test)."""
+def test_signal_names_and_arguments_match_celery() -> None:
+    """Where Celery's ``providing_args`` is incomplete, expect what it really sends (see the conformance test)."""
     import celery.signals
 
     added = {"task_postrun": {"state"}, "after_task_publish": {"headers"}}

@@ -1,4 +1,4 @@
-"""What is done by clocks: calls at regular times, and the pauses between tries."""
+"""Time-based helpers: periodic calls, retry backoff and log throttling."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from greenworker.base.clock import LogThrottle, Ticker, backoff
 from tests.support.clocks import FakeClock, FakeTimer
 
 
-def test_a_ticker_goes_on_after_a_call_that_fails_and_ends_when_it_is_stopped() -> None:
+def test_ticker_continues_after_exception_until_stopped() -> None:
     clock, calls = FakeClock(), []
     timer = FakeTimer(clock)
 
@@ -32,12 +32,12 @@ def test_a_ticker_goes_on_after_a_call_that_fails_and_ends_when_it_is_stopped() 
     assert timer.pending == 0
 
 
-def test_pauses_grow_up_to_the_longest() -> None:
+def test_backoff_doubles_up_to_maximum() -> None:
     for delay, most in zip(islice(backoff(1.0, 5.0), 6), [1.0, 2.0, 4.0, 5.0, 5.0, 5.0], strict=True):
         assert most / 2 <= delay <= most
 
 
-def test_a_fault_that_goes_on_is_told_of_seldomer_and_seldomer_but_every_minute() -> None:
+def test_log_throttle_backs_off_to_once_per_minute() -> None:
     clock = FakeClock()
     reminder, told = LogThrottle(clock), []
     for second in range(600):

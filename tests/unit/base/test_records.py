@@ -1,4 +1,4 @@
-"""What ``record`` makes of a class: the same as a frozen dataclass with slots, but that fields can be assigned."""
+"""``record`` classes behave like frozen dataclasses with slots, except that fields can be assigned."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from greenworker.base.records import record
 
 @record
 class Point:
-    """A record as most are."""
+    """A typical record."""
 
     x: float
     y: float = 0.0
@@ -23,7 +23,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Frozen:
-    """The same fields, to compare."""
+    """A dataclass with the same fields, for comparison."""
 
     x: float
     y: float = 0.0
@@ -33,19 +33,19 @@ class Frozen:
 
 @record
 class Alone:
-    """One field, whose value may compare in a way of its own."""
+    """A record with a single field."""
 
     value: object
 
 
 @record
 class Nothing:
-    """No field at all."""
+    """A record without fields."""
 
 
 @record
 class Caseless:  # noqa: PLW1641 - record adds __hash__
-    """Compares in its own way."""
+    """A record with a custom ``__eq__``."""
 
     text: str
 
@@ -64,29 +64,29 @@ def test_compares_hashes_and_prints_as_a_frozen_dataclass(
     assert repr(records[0]) == repr(frozen[0]).replace("Frozen", "Point")
 
 
-def test_equals_only_its_own_kind() -> None:
+def test_equality_requires_same_class() -> None:
     assert Nothing() == Nothing()
     assert Alone(1) != 1
     assert Alone(None) != Nothing()
 
 
-def test_an_odd_value_alone_in_a_record_compares_as_among_others() -> None:
+def test_single_field_record_compares_nan_by_identity() -> None:
     odd = float("nan")
-    assert Alone(odd) == Alone(odd)  # as tuples do: the same object
+    assert Alone(odd) == Alone(odd)  # like tuples, which check identity first
 
 
-def test_own_methods_are_kept() -> None:
+def test_custom_eq_is_kept() -> None:
     assert Caseless("A") == Caseless("a")
     assert hash(Caseless("A")) != hash(Caseless("a"))
 
 
-def test_copies() -> None:
+def test_copy_pickle_and_replace_preserve_fields() -> None:
     point = Point(1, secret="s", note="n")
     for copied in (copy.copy(point), copy.deepcopy(point), pickle.loads(pickle.dumps(point)), replace(point)):
         assert copied == point
         assert copied.note == "n"
 
 
-def test_has_no_other_fields() -> None:
+def test_assigning_undeclared_attribute_raises() -> None:
     with pytest.raises(AttributeError):
         Point(1).z = 2

@@ -1,4 +1,4 @@
-"""What a container's control groups allow (control_groups.py)."""
+"""CPU and memory limits read from a container's cgroups."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ VERSION_1 = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n"
 
 
 def written(folder: Path, groups: str, files: Mapping[str, str]) -> tuple[Path, Path]:
-    """A group's list, and the folder of all groups."""
+    """Write a fake cgroup tree. Return the process's cgroup list and the root directory."""
     (folder / "groups").write_text(groups)
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -34,7 +34,7 @@ def written(folder: Path, groups: str, files: Mapping[str, str]) -> tuple[Path, 
         ("", {}, 64),
     ],
 )
-def test_processors(
+def test_cpu_count_respects_cgroup_quota(
     groups: str, files: Mapping[str, str], count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
@@ -44,5 +44,5 @@ def test_processors(
 @pytest.mark.parametrize(
     ("groups", "name"), [(VERSION_2, "kubepods/memory.max"), (VERSION_1, "memory/memory.limit_in_bytes")]
 )
-def test_memory(groups: str, name: str, tmp_path: Path) -> None:
+def test_memory_limits_are_read_from_cgroups(groups: str, name: str, tmp_path: Path) -> None:
     assert list(memory_limits(*written(tmp_path, groups, {name: "1000000\n", "memory.max": "max\n"}))) == [1_000_000]

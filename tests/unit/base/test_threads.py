@@ -1,4 +1,4 @@
-"""Threads that work in the background: their start/stop contract, and what becomes of jobs that fail."""
+"""Background threads: their start/stop contract and the handling of failed jobs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TIMEOUT = 5.0
 
 
 class Work:
-    """Does jobs and notes them. ``failing`` has how often each job fails; ``held`` keeps the thread in its work."""
+    """Records processed jobs. ``failing`` counts each job's remaining failures; clearing ``goes_on`` blocks it."""
 
     def __init__(self) -> None:
         self.done: list[int] = []
@@ -54,7 +54,7 @@ def put(queue: QueueThread[int], jobs: Sequence[int]) -> None:
         queue.put(job)
 
 
-def test_a_loop_keeps_the_contract() -> None:
+def test_loop_thread_survives_start_stop_stress() -> None:
     def loop() -> None:
         while not thread.stopping:
             thread.wait(TIMEOUT)
@@ -63,18 +63,18 @@ def test_a_loop_keeps_the_contract() -> None:
     stress_thread("loop", thread.start, lambda: thread.stop(TIMEOUT))
 
 
-def test_a_queue_keeps_the_contract(queue: QueueThread[int]) -> None:
+def test_queue_thread_survives_start_stop_stress(queue: QueueThread[int]) -> None:
     stress_thread("queue", queue.start, lambda: queue.stop(TIMEOUT))
 
 
-def test_jobs_are_done_in_order_and_together(queue: QueueThread[int], work: Work) -> None:
+def test_jobs_are_processed_in_order_in_batches(queue: QueueThread[int], work: Work) -> None:
     put(queue, range(100))
     queue.start()
     assert queue.stop(TIMEOUT)
     assert (work.done, work.batches) == (list(range(100)), [16] * 6 + [4])
 
 
-def test_what_fails_is_tried_again_before_others_until_it_is_alone(queue: QueueThread[int], work: Work) -> None:
+def test_failed_job_is_retried_first_in_shrinking_batches(queue: QueueThread[int], work: Work) -> None:
     work.failing = {3: 5}
     put(queue, range(20))
     queue.start()
@@ -83,7 +83,7 @@ def test_what_fails_is_tried_again_before_others_until_it_is_alone(queue: QueueT
     assert work.done == [job for job in range(19) if job != 3] + [3, 19]
 
 
-def test_others_need_not_wait_for_what_fails(work: Work) -> None:
+def test_failing_job_does_not_block_others_without_keep_order(work: Work) -> None:
     queue = QueueThread("queue", work, max_batch=2, retry_delays=(0.001, 0.002), keep_order=False)
     work.failing = {0: 1_000_000}
     put(queue, range(20))
@@ -92,7 +92,7 @@ def test_others_need_not_wait_for_what_fails(work: Work) -> None:
     assert queue.stop(TIMEOUT), "what fails does not hold up the end"
 
 
-def test_heavy_jobs_go_alone(work: Work) -> None:
+def test_batch_ends_at_max_weight(work: Work) -> None:
     queue = QueueThread("queue", work, max_batch=10, weigh=lambda job: job, max_weight=100)
     put(queue, [1, 1, 100, 1, 99, 1, 1])
     queue.start()
@@ -100,7 +100,7 @@ def test_heavy_jobs_go_alone(work: Work) -> None:
     assert work.batches == [3, 2, 2]
 
 
-def test_an_error_drops_the_jobs_and_not_the_thread(work: Work, caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_drops_batch_and_thread_continues(work: Work, caplog: pytest.LogCaptureFixture) -> None:
     def fail_once(jobs: Sequence[int]) -> Sequence[int]:
         if jobs[0] == 0:
             raise SystemExit(3)
@@ -114,7 +114,7 @@ def test_an_error_drops_the_jobs_and_not_the_thread(work: Work, caplog: pytest.L
     assert "failed to process 1 job(s) and dropped them" in caplog.text
 
 
-def test_a_loop_that_fails_begins_anew(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_loop_restarts_after_exception(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     calls: list[None] = []
 
     def loop() -> None:
@@ -129,7 +129,7 @@ def test_a_loop_that_fails_begins_anew(monkeypatch: pytest.MonkeyPatch, caplog: 
     assert len(calls) == 3 and caplog.text.count("LookupError: a fault") == 2
 
 
-def test_a_thread_that_ends_when_idle_loses_no_job(work: Work) -> None:
+def test_non_persistent_thread_loses_no_jobs(work: Work) -> None:
     queue = QueueThread("queue", work, max_batch=16, persistent=False)
     for job in range(2_000):
         queue.put(job)
@@ -138,7 +138,7 @@ def test_a_thread_that_ends_when_idle_loses_no_job(work: Work) -> None:
     assert work.done == list(range(2_000))
 
 
-def test_one_that_hangs_is_left_behind_and_never_doubled(queue: QueueThread[int], work: Work) -> None:
+def test_restart_after_stop_timeout_reuses_hung_thread(queue: QueueThread[int], work: Work) -> None:
     work.goes_on.clear()
     queue.start()
     queue.put(1)
@@ -152,14 +152,14 @@ def test_one_that_hangs_is_left_behind_and_never_doubled(queue: QueueThread[int]
     assert queue.running
 
 
-def test_stop_in_the_thread_itself_does_not_wait() -> None:
+def test_stop_called_from_own_thread_does_not_block() -> None:
     answers: list[bool] = []
     thread = LoopThread("loop", lambda: answers.append(thread.stop(TIMEOUT)))
     thread.start()
     wait_until(lambda: answers == [True], TIMEOUT)
 
 
-def test_the_thread_knows_nothing_of_who_started_it() -> None:
+def test_thread_does_not_inherit_context_variables() -> None:
     whose = contextvars.ContextVar("whose", default="nobody's")
     found: list[str] = []
     whose.set("a task's")

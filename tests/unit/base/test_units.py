@@ -1,4 +1,4 @@
-"""Durations and sizes: what is read, what is refused, and that what is written reads back."""
+"""Parsing and formatting of durations and sizes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from greenworker.base.units import format_duration, format_size, parse_duration,
         ("0", 0.0),
     ],
 )
-def test_duration_is_read(text: str, seconds: float) -> None:
+def test_valid_duration_is_parsed(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
@@ -56,7 +56,7 @@ def test_duration_is_read(text: str, seconds: float) -> None:
         "9" * 19,
     ],
 )
-def test_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="expected a duration"):
         parse_duration(text)
 
@@ -74,12 +74,12 @@ def test_no_duration_is_refused(text: str) -> None:
         ("1 kib", 1024),
     ],
 )
-def test_size_is_read(text: str, size: int) -> None:
+def test_valid_size_is_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "-1", "1M", "1XiB", "1.0001KiB", "1e3"])
-def test_no_size_is_refused(text: str) -> None:
+def test_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="expected a size"):
         parse_size(text)
 
@@ -87,16 +87,16 @@ def test_no_size_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("seconds", "text"), [(30.0, "30s"), (300.0, "5m"), (5400.0, "90m"), (0.5, "500ms"), (0.0, "0s")]
 )
-def test_duration_is_written_short(seconds: float, text: str) -> None:
+def test_duration_is_formatted_compactly(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
 @given(st.floats(min_value=0, max_value=1e9))
-def test_every_duration_reads_back(seconds: float) -> None:
-    if seconds == 0 or seconds > 1e-12:  # smaller ones can have more digits than a setting may
+def test_duration_round_trips(seconds: float) -> None:
+    if seconds == 0 or seconds > 1e-12:  # smaller values can need more digits than the parser accepts
         assert parse_duration(format_duration(seconds)) == seconds
 
 
 @given(st.integers(min_value=0, max_value=10**17))
-def test_every_size_reads_back(size: int) -> None:
+def test_size_round_trips(size: int) -> None:
     assert parse_size(format_size(size)) == size

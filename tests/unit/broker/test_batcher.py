@@ -1,4 +1,4 @@
-"""PublishBatcher: who goes with whom, what each caller is told, and that no place and no message is lost."""
+"""PublishBatcher: how messages are batched, which caller gets an error, and that no connection or message is lost."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def message(name: str) -> Outgoing:
 
 
 class Broker:
-    """Confirms a trip when ``open`` is set; refuses messages to "nowhere"; "unsendable" and "cut" end a trip."""
+    """Confirms a batch once ``open`` is set. Refuses messages to "nowhere"; "unsendable" and "cut" fail the batch."""
 
     def __init__(self) -> None:
         self.open = threading.Event()
@@ -54,7 +54,7 @@ class Callers:
         return self._threads.submit(self.trips.publish, [message(name)], timeout)
 
     def line_up(self, *names: str) -> list[Future[None]]:
-        """Publish in this order, while the connections are in use."""
+        """Queue publishes in this order while all connections are busy."""
         published = []
         for name in names:
             waiting = len(self.trips._waiting)
@@ -69,7 +69,7 @@ def callers() -> Callers:
 
 
 def begin(callers: Callers, name: str = "first") -> Future[None]:
-    """One is on its way."""
+    """Start a publish and wait until it is in flight."""
     published = callers.publish(name)
     wait_until(lambda: callers.broker.trips, PATIENCE)
     return published
@@ -79,7 +79,7 @@ def all_free(callers: Callers, places: int = 1) -> Callable[[], bool]:
     return lambda: callers.trips._free_connections == places and not callers.trips._waiting
 
 
-def test_who_comes_during_a_trip_shares_the_next(callers: Callers) -> None:
+def test_publishes_queued_during_a_batch_share_the_next_batch(callers: Callers) -> None:
     published = [begin(callers), *callers.line_up("a", "b", "c")]
     callers.broker.open.set()
     for each in published:
@@ -88,7 +88,7 @@ def test_who_comes_during_a_trip_shares_the_next(callers: Callers) -> None:
     wait_until(all_free(callers), PATIENCE)
 
 
-def test_an_error_is_told_to_the_caller_whose_message_it_is_about(callers: Callers) -> None:
+def test_publish_error_is_raised_only_in_caller_of_refused_message(callers: Callers) -> None:
     first = begin(callers)
     good, bad, other = callers.line_up("a", "nowhere", "b")
     callers.broker.open.set()
@@ -101,7 +101,7 @@ def test_an_error_is_told_to_the_caller_whose_message_it_is_about(callers: Calle
     wait_until(all_free(callers), PATIENCE)
 
 
-def test_a_message_that_cannot_be_encoded_is_its_callers_alone(callers: Callers) -> None:
+def test_encode_error_is_raised_only_in_caller_of_bad_message(callers: Callers) -> None:
     first = begin(callers)
     good, bad = callers.line_up("a", "unsendable")
     callers.broker.open.set()
@@ -112,7 +112,7 @@ def test_a_message_that_cannot_be_encoded_is_its_callers_alone(callers: Callers)
     assert sorted(callers.broker.trips[2:]) == [["a"], ["unsendable"]]
 
 
-def test_who_travels_with_one_that_breaks_everything_goes_again(callers: Callers) -> None:
+def test_messages_of_interrupted_batch_are_retried_separately(callers: Callers) -> None:
     first = begin(callers)
     cut, other = callers.line_up("cut", "a")
     callers.broker.open.set()
@@ -125,7 +125,7 @@ def test_who_travels_with_one_that_breaks_everything_goes_again(callers: Callers
     wait_until(all_free(callers), PATIENCE)
 
 
-def test_who_waits_too_long_leaves_the_line(callers: Callers) -> None:
+def test_timed_out_publish_is_removed_from_queue(callers: Callers) -> None:
     first = begin(callers)
     with pytest.raises(PublishError, match="all 1 connections are busy"):
         callers.publish("late", timeout=0.05).result(PATIENCE)
@@ -135,7 +135,7 @@ def test_who_waits_too_long_leaves_the_line(callers: Callers) -> None:
     assert callers.broker.trips == [["first"], ["next"]]
 
 
-def test_under_a_crowd_every_message_goes_once_and_every_place_comes_back() -> None:
+def test_concurrent_publishes_are_sent_once_and_release_all_connections() -> None:
     callers = Callers(places=3)
     callers.broker.open.set()
     names = [str(number) for number in range(500)]
@@ -145,7 +145,7 @@ def test_under_a_crowd_every_message_goes_once_and_every_place_comes_back() -> N
     wait_until(all_free(callers, 3), PATIENCE)
 
 
-def test_a_crowd_travels_in_halves_that_take_turns() -> None:
+def test_large_backlog_is_split_into_two_batches() -> None:
     callers = Callers(places=2)
     first = [begin(callers), callers.publish("second")]
     wait_until(lambda: len(callers.broker.trips) == 2, PATIENCE)

@@ -1,4 +1,4 @@
-"""Why a broker cannot be reached, in words that say what to do; and how long trying takes. No broker is needed."""
+"""Connection errors say what to do, and connecting keeps its deadline. No broker is needed."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from greenworker.errors import BrokerError
 
 @pytest.fixture
 def silent_port() -> Iterator[int]:
-    """A port that takes connections and says nothing."""
+    """A port that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.getsockname()[1]
 
 
 @pytest.fixture
 def http_port() -> Iterator[int]:
-    """A port that answers as a web server does."""
+    """A port that responds like an HTTP server."""
 
     def answer() -> None:
         peer, _ = server.accept()
@@ -40,20 +40,20 @@ def http_port() -> Iterator[int]:
         thread.join(10)
 
 
-def test_host_name_that_does_not_resolve() -> None:
+def test_unresolvable_host_error_suggests_checking_url_and_dns() -> None:
     with pytest.raises(BrokerError) as caught:
         open_any(["amqp://shop:hunter2@rabbit.invalid//"], ConnectionOptions())
     assert str(caught.value).startswith("broker amqp://shop:***@rabbit.invalid//: host name not found (")
     assert str(caught.value).endswith("): check the name in [broker] url, and this machine's DNS")
 
 
-def test_port_of_something_else(http_port: int) -> None:
+def test_non_amqp_port_error_suggests_checking_port(http_port: int) -> None:
     with pytest.raises(BrokerError, match=r"does not speak AMQP: is this the broker's AMQP port \(5672"):
         open_any([f"amqp://127.0.0.1:{http_port}//"], ConnectionOptions())
 
 
 @pytest.mark.timing
-def test_silent_brokers_share_the_time(silent_port: int) -> None:
+def test_unresponsive_brokers_share_one_deadline(silent_port: int) -> None:
     url = f"amqp://127.0.0.1:{silent_port}//"
     began = time.monotonic()
     with pytest.raises(BrokerError) as caught:
@@ -71,7 +71,7 @@ def test_silent_brokers_share_the_time(silent_port: int) -> None:
         (92, "Python 3.13 and later require this, regardless of [broker] tls_ca; reissue the CA"),
     ],
 )
-def test_a_refused_certificate_has_the_cure_of_its_fault(code, cure) -> None:
+def test_certificate_error_suggests_fix_for_its_verify_code(code, cure) -> None:
     error = ssl.SSLCertVerificationError(1, "certificate verify failed")
     error.verify_code, error.verify_message = code, "what OpenSSL says"
     reason = describe_connect_error(error, "results")

@@ -1,4 +1,4 @@
-"""The table of brokers, and what each of its drivers offers."""
+"""The driver registry, and the interface that every driver provides."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_each_scheme_has_a_driver(scheme: str) -> None:
     assert native_driver_class(f"kombu+{scheme}://") is driver
 
 
-def test_what_no_driver_is_for_is_served_by_kombu() -> None:
+def test_url_without_native_driver_uses_kombu() -> None:
     assert (
         driver_class_for("shop.transport:Mine://x")
         is driver_class_for("kombu+redis://")
@@ -40,8 +40,8 @@ def test_what_no_driver_is_for_is_served_by_kombu() -> None:
 @pytest.mark.parametrize(
     "url", ["amqp://127.0.0.1:1//", "redis://127.0.0.1:1/0", "sqlite:///{}/broker.db", "memory://"]
 )
-def test_each_driver_offers_what_a_worker_needs(url: str, tmp_path: Path) -> None:
-    """Without a broker: what connects later is made, and what connects at once says that it cannot."""
+def test_each_driver_provides_publisher_and_stores(url: str, tmp_path: Path) -> None:
+    """No broker is running: lazily connecting objects are created, and eagerly connecting ones raise."""
     driver = make_driver([url.format(tmp_path)], ConnectionOptions(connect_timeout=1.0))
     publisher = driver.publisher(PublisherOptions(timeout=1.0))
     assert publisher.blocked is None
@@ -58,7 +58,7 @@ def test_each_driver_offers_what_a_worker_needs(url: str, tmp_path: Path) -> Non
     ("url", "client"),
     [("amqp://127.0.0.1:1//", ""), ("redis://127.0.0.1:1/0", "redis"), ("sqlite:///{}/broker.db", "sqlite3")],
 )
-def test_a_worker_loads_the_code_for_its_own_broker_alone(url: str, client: str, tmp_path: Path) -> None:
+def test_worker_imports_only_its_own_driver(url: str, client: str, tmp_path: Path) -> None:
     printed = run_patched(
         "gevent",
         load_program("drivers/lazy_imports"),
@@ -70,7 +70,7 @@ def test_a_worker_loads_the_code_for_its_own_broker_alone(url: str, client: str,
 PIGEONS = load_program("drivers/pigeons")
 
 
-def test_a_new_broker_is_one_folder_and_one_row(tmp_path: Path) -> None:
+def test_new_broker_needs_only_a_driver_package_and_a_registry_entry(tmp_path: Path) -> None:
     package = Path(greenworker.__file__).parent
     copy = shutil.copytree(package, tmp_path / "greenworker", ignore=shutil.ignore_patterns("__pycache__"))
     folder = copy / "broker" / "pigeon"

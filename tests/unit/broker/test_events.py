@@ -1,4 +1,4 @@
-"""Events on their way out: their texts, the bounds of the buffer, and what is published when."""
+"""Outgoing events: encoding, buffer limits, batching and retries."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from greenworker.protocol.message import TaskMessage
 from tests.support.polling import wait_until
 from tests.support.stress import stress_thread
 
-texts = st.text(st.characters(codec=None), max_size=20)  # lone surrogates, too
+texts = st.text(st.characters(codec=None), max_size=20)  # includes lone surrogates
 
 
 @given(texts, texts, texts, st.none() | texts)
-def test_whatever_a_task_is_called_with_its_events_are_json(id: str, name: str, args: str, parent: str | None) -> None:
+def test_task_events_are_valid_json_for_any_text(id: str, name: str, args: str, parent: str | None) -> None:
     eta = datetime(2030, 1, 2, tzinfo=UTC)
     message = TaskMessage(id, name, argsrepr=args, kwargs={"x": args}, parent_id=parent, eta=eta)
     told = [
@@ -48,7 +48,7 @@ def make_buffer(limit: int = 1_000, limit_bytes: int = 1_000_000) -> EventBuffer
     return EventBuffer(limit, limit_bytes, threading.Lock)
 
 
-def test_a_full_buffer_drops_the_oldest_by_count_and_by_length() -> None:
+def test_full_buffer_drops_oldest_events_by_count_and_size() -> None:
     few, short = make_buffer(limit=2), make_buffer(limit_bytes=10)
     for number in range(5):
         few.put(str(number))
@@ -59,7 +59,7 @@ def test_a_full_buffer_drops_the_oldest_by_count_and_by_length() -> None:
 
 
 class Broker:
-    """Plays the publisher: notes what it is given, unless ``answer`` raises."""
+    """A fake publisher that records messages, unless ``answer`` raises."""
 
     def __init__(self) -> None:
         self.answer: Callable[[Sequence[Outgoing]], None] = lambda messages: None
@@ -83,7 +83,7 @@ def broker() -> Broker:
 
 @pytest.fixture
 def dispatcher(broker: Broker) -> Iterator[EventDispatcher]:
-    """Not started: it keeps what it is told."""
+    """A dispatcher that is not started, so it buffers events."""
     made = EventDispatcher(
         broker,  # type: ignore[arg-type]
         "amqp://",
@@ -96,11 +96,11 @@ def dispatcher(broker: Broker) -> Iterator[EventDispatcher]:
     made.stop()
 
 
-def test_it_starts_and_stops(dispatcher: EventDispatcher) -> None:
+def test_dispatcher_survives_start_stop_stress(dispatcher: EventDispatcher) -> None:
     stress_thread("events", dispatcher.start, dispatcher.stop)
 
 
-def test_task_events_share_messages_and_the_goodbye_is_last(dispatcher: EventDispatcher, broker: Broker) -> None:
+def test_task_events_are_batched_and_worker_offline_is_last(dispatcher: EventDispatcher, broker: Broker) -> None:
     dispatcher.send("worker-online", {"freq": 2})
     for number in range(BATCH + 1):
         dispatcher.send_encoded(texts_of.task_started(str(number)))
@@ -121,7 +121,7 @@ def test_task_events_share_messages_and_the_goodbye_is_last(dispatcher: EventDis
     ]
 
 
-def test_what_others_wait_for_is_sent_at_once_and_takes_along_what_waits(
+def test_at_once_event_flushes_buffer_immediately(
     dispatcher: EventDispatcher, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("greenworker.broker.events.BATCH_DELAY", 3_600.0)
@@ -132,7 +132,7 @@ def test_what_others_wait_for_is_sent_at_once_and_takes_along_what_waits(
     assert [event["type"] for event in broker.messages] == ["worker-heartbeat", "worker-elect"]
 
 
-def test_fields_that_json_cannot_hold_cost_their_own_event_alone(
+def test_unencodable_event_is_dropped_without_affecting_others(
     dispatcher: EventDispatcher, broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     dispatcher.send("shop-sold", {"what": object()})
@@ -145,10 +145,10 @@ def test_fields_that_json_cannot_hold_cost_their_own_event_alone(
     assert caplog.text.count("not sent: expected") == 3
 
 
-def test_what_was_not_confirmed_is_sent_again_and_nothing_else(
+def test_only_unconfirmed_events_are_resent(
     dispatcher: EventDispatcher, broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The second message of three is not confirmed, twice."""
+    """The second of three messages goes unconfirmed twice."""
     caplog.set_level(logging.WARNING)
     monkeypatch.setattr("greenworker.broker.events.RETRY_DELAY", 0.01)
     tries: list[int] = []

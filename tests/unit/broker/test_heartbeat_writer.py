@@ -1,4 +1,4 @@
-"""Signs of life on a real socket: whole, in order, and never inside what the connection's owner writes."""
+"""Heartbeats on a real socket: complete, in order, and never interleaved with the connection owner's writes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def read(sock: socket.socket, count: int) -> bytes:
     return data
 
 
-def test_a_sign_waits_for_nobody_and_is_left_out_while_the_owner_writes(
+def test_heartbeat_is_skipped_without_blocking_while_owner_writes(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, theirs = ends
@@ -51,7 +51,7 @@ def test_a_sign_waits_for_nobody_and_is_left_out_while_the_owner_writes(
     assert read(theirs, 3) == b"end"
 
 
-def test_a_sign_that_did_not_fit_comes_once_and_before_anything_else(
+def test_heartbeat_pending_on_full_socket_is_sent_once_before_next_write(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, theirs = ends
@@ -69,7 +69,7 @@ def test_a_sign_that_did_not_fit_comes_once_and_before_anything_else(
     assert read(theirs, 12) == SIGN + b"<next>"
 
 
-def test_a_broken_connection_is_the_owners_to_notice(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_broken_connection_raises_in_owner_not_in_heartbeat(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
     lifeline = HeartbeatWriter()
     lifeline.attach(ours)

@@ -1,4 +1,4 @@
-"""The replacer: publishes in the background, acks after the confirm, keeps trying, drops what comes again anyway."""
+"""The replacer publishes in the background, acks after the confirm, retries, and drops what will be redelivered."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def replacer(publisher: RecordingPublisher) -> Iterator[Replacer]:
 
 
 class Told(threading.Event):
-    """Set when the fate is told, and keeps it."""
+    """An event that is set when the fate is reported, and records it."""
 
     fate: Fate | None = None
 
@@ -54,7 +54,7 @@ def test_publishes_then_acks(replacer: Replacer, publisher: RecordingPublisher) 
     assert source.settled == [(1, Settlement.ACK)]
 
 
-def test_tries_again_when_the_broker_refuses(replacer: Replacer, publisher: RecordingPublisher) -> None:
+def test_refused_publish_is_retried(replacer: Replacer, publisher: RecordingPublisher) -> None:
     publisher.errors = [PublishError("no"), PublishError("still no")]
     source = RecordingSource()
     assert put(replacer, source).wait(10)
@@ -62,7 +62,7 @@ def test_tries_again_when_the_broker_refuses(replacer: Replacer, publisher: Reco
     assert source.settled == [(1, Settlement.ACK)]
 
 
-def test_drops_what_the_broker_delivers_again(publisher: RecordingPublisher) -> None:
+def test_replacement_is_dropped_if_its_source_is_closed(publisher: RecordingPublisher) -> None:
     replacer, source = Replacer(publisher), RecordingSource(closed=True)
     done = put(replacer, source)
     replacer.start()
@@ -71,7 +71,7 @@ def test_drops_what_the_broker_delivers_again(publisher: RecordingPublisher) -> 
     assert (publisher.sent, source.settled, done.fate) == ([], [], Fate.DROPPED)
 
 
-def test_one_refused_message_does_not_hold_up_the_others() -> None:
+def test_refused_message_does_not_block_others() -> None:
     class Choosy(RecordingPublisher):
         def replace(self, replacements: list[Replacement], timeout: float | None = None) -> None:
             if any(replacement.outgoing.routing_key == "refused" for replacement in replacements):
@@ -90,7 +90,7 @@ def test_one_refused_message_does_not_hold_up_the_others() -> None:
     replacer.stop()
 
 
-def test_stop_writes_what_waits(publisher: RecordingPublisher) -> None:
+def test_stop_flushes_pending_replacements(publisher: RecordingPublisher) -> None:
     replacer = Replacer(publisher)
     stress_thread("replacer", replacer.start, replacer.stop)
     replacer.start()
@@ -99,7 +99,7 @@ def test_stop_writes_what_waits(publisher: RecordingPublisher) -> None:
     assert done.is_set()
 
 
-def test_confirmed_ones_of_a_failed_batch_are_not_sent_again(publisher: RecordingPublisher) -> None:
+def test_confirmed_messages_of_failed_batch_are_not_resent(publisher: RecordingPublisher) -> None:
     replacer, source, sent = Replacer(publisher, retry_delay=0.001), RecordingSource(), []
 
     def replace(replacements: list[Replacement], timeout: float | None = None) -> None:
@@ -133,7 +133,7 @@ def test_confirmed_ones_of_a_failed_batch_are_not_sent_again(publisher: Recordin
         (OSError("away"), Fate.PUBLISHED),
     ],
 )
-def test_nothing_that_is_raised_ends_the_thread(
+def test_thread_survives_publisher_exceptions(
     replacer: Replacer, publisher: RecordingPublisher, error: Exception, fate: Fate
 ) -> None:
     publisher.errors = [error]
@@ -145,7 +145,7 @@ def test_nothing_that_is_raised_ends_the_thread(
     assert after.fate is Fate.PUBLISHED
 
 
-def test_settlement_that_fails_does_not_end_the_thread(replacer: Replacer) -> None:
+def test_thread_survives_callback_exception(replacer: Replacer) -> None:
     delivery = make_request().delivery
 
     def broken(fate: Fate) -> None:
@@ -155,7 +155,7 @@ def test_settlement_that_fails_does_not_end_the_thread(replacer: Replacer) -> No
     assert put(replacer, RecordingSource()).wait(10)
 
 
-def test_an_addition_goes_out_and_leaves_its_delivery(replacer: Replacer, publisher: RecordingPublisher) -> None:
+def test_addition_is_published_without_settling_its_delivery(replacer: Replacer, publisher: RecordingPublisher) -> None:
     source = RecordingSource()
     delivery, done = make_request(source=source).delivery, Told()
     publisher.errors = [PublishError("no")]
@@ -166,7 +166,7 @@ def test_an_addition_goes_out_and_leaves_its_delivery(replacer: Replacer, publis
     assert source.settled == []
 
 
-def test_an_addition_that_cannot_be_sent_does_not_hold_up_replacements(publisher: RecordingPublisher) -> None:
+def test_unsendable_addition_does_not_block_replacements(publisher: RecordingPublisher) -> None:
     class Picky(RecordingPublisher):
         def publish(self, messages: Sequence[Outgoing], timeout: float | None = None) -> None:
             if any(outgoing.routing_key == "links" for outgoing in messages):

@@ -1,4 +1,4 @@
-"""Bodies of async tasks, on the event loop that they share, under gevent, eventlet and threads."""
+"""Async task bodies on the shared event loop, under gevent, eventlet and threads."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ def coroutine_scene(pool: str, scene: str) -> None:
 
 
 @every_pool
-def test_it_returns_what_the_coroutine_returns_and_raises_what_it_raises(pool: str) -> None:
+def test_coroutine_result_and_exception_are_propagated(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/outcomes"))
 
 
 @every_pool
-def test_nothing_of_it_is_left_to_the_garbage_collector(pool: str) -> None:
+def test_coroutine_run_leaves_no_reference_cycles(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/no_garbage"))
 
 
 @every_pool
-def test_many_wait_at_once_while_others_run(pool: str) -> None:
+def test_many_coroutines_wait_concurrently(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/many_waiting"))
 
 
 @every_pool
-def test_the_callers_context_is_seen_and_not_changed(pool: str) -> None:
+def test_coroutine_sees_callers_context_without_changing_it(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/context"))
 
 
@@ -42,35 +42,35 @@ def test_sockets_name_lookups_and_helper_threads_work(pool: str) -> None:
 
 
 @green_pools
-def test_a_soft_limit_is_raised_at_the_await_and_can_be_caught(pool: str) -> None:
+def test_soft_limit_is_raised_at_await_and_can_be_caught(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/soft_limit"))
 
 
 @green_pools
-def test_a_hard_limit_cancels_the_coroutine_and_waits_for_its_end(pool: str) -> None:
+def test_hard_limit_cancels_coroutine_and_waits_for_it_to_finish(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/hard_limit"))
 
 
 @green_pools
-def test_both_limits_at_once_cancel_the_coroutine(pool: str) -> None:
+def test_simultaneous_soft_and_hard_limits_cancel_coroutine(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/both_limits"))
 
 
 @green_pools
-def test_a_coroutine_that_waits_without_await_keeps_only_its_own_task_waiting(pool: str) -> None:
+def test_blocking_call_in_coroutine_blocks_only_its_own_task(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/blocking_call"))
 
 
 @green_pools
-def test_a_limit_reaches_a_coroutine_that_waits_without_await(pool: str) -> None:
+def test_time_limit_interrupts_blocking_call_in_coroutine(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/limit_during_blocking_call"))
 
 
 @every_pool
-def test_stop_cancels_what_runs_and_a_later_run_starts_again(pool: str) -> None:
+def test_stop_cancels_running_coroutines_and_next_run_restarts_loop(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/stop_and_restart"))
 
 
-def test_a_coroutine_that_keeps_the_others_from_running_is_named() -> None:
-    """In the pool ``threads``. In green ones the hub is watched."""
+def test_coroutine_that_blocks_event_loop_is_reported() -> None:
+    """Applies to the ``threads`` pool. In green pools the watchdog monitors the hub instead."""
     coroutine_scene("threads", load_program("coroutines/blocked_loop"))

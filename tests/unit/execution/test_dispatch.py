@@ -1,4 +1,4 @@
-"""The dispatcher: which requests run now, which wait here for their time or their rate, and which are parked."""
+"""The dispatcher runs a request now, defers it in memory for its ETA or rate limit, or parks it on the broker."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_plain_request_runs_and_is_settled(bench: DispatcherBench) -> None:
     assert (request.stage, len(bench.ledger)) == (Stage.SETTLED, 0)
 
 
-def test_a_request_that_fails_by_its_limits_is_settled_without_its_body(bench: DispatcherBench) -> None:
+def test_request_failed_by_middleware_is_settled_without_running(bench: DispatcherBench) -> None:
     request, failed = bench.receive(), Failed(EncodeError("no key"), "")
 
     def enter(request: Request) -> bool:
@@ -39,14 +39,14 @@ def test_a_request_that_fails_by_its_limits_is_settled_without_its_body(bench: D
     assert (bench.settled, bench.executor.started[request.name]) == ([failed], 0)
 
 
-def test_eta_waits_here_and_then_runs(bench: DispatcherBench) -> None:
+def test_eta_request_is_deferred_until_due(bench: DispatcherBench) -> None:
     request = bench.receive(eta=bench.later(5))
     assert (request.stage, bench.dispatcher.deferred, len(bench.pool.runs)) == (Stage.DEFERRED, 1, 0)
     bench.advance(5)
     assert (request.stage, bench.dispatcher.deferred, len(bench.pool.runs)) == (Stage.WAITING, 0, 1)
 
 
-def test_beyond_the_limit_etas_are_parked_with_their_own_message(bench: DispatcherBench) -> None:
+def test_eta_requests_beyond_deferred_limit_are_parked_unchanged(bench: DispatcherBench) -> None:
     bench.receive(eta=bench.later(50))
     bench.receive(eta=bench.later(50))
     parked = bench.receive(eta=bench.later(50))
@@ -57,8 +57,8 @@ def test_beyond_the_limit_etas_are_parked_with_their_own_message(bench: Dispatch
     assert len(bench.ledger) == 2
 
 
-def test_large_messages_wait_on_the_broker_too() -> None:
-    """Else ten ETAs could keep all others from being fetched."""
+def test_eta_requests_beyond_deferred_bytes_are_parked() -> None:
+    """Otherwise ten large ETA messages could prevent all others from being fetched."""
     bench = DispatcherBench(deferred_limit=100, deferred_bytes=500)
     requests = [bench.receive(eta=bench.later(50)) for _ in range(20)]
     waiting = [request for request in requests if request.stage is Stage.DEFERRED]
@@ -68,13 +68,13 @@ def test_large_messages_wait_on_the_broker_too() -> None:
     assert bench.receive(eta=bench.later(50)).stage is Stage.DEFERRED
 
 
-def test_far_etas_are_parked_for_brokers_give_up_on_who_keeps_a_message(bench: DispatcherBench) -> None:
+def test_eta_beyond_max_deferral_is_parked(bench: DispatcherBench) -> None:
     assert bench.receive(eta=bench.later(MAX_DEFERRAL + 1)).stage is Stage.SETTLED
     assert [outgoing.delay for outgoing in bench.parked] == [pytest.approx(MAX_DEFERRAL + 1)]
 
 
 @pytest.mark.parametrize(("arguments", "told"), [({}, False), ({"x-expires": 60_000}, True)])
-def test_the_publisher_is_told_of_a_queue_that_does_not_last(
+def test_parked_message_carries_queue_spec_only_for_expiring_queue(
     bench: DispatcherBench, arguments: dict, told: bool
 ) -> None:
     bench.queues["celery"] = queue = QueueSpec("celery", arguments=arguments)
@@ -82,13 +82,13 @@ def test_the_publisher_is_told_of_a_queue_that_does_not_last(
     assert [outgoing.queue for outgoing in bench.parked] == [queue if told else None]
 
 
-def test_nothing_is_parked_where_the_broker_cannot() -> None:
+def test_eta_request_is_deferred_if_broker_cannot_park() -> None:
     bench = DispatcherBench(deferred_limit=0, can_park=False)
     assert bench.receive(eta=bench.later(50)).stage is Stage.DEFERRED
 
 
 @pytest.mark.parametrize("can_park", [True, False])
-def test_a_message_is_renewed_by_way_of_the_broker_or_runs_now(can_park: bool) -> None:
+def test_republish_parks_message_or_runs_it_if_broker_cannot_park(can_park: bool) -> None:
     bench = DispatcherBench(can_park=can_park)
     request = make_request(app=bench.app, source=bench.source)
     bench.ledger.add(request)
@@ -107,7 +107,7 @@ def test_rate_limited_request_reserves_one_start(bench: DispatcherBench) -> None
     assert len(bench.pool.runs) == 3
 
 
-def test_rate_limited_requests_beyond_the_limit_come_back_one_after_another() -> None:
+def test_rate_limited_requests_beyond_deferred_limit_are_parked_with_staggered_delays() -> None:
     bench = DispatcherBench(deferred_limit=2)
     bench.rates.limit("tests.add", "1/s")
     for _ in range(6):
@@ -116,7 +116,7 @@ def test_rate_limited_requests_beyond_the_limit_come_back_one_after_another() ->
     assert [outgoing.delay for outgoing in bench.parked] == pytest.approx([3.0, 4.0, 5.0])
 
 
-def test_a_task_that_a_thread_finishes_during_its_cancellation_is_not_requeued(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_that_finishes_during_cancellation_is_not_requeued(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = DispatcherBench()
     request = bench.receive()
     monkeypatch.setattr(request.run, "cancel", lambda: bool(bench.pool.run_one()))
@@ -124,8 +124,8 @@ def test_a_task_that_a_thread_finishes_during_its_cancellation_is_not_requeued(m
     assert request.delivery.settled is Settlement.ACK
 
 
-def test_starts_of_what_is_given_back_are_free_again() -> None:
-    """Or each lost connection would put a backlog off by the time that it takes."""
+def test_requeue_releases_rate_limit_reservations() -> None:
+    """Otherwise every lost connection would delay a backlog by that backlog's whole duration."""
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/s")
     for _ in range(6):
@@ -140,7 +140,7 @@ def test_starts_of_what_is_given_back_are_free_again() -> None:
     assert (len(bench.pool.runs), bench.dispatcher.deferred) == (2, 3)
 
 
-def test_starts_of_what_is_revoked_are_free_again() -> None:
+def test_revoke_releases_rate_limit_reservations() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/s")
     for number in range(6):
@@ -153,7 +153,7 @@ def test_starts_of_what_is_revoked_are_free_again() -> None:
     assert (len(bench.pool.runs), bench.dispatcher.deferred) == (1, 0)
 
 
-def test_what_is_given_back_revoked_or_asks_again_leaves_the_line_of_a_shared_rate() -> None:
+def test_requeue_revoke_and_rate_change_release_shared_rate_reservations() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.share("tests.add")
     bench.rates.limit("tests.add", "1/s")
@@ -169,7 +169,7 @@ def test_what_is_given_back_revoked_or_asks_again_leaves_the_line_of_a_shared_ra
     assert bench.rate.delay == 0
 
 
-def test_the_same_rate_limit_set_again_delays_nobody() -> None:
+def test_setting_same_rate_limit_again_adds_no_delay() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/s")
     for _ in range(4):
@@ -184,7 +184,7 @@ def test_the_same_rate_limit_set_again_delays_nobody() -> None:
     assert started == [2, 3, 4]
 
 
-def test_a_changed_rate_limit_holds_for_those_that_wait_by_the_old_one() -> None:
+def test_changed_rate_limit_applies_to_deferred_requests() -> None:
     bench = DispatcherBench(deferred_limit=10)
     bench.rates.limit("tests.add", "1/m")
     for _ in range(4):
@@ -199,14 +199,14 @@ def test_a_changed_rate_limit_holds_for_those_that_wait_by_the_old_one() -> None
     assert later.stage is Stage.DEFERRED
 
 
-def test_expired_while_it_waited_for_a_slot(bench: DispatcherBench) -> None:
+def test_request_that_expires_waiting_for_slot_is_revoked(bench: DispatcherBench) -> None:
     bench.receive(expires=bench.later(5))
     bench.clock.advance(6)
     bench.pool.run_one()
     assert bench.settled == [Revoked("expired")]
 
 
-def test_expired_is_dropped_even_if_its_eta_is_ahead(bench: DispatcherBench) -> None:
+def test_expired_request_is_revoked_despite_future_eta(bench: DispatcherBench) -> None:
     bench.receive(expires=bench.later(0), eta=bench.later(5))
     bench.pool.run_one()
     assert bench.settled == [Revoked("expired")]
@@ -220,7 +220,7 @@ def test_expired_on_receipt_is_settled_in_a_slot_and_never_run(bench: Dispatcher
     assert bench.settled == [Revoked("expired")]
 
 
-def test_a_new_rate_limit_holds_for_those_that_wait_for_a_slot_or_for_middleware() -> None:
+def test_new_rate_limit_applies_to_requests_waiting_for_slot_or_middleware() -> None:
     bench = DispatcherBench(deferred_limit=10)
     held, *queued = [bench.receive() for _ in range(4)]
     bench.limits.may_start = lambda request: False  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""The executor: whatever a body does is an Outcome, and an interruption reaches the body alone."""
+"""The executor turns whatever a task body does into an Outcome, and interrupts only the body."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class ManualRun(SteppedRun):
 
 
 class ExecutorBench(Bench):
-    """An executor whose timer the test moves, and one task whose body the test gives."""
+    """An executor with a manually advanced timer, for a task body that the test supplies."""
 
     def __init__(self, coroutines: CoroutineRunner, *, limits: bool = True) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class ExecutorBench(Bench):
         app = App("tests", settings=Settings())
         app.task(name="tests.body", **options)(body)
         self.request: Request = make_request(app=app, task="tests.body", **(message or {}))
-        return Context().run(self.executor.execute, self.request, self.run, MiddlewareStack().new)  # as a slot does it
+        return Context().run(self.executor.execute, self.request, self.run, MiddlewareStack().new)  # like a pool slot
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def bench(coroutines: CoroutineRunner) -> ExecutorBench:
     return ExecutorBench(coroutines)
 
 
-def test_value(bench: ExecutorBench) -> None:
+def test_return_value_is_success(bench: ExecutorBench) -> None:
     def body(x: int, y: int) -> int:
         return x + y
 
@@ -78,7 +78,7 @@ def test_value(bench: ExecutorBench) -> None:
 
 
 @pytest.mark.parametrize("kind", [ValueError, SystemExit, KeyboardInterrupt, GeneratorExit, MemoryError])
-def test_whatever_is_raised_is_a_failure(bench: ExecutorBench, kind: type[BaseException]) -> None:
+def test_any_exception_is_failure(bench: ExecutorBench, kind: type[BaseException]) -> None:
     outcome = bench.execute(raising(kind("x")))
     assert isinstance(outcome, Failed)
     assert type(outcome.error) is kind
@@ -86,7 +86,7 @@ def test_whatever_is_raised_is_a_failure(bench: ExecutorBench, kind: type[BaseEx
     assert "raise exc" in outcome.traceback
 
 
-def test_wrong_arguments_are_a_failure_of_the_task(bench: ExecutorBench) -> None:
+def test_wrong_arguments_fail_the_task(bench: ExecutorBench) -> None:
     outcome = bench.execute(lambda: None, message={"args": [1, 2, 3]})
     assert isinstance(outcome, Failed)
     assert isinstance(outcome.error, TypeError)
@@ -98,7 +98,7 @@ def test_throws_makes_a_failure_expected(bench: ExecutorBench) -> None:
     assert outcome.expected
 
 
-def test_what_a_task_asks_for(bench: ExecutorBench) -> None:
+def test_ignore_reject_and_retry_map_to_outcomes(bench: ExecutorBench) -> None:
     assert bench.execute(raising(Ignore())) == Ignored()
     assert bench.execute(raising(Reject("no", requeue=True))) == Rejected("no", True)
     assert isinstance(bench.execute(raising(Retry("later"))), Retried)
@@ -158,8 +158,8 @@ def test_swallowed_hard_limit_is_still_the_outcome(bench: ExecutorBench, then: s
     assert isinstance(outcome, TimedOut)
 
 
-def test_each_limit_is_raised_once_in_a_body_that_computes(bench: ExecutorBench) -> None:
-    """What the signal does between two of its lines. The timer comes late, and has nothing left to raise."""
+def test_each_limit_is_raised_once_in_cpu_bound_body(bench: ExecutorBench) -> None:
+    """Simulates the preemption signal between two lines. The timer fires late and has nothing left to raise."""
     raised = []
 
     def compute(seconds: float) -> None:
@@ -189,7 +189,7 @@ def fall_asleep(seconds: float) -> None:
 
 
 class InterruptedLock:
-    """The signal comes while it is held."""
+    """A lock that raises the preemption signal while it is held."""
 
     def __enter__(self) -> None:
         signal.raise_signal(SIGNAL)
@@ -199,7 +199,7 @@ class InterruptedLock:
 
 
 class InterruptedHandler(logging.Handler):
-    """The signal comes while a line is written."""
+    """A log handler that raises the preemption signal while it emits a record."""
 
     def emit(self, record: logging.LogRecord) -> None:
         signal.raise_signal(SIGNAL)
@@ -214,7 +214,7 @@ def log() -> None:
 
 
 @pytest.mark.parametrize("hold_lock", [send_event, log])
-def test_a_body_is_neither_interrupted_nor_put_to_sleep_while_it_holds_a_lock_of_everybody(
+def test_body_is_not_interrupted_or_suspended_while_holding_shared_lock(
     bench: ExecutorBench, monkeypatch: pytest.MonkeyPatch, hold_lock: Callable[[], None]
 ) -> None:
     monkeypatch.setattr(time, "sleep", fall_asleep)
@@ -240,10 +240,10 @@ def test_a_body_is_neither_interrupted_nor_put_to_sleep_while_it_holds_a_lock_of
 
 
 @pytest.mark.parametrize("ending", [False, True])
-def test_a_task_is_not_switched_out_before_it_was_interrupted(
+def test_task_is_not_suspended_before_interrupt_is_delivered(
     bench: ExecutorBench, monkeypatch: pytest.MonkeyPatch, ending: bool
 ) -> None:
-    """A terminate is on its way, but the task may still finish first, and then its result counts."""
+    """A terminate is pending, but if the task finishes first its result stands."""
     monkeypatch.setattr(time, "sleep", fall_asleep)
 
     def body() -> str:
@@ -256,7 +256,7 @@ def test_a_task_is_not_switched_out_before_it_was_interrupted(
         assert bench.execute(body) == Succeeded("finished")
 
 
-def test_a_limit_is_not_put_off_for_ever_by_a_lock(bench: ExecutorBench) -> None:
+def test_held_lock_delays_time_limit_only_until_locking_timeout(bench: ExecutorBench) -> None:
     def body() -> None:
         bench.clock.advance(1 + LOCKING_TIMEOUT)
         log()
@@ -266,7 +266,7 @@ def test_a_limit_is_not_put_off_for_ever_by_a_lock(bench: ExecutorBench) -> None
         assert isinstance(bench.execute(body, time_limit=1), TimedOut)
 
 
-def test_a_body_that_goes_on_after_its_hard_limit_is_overdue_once(bench: ExecutorBench) -> None:
+def test_body_that_ignores_hard_limit_is_reported_overdue_once(bench: ExecutorBench) -> None:
     def body(seconds: float) -> None:
         for _ in range(10):
             try:
@@ -286,7 +286,7 @@ def test_limit_due_after_the_body_ended_changes_nothing(bench: ExecutorBench) ->
     assert not interrupt(bench.request, bench.run, Requeued())  # type: ignore[arg-type]
 
 
-def test_limits_of_the_message_come_first(bench: ExecutorBench) -> None:
+def test_message_time_limit_overrides_task_time_limit(bench: ExecutorBench) -> None:
     outcome = bench.execute(lambda: bench.wait(2), message={"time_limit": 1.0}, time_limit=50)
     assert isinstance(outcome, TimedOut)
     assert outcome.limit == 1.0
@@ -297,7 +297,7 @@ def test_pool_without_limits_sets_no_timer(coroutines: CoroutineRunner) -> None:
     assert bench.execute(lambda: bench.timer.pending, time_limit=5) == Succeeded(0)
 
 
-def test_put_back_ends_the_body(bench: ExecutorBench) -> None:
+def test_requeue_interrupts_body(bench: ExecutorBench) -> None:
     def body() -> None:
         assert interrupt(bench.request, bench.run, Requeued())  # type: ignore[arg-type]
         bench.run.wait()
@@ -306,7 +306,7 @@ def test_put_back_ends_the_body(bench: ExecutorBench) -> None:
     assert isinstance(bench.run.interrupted, StopTask)
 
 
-def test_coroutine(bench: ExecutorBench) -> None:
+def test_coroutine_return_value_is_success(bench: ExecutorBench) -> None:
     async def body(x: int) -> int:
         await asyncio.sleep(0)
         return x + 1
@@ -314,7 +314,7 @@ def test_coroutine(bench: ExecutorBench) -> None:
     assert bench.execute(body, message={"args": [1]}) == Succeeded(2)
 
 
-def test_coroutine_that_raises(bench: ExecutorBench) -> None:
+def test_coroutine_exception_is_failure(bench: ExecutorBench) -> None:
     async def body() -> None:
         raise KeyError("x")
 
@@ -331,7 +331,7 @@ def test_bound_task_sees_its_request(bench: ExecutorBench) -> None:
     assert outcome == Succeeded(("abc", 1, "node@host"))
 
 
-def test_bare_retry_is_bounded_too(bench: ExecutorBench) -> None:
+def test_bare_retry_exception_respects_max_retries(bench: ExecutorBench) -> None:
     assert isinstance(bench.execute(raising(Retry("again")), max_retries=1), Retried)
     outcome = bench.execute(raising(Retry("again")), message={"retries": 1}, max_retries=1)
     assert isinstance(outcome, Failed)

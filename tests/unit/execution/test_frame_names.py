@@ -38,7 +38,7 @@ def test_the_executor_and_the_shared_event_loop_are_never_suspended(defined: Any
     assert not preemption._is_locking(frame_in(defined)), "they are on the stack of every task"
 
 
-def test_stacks_and_tracebacks_leave_out_the_files_that_call_a_body() -> None:
+def test_frame_filters_list_the_files_that_call_task_bodies() -> None:
     assert {inspect.getfile(TaskExecutor), inspect.getfile(make_interruptible)} == executor.BODY_CALLER_FILES
     assert {inspect.getfile(EventLoop), inspect.getfile(StepRunner)} == executor._AROUND_COROUTINES
 

@@ -1,4 +1,4 @@
-"""The ledger: what is in hand, and redeliveries of it."""
+"""The ledger: in-flight requests and their redeliveries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_holds_requests_until_they_are_removed() -> None:
     assert len(ledger) == 0
 
 
-def test_redelivery_of_what_is_in_hand_is_adopted() -> None:
+def test_redelivery_of_in_flight_request_is_adopted() -> None:
     ledger, request, newer = Ledger(), make_request(), RecordingSource()
     ledger.add(request)
     again = make_delivery(request.delivery.envelope, newer, tag=9, redelivered=True)
@@ -31,12 +31,12 @@ def test_redelivery_of_what_is_in_hand_is_adopted() -> None:
     assert newer.settled == [(9, Settlement.ACK)]
 
 
-def test_redelivery_that_is_adopted_while_a_thread_settles_is_settled_too() -> None:
+def test_redelivery_adopted_during_settlement_is_also_settled() -> None:
     ledger, request, newer = Ledger(), make_request(source=RecordingSource(closed=True)), RecordingSource()
     again = make_delivery(request.delivery.envelope, newer, tag=9, redelivered=True)
 
     class Slow(Delivery):
-        """The loop has its turn after a slot has looked which delivery to settle."""
+        """Lets the loop adopt a redelivery after a slot has chosen which delivery to settle."""
 
         def settle(self, settlement: Settlement) -> bool:
             ledger.adopt(request.identity, again)
@@ -48,7 +48,7 @@ def test_redelivery_that_is_adopted_while_a_thread_settles_is_settled_too() -> N
     assert newer.settled == [(9, Settlement.ACK)]
 
 
-def test_redelivery_of_what_was_acked_early_is_acked() -> None:
+def test_redelivery_of_early_acked_request_is_acked() -> None:
     ledger, request, newer = Ledger(), make_request(acks_late=False), RecordingSource()
     ledger.add(request)
     request.delivery.ack()
@@ -56,8 +56,8 @@ def test_redelivery_of_what_was_acked_early_is_acked() -> None:
     assert newer.settled == [(9, Settlement.ACK)]
 
 
-def test_redelivery_of_what_was_replaced_in_one_step_runs_again() -> None:
-    """The broker has lost its last writes, and the replacement with them."""
+def test_redelivery_of_atomically_replaced_message_is_requeued() -> None:
+    """The broker has lost its latest writes, including the replacement."""
     ledger, request, newer = Ledger(), make_request(), RecordingSource()
     ledger.add(request)
     request.delivery.settled = Settlement.REPLACED
@@ -65,13 +65,13 @@ def test_redelivery_of_what_was_replaced_in_one_step_runs_again() -> None:
     assert newer.settled == [(9, Settlement.REQUEUE)]
 
 
-def test_another_retry_is_other_work() -> None:
+def test_delivery_with_different_retry_count_is_not_adopted() -> None:
     ledger, request = Ledger(), make_request(retries=1)
     ledger.add(request)
     assert ledger.adopt((request.message.id, 2), request.delivery) is None
 
 
-def test_removing_an_older_twin_keeps_the_newer_one_findable() -> None:
+def test_removing_older_duplicate_keeps_newer_one_adoptable() -> None:
     ledger, older, newer = Ledger(), make_request(tag=1), make_request(tag=2)
     ledger.add(older)
     ledger.add(newer)
@@ -79,8 +79,8 @@ def test_removing_an_older_twin_keeps_the_newer_one_findable() -> None:
     assert ledger.adopt(newer.identity, newer.delivery) is newer
 
 
-def test_redeliveries_of_twins_are_both_settled() -> None:
-    """A message that was sent twice, for its first confirm was lost: its twins run here when the connection breaks."""
+def test_redeliveries_of_duplicates_are_both_settled() -> None:
+    """A message was published twice after a lost confirm, and both copies are running when the connection breaks."""
     ledger, lost, newer = Ledger(), RecordingSource(), RecordingSource()
     requests = [make_request(source=lost, tag=tag) for tag in (1, 2)]
     for request in requests:
@@ -111,7 +111,7 @@ def test_stage_lookup_follows_moves() -> None:
     assert ledger.at(Stage.WAITING, Stage.RUNNING) == [request]
 
 
-def test_what_finished_shortly_before_the_connection_was_lost_is_known_again() -> None:
+def test_request_finished_shortly_before_disconnect_is_remembered() -> None:
     ledger, early, late = Ledger(), make_request(task_id="early"), make_request(task_id="late")
     ledger.finish(early, 0.0)
     ledger.finish(late, 10.0)
@@ -124,7 +124,7 @@ def test_what_finished_shortly_before_the_connection_was_lost_is_known_again() -
     assert not ledger.was_finished(late.identity), "sent once more: new work"
 
 
-def test_no_more_finished_tasks_are_remembered_than_the_limit() -> None:
+def test_finished_requests_are_remembered_up_to_limit() -> None:
     ledger, requests = Ledger(unconfirmed_limit=2), [make_request(task_id=str(number)) for number in range(3)]
     for request in requests:
         ledger.finish(request, 0.0)
@@ -132,7 +132,7 @@ def test_no_more_finished_tasks_are_remembered_than_the_limit() -> None:
     assert [ledger.was_finished(request.identity) for request in requests] == [False, True, True]
 
 
-def test_who_waits_for_work_is_told_of_the_next_request_once() -> None:
+def test_on_work_is_called_once_for_next_request() -> None:
     told: list[int] = []
     ledger = Ledger()
     first, second = make_request(tag=1, task_id="1"), make_request(tag=2, task_id="2")
@@ -150,7 +150,7 @@ def finish_new(ledger: Ledger, task_id: str) -> Request:
     return request
 
 
-def test_it_knows_what_finished_lately_and_forgets_the_rest() -> None:
+def test_knows_only_recently_finished_requests() -> None:
     ledger = Ledger(unconfirmed_limit=10)
     first = finish_new(ledger, "first")
     assert ledger.knows(first.identity)

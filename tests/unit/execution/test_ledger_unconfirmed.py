@@ -1,4 +1,4 @@
-"""The ledger's memory of finished work: a redelivery after a lost connection is acked, anything else runs."""
+"""The ledger remembers finished work: its redelivery after a disconnect is acked, and anything else runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LATER = 1_000.0
 
 
 def finished(ledger: Ledger, task_id: str = "id-1", at: float = LATER, closed: bool = False) -> Request:
-    """A request that ran and was acked."""
+    """Return a request that ran and was acked."""
     request = make_request(task_id=task_id, source=RecordingSource(closed=closed))
     ledger.add(request)
     request.delivery.ack()
@@ -28,14 +28,14 @@ def finished(ledger: Ledger, task_id: str = "id-1", at: float = LATER, closed: b
     return request
 
 
-def test_nothing_is_expected_again_while_the_connection_lives() -> None:
+def test_no_redelivery_is_expected_while_connected() -> None:
     ledger = Ledger()
     request = finished(ledger)
     assert len(ledger) == 0
     assert not ledger.was_finished(request.identity)
 
 
-def test_what_finished_shortly_before_the_loss_is_known() -> None:
+def test_only_requests_finished_shortly_before_disconnect_are_remembered() -> None:
     ledger = Ledger()
     recent = finished(ledger, "recent", at=LATER - UNCONFIRMED_AGE)
     old = finished(ledger, "old", at=LATER - UNCONFIRMED_AGE - 1)
@@ -45,20 +45,20 @@ def test_what_finished_shortly_before_the_loss_is_known() -> None:
     assert not ledger.was_finished(("recent", 1)), "its retry is other work"
 
 
-def test_what_finishes_while_there_is_no_connection_is_known() -> None:
+def test_request_finished_while_disconnected_is_remembered() -> None:
     ledger = Ledger()
     assert ledger.was_finished(finished(ledger, closed=True).identity)
 
 
-def test_same_id_sent_once_more_is_new_work() -> None:
+def test_resent_task_id_is_new_work() -> None:
     ledger = Ledger()
     request = finished(ledger)
     ledger.connection_lost(LATER)
-    ledger.add(make_request())  # not redelivered, or the strategy would have asked first
+    ledger.add(make_request())  # not a redelivery, or the strategy would have checked was_finished first
     assert not ledger.was_finished(request.identity)
 
 
-def test_a_message_that_was_moved_is_known_where_it_came_from() -> None:
+def test_moved_message_is_recognized_only_at_its_origin() -> None:
     ledger = Ledger()
     request = make_request()
     delivery = request.delivery
@@ -68,11 +68,11 @@ def test_a_message_that_was_moved_is_known_where_it_came_from() -> None:
     assert ledger.was_moved(delivery)
     assert not ledger.was_finished(request.identity)
     assert not ledger.was_moved(replace(delivery, routing_key="celery.side.key")), "this is the one that it became"
-    ledger.add(request)  # sent once more
+    ledger.add(request)  # sent again
     assert not ledger.was_moved(delivery)
 
 
-def test_a_message_that_has_its_id_in_its_body_is_not_mixed_up_with_others() -> None:
+def test_message_without_id_header_is_not_mistaken_for_moved_one() -> None:
     """Celery's protocol 1 has no headers."""
     ledger, delivery = Ledger(), make_request().delivery
     ledger.remember_move(delivery, replace(delivery.envelope, headers={}), LATER)
@@ -81,7 +81,7 @@ def test_a_message_that_has_its_id_in_its_body_is_not_mixed_up_with_others() -> 
     assert not ledger.was_moved(other)
 
 
-def test_what_moves_is_in_hand() -> None:
+def test_message_being_moved_counts_as_in_flight() -> None:
     ledger = Ledger()
     delivery = make_request().delivery
     ledger.move(delivery, {})
@@ -92,8 +92,8 @@ def test_what_moves_is_in_hand() -> None:
 
 
 @pytest.mark.parametrize(("arrives", "settlement"), [(True, Settlement.ACK), (False, Settlement.REQUEUE)])
-def test_what_comes_again_while_it_moves_is_settled_with_it(arrives: bool, settlement: Settlement) -> None:
-    """Or there would be two of it: the one that is published just now, and this one."""
+def test_redelivery_during_move_is_settled_with_the_move(arrives: bool, settlement: Settlement) -> None:
+    """Otherwise there would be two copies: the one being published and the redelivery."""
     ledger, newer = Ledger(), RecordingSource()
     older = make_request(source=RecordingSource(closed=True)).delivery
     again = make_delivery(older.envelope, newer, tag=7, redelivered=True)
@@ -109,8 +109,8 @@ def test_what_comes_again_while_it_moves_is_settled_with_it(arrives: bool, settl
     assert not ledger.adopt_move(again)
 
 
-def test_what_has_not_come_again_in_time_is_forgotten() -> None:
-    """Its id may be used once more, as "dead retry" does, and reach us marked as redelivered by another worker."""
+def test_request_not_redelivered_in_time_is_forgotten() -> None:
+    """Its id may be reused, as "dead retry" does, and arrive marked as redelivered after another worker had it."""
     ledger, ended = Ledger(), make_request(task_id="ended", source=RecordingSource(closed=True))
     lost = finished(ledger, "lost", closed=True)
     ledger.add(ended)
@@ -133,7 +133,7 @@ def test_memory_is_bounded() -> None:
 
 
 class Recorder:
-    """Plays the dispatcher, and the clock."""
+    """A fake dispatcher and clock."""
 
     def __init__(self) -> None:
         self.admitted: list[Request] = []
@@ -146,7 +146,7 @@ class Recorder:
 
 
 def make_intake(ledger: Ledger, recorder: Recorder) -> Intake:
-    """The way in for messages of tests.add."""
+    """Return an Intake that handles messages for tests.add."""
     nobody: Any = None
     services = TaskServices(ledger, recorder, nobody, nobody, MiddlewareStack(), recorder)  # type: ignore[arg-type]
     app = make_app()
@@ -155,7 +155,7 @@ def make_intake(ledger: Ledger, recorder: Recorder) -> Intake:
     return intake
 
 
-def test_strategy_acks_a_redelivery_of_what_was_parked() -> None:
+def test_strategy_acks_redelivery_of_parked_message() -> None:
     ledger, recorder, newer = Ledger(), Recorder(), RecordingSource()
     intake = make_intake(ledger, recorder)
     request = make_request()
@@ -172,8 +172,8 @@ SENT = datetime(2031, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
 @pytest.mark.parametrize("before", ["finished", "running", "awaited", "parked"])
-def test_an_id_that_is_used_again_is_new_work_though_it_comes_marked_as_redelivered(before: str) -> None:
-    """Another worker had it first, or RabbitMQ was killed, which marks all that it has."""
+def test_reused_task_id_is_new_work_even_if_marked_redelivered(before: str) -> None:
+    """Another worker had it first, or RabbitMQ was killed and marked all its messages as redelivered."""
     ledger, recorder, newer = Ledger(), Recorder(), RecordingSource()
     intake = make_intake(ledger, recorder)
     first, second = (encode_task(TaskMessage("id-1", "tests.add"), sent_at=SENT + timedelta(hours=n)) for n in (0, 1))

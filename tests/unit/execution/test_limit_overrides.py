@@ -1,4 +1,4 @@
-"""Limits that an operator changes: in force at once, in force again after a restart, and the code's when taken back."""
+"""Limits set by remote control apply immediately, survive a restart, and revert to the task's own when reset."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.execution import make_app
 
 
 class Node:
-    """One run of a worker; ``kept`` is what the next one finds."""
+    """One run of a worker. ``kept`` is the state that persists to the next run."""
 
     def __init__(self, kept: StateTable) -> None:
         self.task = make_app().tasks["tests.add"]
@@ -24,7 +24,7 @@ class Node:
         self.limits.apply()
 
     def delays(self) -> list[float]:
-        """Of three tasks that come at once."""
+        """Return the rate limit delays of three tasks that arrive together."""
         limit = self.rates.by_task.get("tests.add")
         return [limit.reserve() if isinstance(limit, TokenBucket) else 0.0 for _ in range(3)]
 
@@ -34,7 +34,9 @@ def kept() -> StateTable:
     return StateTable("changed_limits")
 
 
-def test_a_rate_holds_at_once_and_after_a_restart(kept: StateTable, caplog: pytest.LogCaptureFixture) -> None:
+def test_rate_override_applies_immediately_and_after_restart(
+    kept: StateTable, caplog: pytest.LogCaptureFixture
+) -> None:
     node = Node(kept)
     node.limits.set_rate("tests.add", "2/s")
     assert (node.delays(), node.task.rate_limit, node.told) == ([0.0, 0.5, 1.0], "2/s", ["tests.add"])
@@ -46,7 +48,7 @@ def test_a_rate_holds_at_once_and_after_a_restart(kept: StateTable, caplog: pyte
     assert node.delays() == [0.0] * 3
 
 
-def test_time_limits_and_the_way_back_to_those_of_the_code(kept: StateTable) -> None:
+def test_time_limit_overrides_persist_and_reset_to_task_defaults(kept: StateTable) -> None:
     node = Node(kept)
     node.limits.set_time("tests.add", 5.0, 10.0)
     node.limits.set_rate("tests.add", "1/h")
@@ -61,7 +63,7 @@ def test_time_limits_and_the_way_back_to_those_of_the_code(kept: StateTable) -> 
     assert (node.task.rate_limit, kept.entries) == (None, {})
 
 
-def test_what_is_wrong_changes_nothing(kept: StateTable) -> None:
+def test_invalid_override_changes_nothing(kept: StateTable) -> None:
     node = Node(kept)
     with pytest.raises(NotRegistered, match=r"did you mean 'tests.add'"):
         node.limits.set_rate("tests.ad", "1/s")
@@ -72,6 +74,6 @@ def test_what_is_wrong_changes_nothing(kept: StateTable) -> None:
     assert (kept.entries, node.task.rate_limit, node.task.time_limit) == ({}, None, 30.0)
 
 
-def test_a_task_that_is_gone_is_passed_over(kept: StateTable) -> None:
+def test_override_for_unregistered_task_is_ignored(kept: StateTable) -> None:
     kept.restore({"shop.old": {"rate_limit": "1/s"}})
     assert Node(kept).delays() == [0.0] * 3

@@ -1,4 +1,4 @@
-"""Links: what follows an outcome, in which order it goes out, and that nothing wrong with a link harms its task."""
+"""Links: which ones follow each outcome, in what order, and that a faulty link does not affect its task."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def bench(caplog: pytest.LogCaptureFixture) -> SettlerBench:
 
 
 def signature(task: str = "other.note", *args: Any, **more: Any) -> dict[str, Any]:
-    """As a Celery client sends it."""
+    """Return a signature dict as a Celery client sends it."""
     plain = {"task": task, "args": list(args), "kwargs": {}, "options": {}, "subtask_type": None, "immutable": False}
     return {**plain, **more}
 
@@ -50,7 +50,7 @@ def sent(bench: SettlerBench) -> list[TaskMessage]:
     return [decode_task(each.outgoing.envelope, ["json"]) for each in bench.replacer.replacements]
 
 
-def test_a_link_gets_the_result_first_and_its_family(bench: SettlerBench) -> None:
+def test_link_gets_result_as_first_argument_and_parent_and_root_ids(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature("other.note", 1)], root_id="root")
     [message] = sent(bench)
     assert (message.task, message.args) == ("other.note", [4, 1])
@@ -58,12 +58,12 @@ def test_a_link_gets_the_result_first_and_its_family(bench: SettlerBench) -> Non
     assert bench.results.documents[0]["children"] == [[[message.id, None], None]]
 
 
-def test_an_immutable_link_gets_its_own_arguments_alone(bench: SettlerBench) -> None:
+def test_immutable_link_gets_only_its_own_arguments(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature("other.note", 1, immutable=True)])
     assert sent(bench)[0].args == [1]
 
 
-def test_a_links_options_are_heeded(bench: SettlerBench) -> None:
+def test_link_options_are_applied(bench: SettlerBench) -> None:
     options = {"queue": "others", "priority": 3, "task_id": "given", "countdown": 5, "retry_policy": {"max": 1}}
     bench.settle(Succeeded(4), callbacks=[signature(options={**options, "link": [signature("third")]})])
     [entry], [message] = bench.replacer.replacements, sent(bench)
@@ -72,7 +72,7 @@ def test_a_links_options_are_heeded(bench: SettlerBench) -> None:
     assert [link["task"] for link in message.callbacks or ()] == ["third"]
 
 
-def test_the_result_is_stored_first_then_each_link_is_confirmed_then_the_ack(bench: SettlerBench) -> None:
+def test_result_is_stored_then_links_are_confirmed_then_task_is_acked(bench: SettlerBench) -> None:
     bench.results.held = True
     steps: list[Any] = []
     bench.replacer.before = lambda entry: steps.append((type(entry), list(bench.settlements)))
@@ -84,19 +84,19 @@ def test_the_result_is_stored_first_then_each_link_is_confirmed_then_the_ack(ben
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_links_follow_without_a_stored_result(bench: SettlerBench) -> None:
+def test_links_are_sent_if_result_is_ignored(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature()], ignore_result=True)
     assert bench.results.documents == []
     assert len(sent(bench)) == 1
 
 
-def test_links_follow_a_task_that_acked_when_it_started(bench: SettlerBench) -> None:
+def test_links_are_sent_after_early_ack(bench: SettlerBench) -> None:
     bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")], acks_late=False)
     assert [message.task for message in sent(bench)] == ["a", "b"]
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_a_rejected_task_has_failed_for_its_errbacks_and_its_letter_goes_out_last(bench: SettlerBench) -> None:
+def test_rejected_task_sends_errbacks_before_dead_letter(bench: SettlerBench) -> None:
     follow = {"errbacks": [signature("a"), signature("b")], "chain": [signature(options=HAS_ID)]}
     bench.settle(Rejected("no stock", requeue=False), **follow)
     *errbacks, letter = bench.replacer.replacements
@@ -108,7 +108,7 @@ def test_a_rejected_task_has_failed_for_its_errbacks_and_its_letter_goes_out_las
 
 
 @pytest.mark.parametrize("outcome", [Ignored(), Revoked("expired"), Requeued(), Rejected("later", requeue=True)])
-def test_other_outcomes_send_none(bench: SettlerBench, outcome: Outcome) -> None:
+def test_ignored_revoked_and_requeued_tasks_send_no_links(bench: SettlerBench, outcome: Outcome) -> None:
     bench.settle(outcome, callbacks=[signature()], errbacks=[signature()], chain=[signature()])
     assert bench.replacer.replacements == []
 
@@ -121,14 +121,14 @@ def test_a_retry_keeps_its_links_and_sends_none(bench: SettlerBench) -> None:
 
 
 @pytest.mark.parametrize("outcome", [FAILED, TimedOut(3.0)])
-def test_an_errback_that_is_not_here_is_sent_with_the_tasks_id(bench: SettlerBench, outcome: Outcome) -> None:
+def test_unregistered_errback_is_sent_with_task_id(bench: SettlerBench, outcome: Outcome) -> None:
     bench.settle(outcome, errbacks=[signature("other.errback", 1)], callbacks=[signature()])
     [message] = sent(bench)
     assert (message.task, message.args) == ("other.errback", ["id-1", 1])
     assert (message.parent_id, message.root_id) == ("id-1", "id-1")
 
 
-def test_errbacks_that_are_here_are_called_or_sent_by_what_they_take(bench: SettlerBench) -> None:
+def test_registered_errback_is_called_or_sent_depending_on_its_parameters(bench: SettlerBench) -> None:
     calls: list[Any] = []
 
     @bench.app.task(name="new")
@@ -149,7 +149,9 @@ def test_errbacks_that_are_here_are_called_or_sent_by_what_they_take(bench: Sett
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_an_errback_that_raises_harms_nothing(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_errback_exception_does_not_affect_task_or_other_errbacks(
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture
+) -> None:
     @bench.app.task(name="raises")
     def raises(request: Any, exc: Any, traceback: Any) -> None:
         raise RuntimeError("errback")
@@ -161,8 +163,8 @@ def test_an_errback_that_raises_harms_nothing(bench: SettlerBench, caplog: pytes
 
 
 @pytest.mark.parametrize("pool", GREEN_POOLS)
-def test_an_errback_that_hangs_is_ended_and_the_slot_goes_on(pool: str) -> None:
-    """Its time is its own: the task's limits are over. The one after it is called, and nothing hits the next task."""
+def test_hanging_errback_is_interrupted_and_slot_continues(pool: str) -> None:
+    """An errback has its own time limit. The next errback is still called, and the next task is unaffected."""
     scene = load_program("links/hanging_errback")
     assert run_patched(pool, scene).splitlines()[-1] == "passed"
 
@@ -177,7 +179,7 @@ def test_no_errback_is_called_while_the_worker_stops(bench: SettlerBench, caplog
     assert [message.task for message in sent(bench)] == ["sent"]
 
 
-def test_the_next_of_a_chain_gets_the_rest(bench: SettlerBench) -> None:
+def test_next_chain_step_carries_remaining_steps(bench: SettlerBench) -> None:
     chain = [signature("third"), signature("second", 1, options={"task_id": "s"})]
     bench.settle(Succeeded(4), chain=chain)
     [message] = sent(bench)
@@ -186,7 +188,7 @@ def test_the_next_of_a_chain_gets_the_rest(bench: SettlerBench) -> None:
 
 
 def test_a_failure_fails_the_rest_of_its_chain(bench: SettlerBench) -> None:
-    """Or who waits for the last task waits for ever."""
+    """Otherwise a caller waiting for the last task would wait forever."""
     bench.settle(FAILED, chain=[signature(options={"task_id": "third"}), signature(options={"task_id": "second"})])
     assert [(each["task_id"], each["status"]) for each in bench.results.documents] == [
         ("third", "FAILURE"),
@@ -208,7 +210,7 @@ def test_groups_and_chains_as_links(bench: SettlerBench) -> None:
 
 
 def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> None:
-    """``first | group(a | b | c, d) | last``: in a message, what comes next is the last of its chain."""
+    """``first | group(a | b | c, d) | last``. A message lists its chain in reverse, with the next step last."""
     inner = signature("celery.chain", kwargs={"tasks": [*map(signature, "abc")]}, subtask_type="chain")
     group = signature("celery.group", kwargs={"tasks": [inner, signature("d")]}, subtask_type="group")
     bench.settle(Succeeded(4), chain=[signature("last"), group])
@@ -233,7 +235,7 @@ def test_a_chain_in_a_group_in_a_chain_keeps_its_steps(bench: SettlerBench) -> N
     ],
 )
 @pytest.mark.parametrize("kind", ["callbacks", "errbacks"])
-def test_a_link_that_is_wrong_is_told_and_the_others_go_out(
+def test_invalid_link_is_logged_and_others_are_sent(
     bench: SettlerBench, caplog: pytest.LogCaptureFixture, link: Any, what: str | None, kind: str
 ) -> None:
     outcome = Succeeded(4) if kind == "callbacks" else FAILED
@@ -245,17 +247,19 @@ def test_a_link_that_is_wrong_is_told_and_the_others_go_out(
         assert "tests.add[id-1]" in caplog.text
 
 
-def test_a_result_that_a_link_cannot_carry_is_told(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_result_that_cannot_be_encoded_for_link_is_logged(
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture
+) -> None:
     bench.settle(Succeeded(object()), callbacks=[signature()], ignore_result=True)
     assert "tests.add[id-1]: its link other.note is not sent: EncodeError" in caplog.text
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_whoever_waits_for_the_end_of_a_chain_is_told_that_a_result_is_too_much_for_the_next_task(
+def test_result_too_deep_for_next_step_fails_rest_of_chain(
     bench: SettlerBench,
 ) -> None:
     value: list[Any] = []
-    for _ in range(198):  # a result may be as deep as an argument, but the message around it is not
+    for _ in range(198):  # within the depth limit as a result, but not when nested in a message
         value = [value]
     bench.settle(
         Succeeded(value),
@@ -269,26 +273,28 @@ def test_whoever_waits_for_the_end_of_a_chain_is_told_that_a_result_is_too_much_
     assert bench.results.documents[0]["result"]["exc_type"] == "EncodeError"
 
 
-def test_a_result_that_cannot_be_stored_is_a_failure_to_its_errbacks_too(bench: SettlerBench) -> None:
+def test_unstorable_result_triggers_errbacks(bench: SettlerBench) -> None:
     bench.settle(Succeeded(object()), callbacks=[signature("link", immutable=True)], errbacks=[signature("errback")])
     assert bench.states == ["FAILURE"]
     assert [message.task for message in sent(bench)] == ["errback"]
 
 
-def test_a_chord_is_told_and_its_task_runs(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_chord_on_unsupported_store_is_logged_and_task_succeeds(
+    bench: SettlerBench, caplog: pytest.LogCaptureFixture
+) -> None:
     bench.settle(Succeeded(4), chord=signature("the.body"), group="g")
     assert "chords need [results] url to be Redis or the embedded store" in caplog.text
     assert (bench.states, bench.settlements) == (["SUCCESS"], [Settlement.ACK])
 
 
-def test_a_step_that_no_message_can_hold_fails_the_rest_of_its_chain(bench: SettlerBench) -> None:
+def test_unsendable_step_fails_rest_of_chain(bench: SettlerBench) -> None:
     bench.replacer.before = lambda entry: Fate.UNSENDABLE
     bench.settle(Succeeded(4), chain=[signature(options={"task_id": "last"}), signature(options=HAS_ID)])
     failed = [document["task_id"] for document in bench.results.documents if document["status"] == "FAILURE"]
     assert failed == ["next", "last"]
 
 
-def test_a_link_that_no_message_can_hold_is_told_and_the_rest_go_out(
+def test_each_unsendable_link_is_logged_and_marked_failed(
     bench: SettlerBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.replacer.before = lambda entry: Fate.UNSENDABLE
@@ -299,8 +305,8 @@ def test_a_link_that_no_message_can_hold_is_told_and_the_rest_go_out(
 
 
 @pytest.mark.parametrize("dropped", [0, 1])
-def test_a_redelivery_meanwhile_takes_over_what_is_left(bench: SettlerBench, dropped: int) -> None:
-    """The connection was lost while link number ``dropped`` was on its way, and the message came again to us."""
+def test_redelivery_during_link_publish_sends_remaining_links(bench: SettlerBench, dropped: int) -> None:
+    """The connection is lost while link number ``dropped`` is in flight, and the message is redelivered here."""
     again = RecordingSource()
     request: Request | None = None
 
@@ -321,7 +327,7 @@ def test_a_redelivery_meanwhile_takes_over_what_is_left(bench: SettlerBench, dro
     assert again.settled == [(2, Settlement.ACK)]
 
 
-def test_a_dropped_link_leaves_the_task_to_come_again(bench: SettlerBench) -> None:
+def test_dropped_link_leaves_task_unacked_for_redelivery(bench: SettlerBench) -> None:
     bench.replacer.before = lambda entry: Fate.DROPPED
     bench.settle(Succeeded(4), callbacks=[signature("a"), signature("b")])
     assert len(bench.replacer.replacements) == 1
@@ -329,7 +335,7 @@ def test_a_dropped_link_leaves_the_task_to_come_again(bench: SettlerBench) -> No
     assert not bench.ledger.was_finished("id-1")
 
 
-def test_the_context_has_them() -> None:
+def test_task_context_exposes_links_and_workflow_ids() -> None:
     bench = SettlerBench()
     links = {"callbacks": [signature("a")], "errbacks": [signature("b")], "chain": [signature("c")]}
     context = bench.settle(Succeeded(1), **links, root_id="r", parent_id="p", group="g", group_index=2).task_context()

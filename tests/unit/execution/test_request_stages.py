@@ -1,4 +1,4 @@
-"""A request's stages: every legal move does what the table says, every other one is an error that names both."""
+"""Request stages: legal moves follow the table, and any other raises an error that names the stage and the move."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ def test_moves_follow_the_table(stage: Stage, move: Move) -> None:
         assert request.stage is stage
 
 
-def test_settled_is_the_end() -> None:
+def test_settled_stage_is_final() -> None:
     assert not MOVES[Stage.SETTLED]
 
 
-def test_own_limits_come_before_the_tasks() -> None:
+def test_message_time_limits_override_task_time_limits() -> None:
     request = make_request(time_limit=3.0)
     request.task.time_limit, request.task.soft_time_limit = 10.0, 9.0
     assert (request.time_limit, request.soft_time_limit) == (3.0, 9.0)
 
 
-def test_context_is_what_the_body_sees() -> None:
+def test_context_exposes_request_fields() -> None:
     request = make_request(task_id="abc", retries=2)
     context = request.context("node@host")
     assert (context.id, context.retries, context.hostname) == ("abc", 2, "node@host")

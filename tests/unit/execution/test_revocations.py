@@ -1,4 +1,4 @@
-"""Revocations: what they cover, how they are bounded, and that what changes is written down."""
+"""Revocations: matching, the size limit and persistence."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ def message(task_id: str = "a", **stamps: Any) -> TaskMessage:
     return TaskMessage(task_id, "tests.add", stamps=stamps, stamped_headers=list(stamps))
 
 
-def test_nothing_revoked_is_false_and_covers_nothing() -> None:
+def test_empty_revocations_cover_nothing() -> None:
     revocations = Revocations()
     assert not revocations.covers(message())
 
 
-def test_by_id() -> None:
+def test_revoke_by_id() -> None:
     revocations = Revocations()
     revocations.revoke(["a", "b"])
     assert (revocations.covers(message("a")), revocations.covers(message("c"))) == (True, False)
@@ -38,20 +38,20 @@ def test_by_id() -> None:
         ({}, False),
     ],
 )
-def test_by_stamp(headers: dict[str, Any], covered: bool) -> None:
+def test_revoke_by_stamp(headers: dict[str, Any], covered: bool) -> None:
     revocations = Revocations()
     revocations.revoke_stamped(stamps_in({"tenant": ["x", 42]}))
     assert revocations.covers(message(**headers)) is covered
     assert revocations.covers(message(tenant=42)), "a number is revoked by its text, as a command line gives it"
 
 
-def test_a_header_that_is_named_but_not_there() -> None:
+def test_stamped_header_without_value_is_not_covered() -> None:
     revocations = Revocations()
     revocations.revoke_stamped(["tenant=x"])
     assert not revocations.covers(TaskMessage("a", "tests.add", stamps={"x": 1}, stamped_headers=["tenant"]))
 
 
-def test_beyond_the_limit_the_oldest_go() -> None:
+def test_oldest_revocations_are_evicted_beyond_limit() -> None:
     revocations = Revocations(StateTable("revoked", limit=3))
     revocations.revoke(["a", "b", "c"])
     revocations.revoke(["a"])
@@ -61,7 +61,7 @@ def test_beyond_the_limit_the_oldest_go() -> None:
     assert revocations.listing() == ["7", "8", "9"]
 
 
-def test_changes_are_written_and_what_is_known_is_not_written_again() -> None:
+def test_only_changes_are_persisted() -> None:
     written: list[Any] = []
     kept = StateTable("revoked", lambda *change: written.append(change), limit=2)
     revocations = Revocations(kept)

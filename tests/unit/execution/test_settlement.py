@@ -1,4 +1,4 @@
-"""Settlement: for each outcome and acks policy, the stored state and what becomes of the delivery, in that order."""
+"""Settlement: for each outcome and ack policy, which state is stored and then how the delivery is settled."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.support.settling import SettlerBench
 
 @pytest.fixture
 def bench(caplog: pytest.LogCaptureFixture) -> SettlerBench:
-    caplog.set_level(logging.INFO)  # before the TaskLog, which asks once whether anybody listens
+    caplog.set_level(logging.INFO)  # before creating the TaskLog, which checks the log level only once
     return SettlerBench()
 
 
@@ -57,7 +57,7 @@ def test_every_outcome_has_a_rule() -> None:
 
 
 @pytest.mark.parametrize("name", LATE)
-def test_late_ack(bench: SettlerBench, name: str) -> None:
+def test_late_ack_stores_state_and_settles_by_outcome(bench: SettlerBench, name: str) -> None:
     outcome, states, settlement = LATE[name]
     request = bench.settle(outcome)
     assert bench.states == states
@@ -75,7 +75,7 @@ def test_early_ack_settles_once_and_first(bench: SettlerBench, name: str) -> Non
     assert len(bench.ledger) == 0
 
 
-def test_put_back_of_an_early_ack_fails_as_lost(bench: SettlerBench) -> None:
+def test_requeue_after_early_ack_fails_with_task_lost_error(bench: SettlerBench) -> None:
     bench.settle(Requeued(), acks_late=False)
     assert bench.results.documents[0]["result"]["exc_type"] == "TaskLostError"
 
@@ -88,7 +88,7 @@ def test_ack_waits_for_the_stored_result(bench: SettlerBench) -> None:
     assert (bench.settlements, request.stage, len(bench.ledger)) == ([Settlement.ACK], Stage.SETTLED, 0)
 
 
-def test_retry_is_the_same_task_once_more(bench: SettlerBench) -> None:
+def test_retry_republishes_same_task_with_incremented_count(bench: SettlerBench) -> None:
     bench.settle(Retried(Retry(exc=ERROR, when=5.0), ""), task_id="abc", retries=1, args=[1, 2])
     (replacement,) = bench.replacer.replacements
     message = decode_task(replacement.outgoing.envelope, {"json"})
@@ -107,7 +107,7 @@ def test_retry_is_the_same_task_once_more(bench: SettlerBench) -> None:
     ],
     ids=["countdown that is text", "countdown out of the calendar", "headers that are a list", "unknown serializer"],
 )
-def test_retry_that_no_message_can_be_made_of_is_a_failure(bench: SettlerBench, retry: Retry) -> None:
+def test_retry_with_invalid_options_is_failure(bench: SettlerBench, retry: Retry) -> None:
     bench.settle(Retried(retry, ""))
     assert bench.states == ["RETRY", "FAILURE"]
     assert bench.settlements == [Settlement.ACK]
@@ -115,10 +115,8 @@ def test_retry_that_no_message_can_be_made_of_is_a_failure(bench: SettlerBench, 
 
 
 @pytest.mark.parametrize("in_one_step", [True, False])
-def test_redelivery_after_a_retry_is_finished_work_unless_the_broker_has_lost_the_retry(
-    bench: SettlerBench, in_one_step: bool
-) -> None:
-    """Where ack and retry are one step of the broker, a redelivery shows that it has lost both."""
+def test_retried_request_counts_as_finished_unless_replaced_atomically(bench: SettlerBench, in_one_step: bool) -> None:
+    """If the broker acks and publishes the retry atomically, a redelivery means that it has lost both."""
 
     def publish(replacement: Replacement | Addition) -> None:
         replacement.delivery.settled = Settlement.REPLACED if in_one_step else None
@@ -129,7 +127,7 @@ def test_redelivery_after_a_retry_is_finished_work_unless_the_broker_has_lost_th
     assert bench.ledger.was_finished(request.identity) is not in_one_step
 
 
-def test_rejected_message_is_buried_unchanged(bench: SettlerBench) -> None:
+def test_rejected_message_is_dead_lettered_unchanged(bench: SettlerBench) -> None:
     request = bench.settle(Rejected("not mine", requeue=False))
     (replacement,) = bench.replacer.replacements
     assert replacement.outgoing.routing_key == "celery.dead"
@@ -137,7 +135,7 @@ def test_rejected_message_is_buried_unchanged(bench: SettlerBench) -> None:
     assert "not mine" in str(replacement.outgoing.envelope.headers)
 
 
-def test_a_moved_message_goes_without_what_brokers_have_added_or_would_act_on(bench: SettlerBench) -> None:
+def test_moved_message_is_stripped_of_broker_headers(bench: SettlerBench) -> None:
     sent = make_request(headers={"tenant": "a"}).delivery.envelope
     came = replace(sent, headers={**sent.headers, "x-death": [{}], "x-delivery-count": 3, "CC": ["elsewhere"]})
     bench.settler.move(make_delivery(came, bench.source), QueueSpec("side"), lambda: None)
@@ -146,14 +144,14 @@ def test_a_moved_message_goes_without_what_brokers_have_added_or_would_act_on(be
 
 
 @pytest.mark.parametrize("ignore", [True, False])
-def test_ignore_result_is_the_messages_word_first(bench: SettlerBench, ignore: bool) -> None:
+def test_message_ignore_result_overrides_task_option(bench: SettlerBench, ignore: bool) -> None:
     bench.app.tasks["tests.add"].ignore_result = not ignore
     bench.settle(Succeeded(4), ignore_result=ignore)
     assert bench.states == ([] if ignore else ["SUCCESS"])
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_result_that_cannot_be_encoded_is_a_failure_that_says_so(
+def test_unencodable_result_is_stored_as_failure_and_logged(
     bench: SettlerBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.settle(Succeeded(object()))
@@ -164,13 +162,13 @@ def test_result_that_cannot_be_encoded_is_a_failure_that_says_so(
     assert bench.settlements == [Settlement.ACK]
 
 
-def test_track_started_leaves_a_started_result(bench: SettlerBench) -> None:
+def test_track_started_stores_started_state(bench: SettlerBench) -> None:
     bench.app.tasks["tests.add"].track_started = True
     bench.settle(Succeeded(4))
     assert bench.states == ["STARTED", "SUCCESS"]
 
 
-def test_expected_exceptions_are_no_errors_in_the_log(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_expected_exception_is_logged_at_info(bench: SettlerBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.settle(Failed(ERROR, "", expected=True))
     assert [record.levelname for record in caplog.records] == ["INFO"]
 
@@ -179,7 +177,7 @@ RETRIED = Retried(Retry(exc=ERROR, when=5.0), "")
 
 
 def adopting(bench: SettlerBench, fates: list[Fate]) -> tuple[RecordingSource, Callable[[Replacement], Fate]]:
-    """While the first replacement is on its way, its connection is lost and its delivery comes again."""
+    """Simulate a disconnect and a redelivery while the first replacement is in flight."""
     newer = RecordingSource()
 
     def before(replacement: Replacement) -> Fate:
@@ -198,7 +196,7 @@ def test_redelivery_while_the_retry_was_published_is_acked(bench: SettlerBench) 
     assert (len(bench.replacer.replacements), len(bench.ledger)) == (1, 0)
 
 
-def test_redelivery_while_the_retry_was_dropped_is_replaced_in_its_turn(bench: SettlerBench) -> None:
+def test_redelivery_after_dropped_retry_republishes_retry(bench: SettlerBench) -> None:
     newer, bench.replacer.before = adopting(bench, [Fate.DROPPED, Fate.PUBLISHED])
     bench.settle(RETRIED)
     assert newer.settled == [(9, Settlement.ACK)]
@@ -213,11 +211,9 @@ def test_dropped_retry_is_forgotten_if_another_worker_has_its_task(bench: Settle
 
 
 @pytest.mark.parametrize("outcome", [Retried(Retry(when=3_600.0), ""), Succeeded(4)], ids=["retry", "link"])
-def test_what_follows_a_task_that_ended_without_a_connection_is_sent_when_its_message_is_back(
-    bench: SettlerBench, outcome: Outcome
-) -> None:
-    """The task itself has run. What is to be kept by the broker is due when it was."""
-    bench.clock.epoch = datetime.now(UTC)  # as the app has it
+def test_retry_or_link_dropped_while_disconnected_is_sent_on_redelivery(bench: SettlerBench, outcome: Outcome) -> None:
+    """The task is not run again, and the delayed message keeps its original due time."""
+    bench.clock.epoch = datetime.now(UTC)  # match the app's clock
     bench.source.closed = True
     bench.replacer.before = lambda replacement: Fate.DROPPED
     link = {"task": "next", "args": [], "kwargs": {}, "options": {"countdown": 3_600.0}}
@@ -242,14 +238,14 @@ def test_retry_that_cannot_be_sent_is_a_failure(bench: SettlerBench) -> None:
 
 
 @pytest.mark.parametrize("when", ["3m", timedelta(seconds=3)])
-def test_retry_of_which_no_message_can_be_made_is_a_failure(bench: SettlerBench, when: Any) -> None:
+def test_retry_with_invalid_countdown_type_is_failure(bench: SettlerBench, when: Any) -> None:
     bench.settle(Retried(Retry(exc=ERROR, when=when), ""))
     assert bench.states == ["RETRY", "FAILURE"]
     assert (bench.settlements, len(bench.ledger)) == ([Settlement.ACK], 0)
 
 
-def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: SettlerBench) -> None:
-    """A broker that was killed marks all that it has as redelivered: what is parked or aside still has to run."""
+def test_moved_message_does_not_count_as_finished(bench: SettlerBench) -> None:
+    """A killed broker marks all its messages as redelivered, but parked and moved ones still have to run."""
     request = make_request(app=bench.app, source=bench.source)
     bench.ledger.add(request)
     request.move(Move.SETTLE)
@@ -262,8 +258,8 @@ def test_a_message_that_was_moved_is_not_taken_for_finished_work(bench: SettlerB
 
 
 @pytest.mark.parametrize("parked_before", [False, True])
-def test_a_parked_message_is_known_where_it_came_from(bench: SettlerBench, parked_before: bool) -> None:
-    """If its ack is lost it must not be parked twice. One that was parked before may look like the one that is now."""
+def test_parked_message_is_recognized_only_at_its_origin(bench: SettlerBench, parked_before: bool) -> None:
+    """A lost ack must not park it twice. But a message parked before may look just like its newly parked copy."""
     request = make_request(app=bench.app, source=bench.source)
     envelope = request.delivery.envelope
     when_due = replace(envelope, headers={**envelope.headers, "x-death": [{"queue": "celery_delayed_5"}]})
@@ -277,15 +273,15 @@ def test_a_parked_message_is_known_where_it_came_from(bench: SettlerBench, parke
 
 
 @pytest.mark.parametrize(("task_id", "told"), [("order-1234", True), ("a b \x1b[2J c", False)])
-def test_the_log_says_how_to_look_at_a_dead_letter(
+def test_dead_letter_log_suggests_show_command_only_for_safe_ids(
     bench: SettlerBench, caplog: pytest.LogCaptureFixture, task_id: str, told: bool
 ) -> None:
     bench.settle(Rejected("not mine", requeue=False), task_id=task_id)
     assert ("(greenworker dead show order-1234)" in caplog.text) == told
 
 
-def test_dead_letter_is_in_hand_until_it_is_there(bench: SettlerBench) -> None:
-    """Or a shutdown would end the connection before the message is acked, and there would be two letters."""
+def test_dead_letter_counts_as_in_flight_until_published(bench: SettlerBench) -> None:
+    """Otherwise a shutdown could close the connection before the ack, and the message would be dead-lettered twice."""
     request = make_request(app=bench.app, source=bench.source)
     empty: list[bool] = []
     bench.replacer.before = lambda _: empty.append(bench.ledger.wait_empty(0.0))
@@ -295,7 +291,7 @@ def test_dead_letter_is_in_hand_until_it_is_there(bench: SettlerBench) -> None:
 
 
 @pytest.mark.parametrize("ignored", [False, True])
-def test_message_without_a_task_fails_and_is_buried(bench: SettlerBench, ignored: bool) -> None:
+def test_unregistered_task_fails_and_is_dead_lettered(bench: SettlerBench, ignored: bool) -> None:
     request = make_request(app=bench.app, source=bench.source, task_id="abc", ignore_result=ignored)
     bench.settler.refuse(request.message, request.delivery, NotRegistered("no task is named 'x'"))
     assert bench.states == ([] if ignored else ["FAILURE"])

@@ -1,4 +1,4 @@
-"""What a node tells the broker's store: in the background, many at a time, and a broker that refuses is said."""
+"""Publishing revokes to the broker's store: in the background, in batches, and with errors logged."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TIMEOUT = 5.0
 
 
 class SlowStore:
-    """Takes what it is told when the test lets it."""
+    """A fake store whose ``add`` blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.told: list[RevokedTasks] = []
@@ -38,7 +38,7 @@ def store() -> SlowStore:
     return SlowStore()
 
 
-def test_a_thousand_revokes_go_out_in_two_calls(store: SlowStore) -> None:
+def test_revokes_are_published_in_batches(store: SlowStore) -> None:
     shared = SharedRevokes(store)
     shared.publish(["first"], ["tenant=x"])
     assert store.asked.wait(TIMEOUT)
@@ -56,7 +56,7 @@ def test_a_thousand_revokes_go_out_in_two_calls(store: SlowStore) -> None:
     assert len(store.told) == 3, "it begins again, and a worker that ends waits for it"
 
 
-def test_a_broker_that_refuses_is_said(store: SlowStore, caplog: pytest.LogCaptureFixture) -> None:
+def test_broker_errors_are_logged(store: SlowStore, caplog: pytest.LogCaptureFixture) -> None:
     shared = SharedRevokes(store)
     store.error = BrokerError("no room")
     store.goes_on.set()
@@ -67,7 +67,7 @@ def test_a_broker_that_refuses_is_said(store: SlowStore, caplog: pytest.LogCaptu
     assert "Tasks revoked while this worker was offline may still run: not now" in caplog.text
 
 
-def test_a_fault_of_the_store_does_not_end_the_telling(store: SlowStore) -> None:
+def test_publishing_continues_after_unexpected_store_error(store: SlowStore) -> None:
     shared = SharedRevokes(store)
     store.error = LookupError("a fault")
     store.goes_on.set()

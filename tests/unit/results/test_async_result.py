@@ -1,4 +1,4 @@
-"""AsyncResult over a store that the test fills: what Celery's has, and how long it bears with a store that is away."""
+"""AsyncResult on a fake store: Celery's API, and how long it tolerates a store outage."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NOW = datetime(2031, 5, 6, tzinfo=UTC)
 
 
 class FakeTime:
-    """The module ``time``, with a clock that only a sleep moves."""
+    """A fake ``time`` module whose clock only ``sleep`` advances."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -31,7 +31,7 @@ class FakeTime:
 
 
 class Store:
-    """Answers from ``records``; while ``away`` is left, it is away."""
+    """Serves ``records``. The next ``away`` waits fail as during an outage."""
 
     def __init__(self, clock: FakeTime) -> None:
         self._clock = clock
@@ -87,7 +87,7 @@ def result(store: Store) -> AsyncResult:
         (ResultMeta("1", REVOKED, TaskRevokedError("x")), (True, False, False)),
     ],
 )
-def test_what_the_states_mean(
+def test_status_methods_reflect_stored_state(
     store: Store, result: AsyncResult, meta: ResultMeta | None, answers: tuple[bool, bool, bool]
 ) -> None:
     if meta is not None:
@@ -106,20 +106,20 @@ def test_exceptions_are_raised_or_returned(store: Store, result: AsyncResult, me
         assert reader(propagate=False) is meta.result
 
 
-def test_the_reason_of_a_retry_is_no_failure(store: Store, result: AsyncResult) -> None:
+def test_maybe_throw_does_not_raise_retry_reason(store: Store, result: AsyncResult) -> None:
     store.records["1"] = ResultMeta("1", RETRY, ValueError("x"), traceback="Traceback")
     assert isinstance(result.maybe_throw(), ValueError)
     assert result.traceback == "Traceback"
 
 
-def test_children_and_the_date(store: Store, result: AsyncResult) -> None:
+def test_children_and_date_done_come_from_stored_result(store: Store, result: AsyncResult) -> None:
     children: list[Any] = [[["a", [["p", None], None]], None], [["b", None], [[["c", None], None]]], "d", 5, []]
     store.records["1"] = ResultMeta("1", SUCCESS, None, children=children, date_done=NOW)
     assert [child.id for child in result.children] == ["a", "b", "d"]
     assert result.date_done == NOW
 
 
-def test_a_final_record_is_read_once_and_forget_forgets_it(store: Store, result: AsyncResult) -> None:
+def test_final_result_is_cached_until_forget(store: Store, result: AsyncResult) -> None:
     store.records["1"] = ResultMeta("1", SUCCESS, 3)
     assert result.get(timeout=1, interval=0.1) == 3
     store.records.clear()
@@ -128,18 +128,20 @@ def test_a_final_record_is_read_once_and_forget_forgets_it(store: Store, result:
     assert result.state == PENDING
 
 
-def test_timeout_ends_the_wait(result: AsyncResult, clock: FakeTime) -> None:
+def test_get_raises_after_timeout(result: AsyncResult, clock: FakeTime) -> None:
     with pytest.raises(ResultTimeoutError, match=r"task 1: no result after 12\.5 s"):
         result.get(timeout=12.5)
     assert clock.now == 12.5
 
 
-def test_a_wait_bears_with_a_store_that_comes_back(store: Store, result: AsyncResult) -> None:
+def test_get_survives_brief_store_outage(store: Store, result: AsyncResult) -> None:
     store.away, store.records["1"] = 5, ResultMeta("1", SUCCESS, 3)
     assert result.get() == 3
 
 
-def test_but_not_for_ever_nor_beyond_the_timeout(store: Store, result: AsyncResult, clock: FakeTime) -> None:
+def test_get_during_outage_gives_up_at_timeout_or_outage_limit(
+    store: Store, result: AsyncResult, clock: FakeTime
+) -> None:
     store.away = 1_000_000
     with pytest.raises(ResultsAwayError):
         result.get(timeout=2)

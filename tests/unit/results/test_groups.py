@@ -1,4 +1,4 @@
-"""Groups and chord parts, in both stores that have them."""
+"""Groups and chord parts in the Redis and SQLite result stores."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def count(groups: GroupStore, task_id: str, index: int | None, value: object = 0
     return part
 
 
-def test_a_group_is_saved_until_it_is_deleted(groups: GroupStore) -> None:
+def test_group_is_saved_restored_and_deleted(groups: GroupStore) -> None:
     tree = [["g", None], [[["a", None], None]]]
     groups.save_group("g", tree)
     assert groups.restore_group("g") == tree
@@ -47,7 +47,7 @@ def test_a_group_is_saved_until_it_is_deleted(groups: GroupStore) -> None:
     assert groups.restore_group("g") is None
 
 
-def test_a_parts_first_result_stands_and_parts_are_in_order(groups: GroupStore) -> None:
+def test_chord_parts_keep_first_result_and_are_ordered_by_index(groups: GroupStore) -> None:
     assert not count(groups, "b1", 1, "first").sized
     groups.set_chord_size("g", 3)
     groups.add_to_chord("g")
@@ -59,7 +59,7 @@ def test_a_parts_first_result_stands_and_parts_are_in_order(groups: GroupStore) 
     assert (first, set(middle), last) == (document("a"), {document("b1", "first"), document("b")}, document("added"))
 
 
-def test_only_the_last_part_gets_the_claim_again_until_the_chord_has_ended(groups: GroupStore) -> None:
+def test_only_last_part_can_reclaim_chord_until_it_ends(groups: GroupStore) -> None:
     groups.set_chord_size("g", 2)
     assert [count(groups, name, "ab".index(name)).claimed for name in "abab"] == [False, True, False, True]
     groups.end_chord("g")

@@ -1,4 +1,4 @@
-"""The writer: order, batches, a store that is away, refused records, the spill, and who is told when."""
+"""The results writer: ordering, batching, store outages, refused records, spilling to disk and callbacks."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ NOW = datetime(2031, 5, 6, tzinfo=UTC)
 
 
 class Store:
-    """A store that tests take away, and that refuses what they name. ``written``: task id and result, in order."""
+    """A fake store with injectable outages and refusals. ``written`` lists (task id, result) in order."""
 
     def __init__(self) -> None:
         self.written: list[tuple[str, Any]] = []
         self.batches: list[int] = []
         self.away = threading.Event()
         self.refused: set[str] = set()
-        self.failing: dict[str, int] = {}  # task id: how many tries more
+        self.failing: dict[str, int] = {}  # task id: remaining failures
         self.spoiling: set[str] = set()  # these make the whole batch fail
 
     def write(self, batch: Sequence[Record]) -> Mapping[Record, Exception]:
@@ -74,7 +74,7 @@ def store() -> Store:
 
 
 class Writers:
-    """Makes writers, and stops them at the end."""
+    """Creates writers and tracks them for teardown."""
 
     def __init__(self, store: Store, folder: Path) -> None:
         self.made: list[ResultsWriter] = []
@@ -111,14 +111,14 @@ def numbers(count: int) -> list[str]:
     return [f"task-{number}" for number in range(count)]
 
 
-def test_records_are_written_in_order_and_each_is_told_once(store: Store, make_writer: Writers) -> None:
+def test_records_are_written_in_order_with_one_callback_each(store: Store, make_writer: Writers) -> None:
     writer, told = make_writer(), []
     put_many(writer, numbers(500), told)
     assert writer.flush(10)
     assert store.ids == told == numbers(500)
 
 
-def test_what_gathered_while_the_store_was_busy_goes_out_together(store: Store, make_writer: Writers) -> None:
+def test_backlog_is_written_in_batches(store: Store, make_writer: Writers) -> None:
     writer = make_writer(buffer_limit=1_000)
     store.away.set()
     put_many(writer, ["first"])
@@ -130,7 +130,7 @@ def test_what_gathered_while_the_store_was_busy_goes_out_together(store: Store, 
     assert store.ids == ["first", *numbers(900)]
 
 
-def test_nobody_is_told_before_the_store_has_it(store: Store, make_writer: Writers) -> None:
+def test_callback_is_not_called_until_record_is_stored(store: Store, make_writer: Writers) -> None:
     writer, told = make_writer(), []
     store.away.set()
     put_many(writer, numbers(10), told)
@@ -141,7 +141,7 @@ def test_nobody_is_told_before_the_store_has_it(store: Store, make_writer: Write
     assert told == numbers(10)
 
 
-def test_an_outage_is_told_when_it_begins_and_when_it_ends(
+def test_outage_is_logged_at_start_and_end(
     store: Store, make_writer: Writers, caplog: pytest.LogCaptureFixture
 ) -> None:
     writer = make_writer()
@@ -154,7 +154,7 @@ def test_an_outage_is_told_when_it_begins_and_when_it_ends(
     assert caplog.text.count("not stored yet") == 1
 
 
-def test_a_record_that_the_store_refuses_is_replaced_by_a_failure(
+def test_refused_record_is_replaced_by_failure(
     store: Store, make_writer: Writers, caplog: pytest.LogCaptureFixture
 ) -> None:
     writer, told = make_writer(), []
@@ -177,7 +177,7 @@ def test_a_record_that_the_store_refuses_is_replaced_by_a_failure(
     assert "task bad" in caplog.text and "too large" in caplog.text
 
 
-def test_a_replacement_that_is_refused_too_is_given_up(store: Store, make_writer: Writers) -> None:
+def test_refused_replacement_is_dropped(store: Store, make_writer: Writers) -> None:
     writer, told = make_writer(), []
     store.refused.add("bad")
     put_many(writer, ["bad", "good"], told)
@@ -185,7 +185,7 @@ def test_a_replacement_that_is_refused_too_is_given_up(store: Store, make_writer
     assert sorted(told) == ["bad", "good"] and store.ids == ["good"]
 
 
-def test_a_refused_state_on_the_way_does_not_fail_the_task(store: Store, make_writer: Writers) -> None:
+def test_refused_intermediate_state_does_not_fail_task(store: Store, make_writer: Writers) -> None:
     writer = make_writer()
     store.refused.add("t")
     writer.put(record("t", {"done": 1}, "PROGRESS"))
@@ -193,7 +193,7 @@ def test_a_refused_state_on_the_way_does_not_fail_the_task(store: Store, make_wr
     assert not store.written
 
 
-def test_one_that_spoils_its_batch_is_found_and_the_others_are_stored(store: Store, make_writer: Writers) -> None:
+def test_record_that_fails_its_batch_is_isolated_and_others_are_stored(store: Store, make_writer: Writers) -> None:
     writer, told = make_writer(buffer_limit=1_000), []
     store.spoiling.add("task-150")
     store.away.set()
@@ -204,7 +204,7 @@ def test_one_that_spoils_its_batch_is_found_and_the_others_are_stored(store: Sto
     assert store.ids == [each for each in numbers(300) if each != "task-150"]
 
 
-def test_a_state_that_fails_for_now_never_comes_behind_a_later_one(store: Store, make_writer: Writers) -> None:
+def test_retried_state_never_overwrites_newer_state(store: Store, make_writer: Writers) -> None:
     writer, told = make_writer(), []
     store.away.set()
     writer.put(record("warm-up"))
@@ -218,9 +218,7 @@ def test_a_state_that_fails_for_now_never_comes_behind_a_later_one(store: Store,
     assert told == ["old", "new"]
 
 
-def test_documents_that_memory_has_no_room_for_wait_in_the_file(
-    store: Store, make_writer: Writers, tmp_path: Path
-) -> None:
+def test_records_beyond_buffer_limit_spill_to_disk(store: Store, make_writer: Writers, tmp_path: Path) -> None:
     writer, told = make_writer(buffer_limit=10, spill_bytes=1_000_000), []
     store.away.set()
     put_many(writer, numbers(1), told)
@@ -238,9 +236,7 @@ def test_documents_that_memory_has_no_room_for_wait_in_the_file(
     assert writer._spill.empty and writer._in_memory == writer._in_memory_bytes == 0
 
 
-def test_it_is_full_at_the_bound_and_not_before_and_there_is_room_when_most_is_stored(
-    store: Store, make_writer: Writers
-) -> None:
+def test_writer_is_full_only_from_capacity_until_drained(store: Store, make_writer: Writers) -> None:
     writer = make_writer(buffer_limit=10, spill_bytes=20 * MIN_SPILL_BYTES)
     store.away.set()
     put_many(writer, numbers(1))
@@ -257,9 +253,7 @@ def test_it_is_full_at_the_bound_and_not_before_and_there_is_room_when_most_is_s
     assert store.ids == [*numbers(30), "over", "and more"]
 
 
-def test_few_large_documents_are_too_much_for_memory_as_well(
-    store: Store, make_writer: Writers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_records_spill_at_byte_limit(store: Store, make_writer: Writers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer_module, "BUFFER_BYTES", 50_000)
     writer = make_writer(buffer_limit=1_000, spill_bytes=10_000_000)
     store.away.set()
@@ -273,7 +267,7 @@ def test_few_large_documents_are_too_much_for_memory_as_well(
     assert [result.partition(":")[0] for _, result in store.written] == ["first", *numbers(20)]
 
 
-def test_where_no_file_can_be_made_memory_is_the_bound(
+def test_buffer_limit_applies_if_spill_file_cannot_be_created(
     store: Store, make_writer: Writers, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "state").write_text("this is no folder")
@@ -286,7 +280,7 @@ def test_where_no_file_can_be_made_memory_is_the_bound(
     assert writer.flush(10) and store.ids == numbers(30) and not writer.full
 
 
-def test_a_document_that_cannot_be_read_back_becomes_a_failure(store: Store, make_writer: Writers) -> None:
+def test_unreadable_spilled_record_becomes_failure(store: Store, make_writer: Writers) -> None:
     writer, told = make_writer(buffer_limit=1, spill_bytes=1_000_000), []
     store.away.set()
     put_many(writer, ["memory"])
@@ -302,7 +296,7 @@ def test_a_document_that_cannot_be_read_back_becomes_a_failure(store: Store, mak
     assert isinstance(result, UnstorableResultError) and "read back" in str(result)
 
 
-def test_a_caller_that_nothing_bounds_waits_for_room_and_others_do_not(store: Store, make_writer: Writers) -> None:
+def test_put_blocks_on_full_writer_only_without_callback(store: Store, make_writer: Writers) -> None:
     writer = make_writer(buffer_limit=5)
     store.away.set()
     put_many(writer, numbers(20))
@@ -321,7 +315,7 @@ def test_a_caller_that_nothing_bounds_waits_for_room_and_others_do_not(store: St
     assert writer.flush(10)
 
 
-def test_a_callback_may_store_and_may_fail(
+def test_callback_may_put_records_and_raise(
     store: Store, make_writer: Writers, caplog: pytest.LogCaptureFixture
 ) -> None:
     writer = make_writer()
@@ -335,7 +329,7 @@ def test_a_callback_may_store_and_may_fail(
     assert "the caller's fault" in caplog.text
 
 
-def test_a_thread_that_cannot_be_started_is_tried_again_with_the_next_record(
+def test_failed_thread_start_is_retried_on_next_put(
     store: Store, make_writer: Writers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(thread: threading.Thread) -> None:
@@ -351,7 +345,7 @@ def test_a_thread_that_cannot_be_started_is_tried_again_with_the_next_record(
     assert store.ids == ["first", "second"]
 
 
-def test_stop_says_how_many_are_lost_and_who_waits_is_told(
+def test_stop_logs_lost_results_and_fails_blocked_callers(
     store: Store, make_writer: Writers, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(writer_module, "STOP_TIMEOUT", 0.1)
@@ -384,10 +378,10 @@ def test_stop_says_how_many_are_lost_and_who_waits_is_told(
     buffer_limit=strategies.integers(1, 20),
     spilled=strategies.integers(0, 20),
 )
-def test_whatever_fails_in_between_the_last_state_of_each_task_is_there(
+def test_latest_state_of_each_task_is_stored_despite_failures(
     puts: list[tuple[int, int, str]], buffer_limit: int, spilled: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """``puts``: task, how often this task fails just now, and (a) store away, (p) passing, (r) result refused once."""
+    """Each put is (task, its transient failures, event): (a) store outage, (p) STARTED state, (r) RETRY state."""
     store = Store()
     spill = Spill(tmp_path_factory.getbasetemp() / "spill", spilled * MIN_SPILL_BYTES)
     writer = ResultsWriter(store, "the store", "json", buffer_limit, spill)

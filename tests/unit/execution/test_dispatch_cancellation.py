@@ -1,4 +1,4 @@
-"""Requests that the dispatcher ends or gives back: revoked, terminated, overdue, or hit by a fault of ours."""
+"""Requests that the dispatcher stops or requeues: revoked, terminated, overdue, or hit by an internal error."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def bench() -> DispatcherBench:
     return DispatcherBench()
 
 
-def test_revoked_while_it_waits_for_its_time_is_settled_at_once(bench: DispatcherBench) -> None:
+def test_revoked_deferred_request_is_settled_immediately(bench: DispatcherBench) -> None:
     bench.outcome = lambda request: pytest.fail("it was run")
     bench.rates.limit("tests.add", "1/h")
     bench.receive(task_id="first")
@@ -43,7 +43,7 @@ def test_revoked_while_it_waits_for_its_time_is_settled_at_once(bench: Dispatche
     assert not bench.pool.runs, "a timer starts what was settled"
 
 
-def test_revoked_before_it_comes_and_its_retries(bench: DispatcherBench) -> None:
+def test_revoke_applies_to_later_deliveries_and_retries(bench: DispatcherBench) -> None:
     bench.outcome = lambda request: pytest.fail("it was run")
     bench.dispatcher.revoke(["a"])
     bench.receive(task_id="a", eta=bench.later(1_000_000))
@@ -53,7 +53,7 @@ def test_revoked_before_it_comes_and_its_retries(bench: DispatcherBench) -> None
     assert bench.settled == [Revoked("revoked")] * 2
 
 
-def test_terminate_ends_running_bodies_of_these_ids_and_stamps(bench: DispatcherBench) -> None:
+def test_terminate_interrupts_running_tasks_by_id_and_stamp(bench: DispatcherBench) -> None:
     stamped = {"stamps": {"tenant": "a"}, "stamped_headers": ["tenant"]}
     bench.receive(task_id="a")
     bench.receive(task_id="b", **stamped)
@@ -74,7 +74,7 @@ def test_terminate_ends_running_bodies_of_these_ids_and_stamps(bench: Dispatcher
     assert bench.settled == [Succeeded("c"), Revoked("terminated"), Revoked("terminated")]
 
 
-def test_terminate_says_where_the_pool_cannot(bench: DispatcherBench) -> None:
+def test_terminate_raises_if_pool_cannot_interrupt(bench: DispatcherBench) -> None:
     bench.pool.capabilities = CAPABILITIES["threads"]
     bench.receive(task_id="a")
 
@@ -91,7 +91,7 @@ def test_terminate_says_where_the_pool_cannot(bench: DispatcherBench) -> None:
     assert bench.settled == [Succeeded(None)]
 
 
-def test_give_back_requeues_all_that_has_not_started(bench: DispatcherBench) -> None:
+def test_requeue_pending_requeues_all_unstarted_requests(bench: DispatcherBench) -> None:
     waiting, deferred = bench.receive(tag=1), bench.receive(tag=2, eta=bench.later(5))
     running = bench.receive(tag=3)
     running.move(Move.START)
@@ -100,11 +100,11 @@ def test_give_back_requeues_all_that_has_not_started(bench: DispatcherBench) -> 
     assert (waiting.stage, deferred.stage, running.stage) == (Stage.SETTLED, Stage.SETTLED, Stage.RUNNING)
     assert bench.dispatcher.deferred == 0
     bench.advance(10)
-    assert len(bench.pool.runs) == 2  # the timer of what was given back starts nothing
+    assert len(bench.pool.runs) == 2  # the requeued request's timer starts nothing
 
 
-def test_what_has_a_slot_but_no_connection_any_more_does_not_start(bench: DispatcherBench) -> None:
-    """Where slots are threads, one may have taken it just before the loop gives all others back."""
+def test_request_does_not_start_after_its_connection_is_lost(bench: DispatcherBench) -> None:
+    """A pool thread may pick up a request just before the loop requeues all the others."""
     bench.outcome = lambda request: pytest.fail("others have its message, and it would run twice")
     request = bench.receive()
     bench.source.closed = True
@@ -112,22 +112,22 @@ def test_what_has_a_slot_but_no_connection_any_more_does_not_start(bench: Dispat
     assert (request.stage, len(bench.ledger), bench.limits.gone) == (Stage.SETTLED, 0, [request])
 
 
-def test_due_after_it_was_given_back_does_nothing(bench: DispatcherBench) -> None:
+def test_eta_callback_after_requeue_does_nothing(bench: DispatcherBench) -> None:
     bench.receive(eta=bench.later(5))
     bench.clock.advance(5)
-    bench.timer.run_due()  # the loop has been asked, and its turn comes after the connection is lost
+    bench.timer.run_due()  # queues a call on the loop, which runs only after the connection is lost
     bench.dispatcher.requeue_pending()
     bench.calls.popleft()()
     assert (bench.dispatcher.deferred, len(bench.pool.runs)) == (0, 0)
 
 
-def test_closed_pool_gives_the_message_back(bench: DispatcherBench) -> None:
+def test_closed_pool_requeues_message(bench: DispatcherBench) -> None:
     bench.pool.open = False
     assert bench.receive().stage is Stage.SETTLED
     assert bench.source.settled == [(1, Settlement.REQUEUE)]
 
 
-def test_late_outcome_is_dropped_and_said(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_late_outcome_is_discarded_and_logged(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.receive()
 
     def abandoned(request: Request) -> Outcome:
@@ -140,7 +140,7 @@ def test_late_outcome_is_dropped_and_said(bench: DispatcherBench, caplog: pytest
     assert "finished after it was settled" in caplog.text
 
 
-def test_put_back_running_interrupts_each_body(bench: DispatcherBench) -> None:
+def test_requeue_of_running_tasks_interrupts_them(bench: DispatcherBench) -> None:
     request = bench.receive()
     run = bench.pool.runs[0]
 
@@ -154,7 +154,7 @@ def test_put_back_running_interrupts_each_body(bench: DispatcherBench) -> None:
     assert (bench.settled, request.stage) == ([Requeued()], Stage.SETTLED)
 
 
-def test_fault_of_our_own_gives_the_message_back(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_requeues_message_after_delay(bench: DispatcherBench, caplog: pytest.LogCaptureFixture) -> None:
     bench.receive()
 
     def broken(request: Request) -> Outcome:
@@ -169,8 +169,8 @@ def test_fault_of_our_own_gives_the_message_back(bench: DispatcherBench, caplog:
     assert "a bug in settlement" in caplog.text
 
 
-def test_suspects_wait_without_a_slot_and_go_back_with_all_others(tmp_path: Path) -> None:
-    """Both were running at two deaths: one gets its turn, and the other keeps its record when it goes back."""
+def test_quarantined_requests_wait_without_slot_and_are_requeued_with_others(tmp_path: Path) -> None:
+    """Both were running when a worker crashed. One runs; the other keeps its start record when requeued."""
     starts = SqliteStarts(tmp_path / "starts.db", None)
     for task_id in ("one", "two"):
         starts.write(f"{task_id}:0", StartRecord(1, False, "elsewhere boot 1 1"))
@@ -195,7 +195,7 @@ def test_suspects_wait_without_a_slot_and_go_back_with_all_others(tmp_path: Path
     starts.close()
 
 
-def test_a_task_that_is_put_aside_keeps_its_record_and_says_that_it_had_come_back(tmp_path: Path) -> None:
+def test_moved_task_keeps_start_record_and_redelivered_mark(tmp_path: Path) -> None:
     starts = SqliteStarts(tmp_path / "starts.db", None)
     record = StartRecord(1, False, "elsewhere boot 1 1")
     starts.write("id-1:0", record)
@@ -219,7 +219,7 @@ def test_a_task_that_is_put_aside_keeps_its_record_and_says_that_it_had_come_bac
     starts.close()
 
 
-def test_an_overdue_request_is_settled_without_its_body_whose_outcome_is_dropped(
+def test_overdue_request_is_settled_and_its_late_outcome_discarded(
     bench: DispatcherBench, caplog: pytest.LogCaptureFixture
 ) -> None:
     late = TimedOut(2.0)
